@@ -55,7 +55,9 @@ def take_write_lock(connection: Connection) -> None:
     """Take the write lock, and hold it until the connection's transaction ends."""
     driver: Any = connection.connection.driver_connection or _driver(connection)  # usually saves a call
     statement = TAKE_WRITE_LOCK if driver.in_transaction else "BEGIN IMMEDIATE"
-    if statement != TAKE_WRITE_LOCK and _ignores_commit(connection, driver):
+    is_async = connection.dialect.is_async  # a sync driver shows its setting, which saves a call
+    autocommit = _autocommit_setting(connection, driver) if is_async else getattr(driver, "autocommit", None)
+    if autocommit is True:
         raise BackendUnsupported(
             f"{described(connection.engine)}: with autocommit=True, Python's sqlite3 driver ignores commit(), so this"
             " write would be lost. Nothing was written. Create the engine without this argument, or with"
@@ -63,7 +65,7 @@ def take_write_lock(connection: Connection) -> None:
         )
     if statement != TAKE_WRITE_LOCK and (transaction := connection.get_transaction()) is not None:
         _begun.add(transaction)
-    if connection.dialect.is_async:
+    if is_async:
         _take_write_lock_async(connection, statement)
         return
     file: Any = connection.engine.get_execution_options().get("qstore_file")
@@ -199,7 +201,7 @@ def _refuse_outermost_savepoint(connection: Connection) -> None:
     if "qstore_file" in connection.engine.get_execution_options() or connection.get_transaction() in _begun:
         return
     driver = _driver(connection)
-    if driver.isolation_level is not None and not _is_always_in_transaction(connection, driver):
+    if driver.isolation_level is not None and _autocommit_setting(connection, driver) is not False:
         raise BackendUnsupported(
             f"{described(connection.engine)}: savepoints (begin_nested) do not work with the default settings of"
             " Python's sqlite3 driver: the end of a savepoint can commit your transaction. Nothing was written. Add the"
@@ -215,34 +217,27 @@ def _can_roll_back(connection: Connection) -> bool:
 
 def _is_autocommit(connection: Connection) -> bool:
     driver = _driver(connection)
-    return driver.isolation_level is None or _ignores_commit(connection, driver)
+    return driver.isolation_level is None or _autocommit_setting(connection, driver) is True
 
 
-def _ignores_commit(connection: Connection, driver: Any) -> bool:
-    """Whether commit() does nothing, because the driver's connection was created with `autocommit=True`."""
-    if not connection.dialect.is_async or not hasattr(sqlite3.Connection, "autocommit"):
-        return getattr(driver, "autocommit", None) is True
+def _autocommit_setting(connection: Connection, driver: Any) -> object:
+    """Return the `autocommit` attribute that sqlite3's connections have since Python 3.12.
+
+    With True, commit() and rollback() do nothing. With False, the connection is always in a transaction.
+    """
+    if connection.dialect.driver != "aiosqlite" or not hasattr(sqlite3.Connection, "autocommit"):
+        return getattr(driver, "autocommit", None)
     known = connection.connection.info
-    if "qstore_ignores_commit" not in known:  # aiosqlite does not tell, so try it once for each connection
-        await_only(driver.execute("BEGIN"))
-        await_only(driver.commit())
-        known["qstore_ignores_commit"] = driver.in_transaction
-        if driver.in_transaction:
-            await_only(driver.execute("ROLLBACK"))
-    return bool(known["qstore_ignores_commit"])
+    if "qstore_autocommit" not in known:
+        known["qstore_autocommit"] = await_only(_autocommit_setting_of_aiosqlite(driver))
+    return known["qstore_autocommit"]
 
 
-def _is_always_in_transaction(connection: Connection, driver: Any) -> bool:
-    """Whether the driver's connection was created with `autocommit=False`."""
-    if not connection.dialect.is_async:
-        return getattr(driver, "autocommit", None) is False
-    cursor = await_only(driver.cursor())
-    try:
-        return getattr(cursor.connection, "autocommit", None) is False
-    except sqlite3.ProgrammingError:  # of a database in memory, only the driver's thread can read it
-        return False
-    finally:
-        await_only(cursor.close())
+async def _autocommit_setting_of_aiosqlite(driver: Any) -> object:
+    """Read the attribute in a row factory: aiosqlite does not show it, and sqlite3 can refuse other threads."""
+    async with driver.execute("SELECT 1") as cursor:
+        cursor.row_factory = lambda sqlite3_cursor, _row: sqlite3_cursor.connection.autocommit
+        return await cursor.fetchone()
 
 
 def _driver(connection: Connection) -> Any:

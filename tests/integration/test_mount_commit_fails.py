@@ -8,13 +8,14 @@ from pathlib import Path
 from shutil import copyfile
 
 import pytest
+from sqlalchemy import event
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from qstore import BackendUnsupported, Event, StoreBusy, write_session
 from tests import write_lock
-from tests.integration.host_modes import BINDS, MODES, OPERATIONS, STORES, Template, host_database, make_template
+from tests.integration.host_modes import BINDS, MODES, OPERATIONS, STORES, Base, Template, host_database, make_template
 from tests.integration.situations import host_engine, reader_open
 
 HOSTS_OWN = [name for name in MODES if name != "open_engine"]  # open_engine always uses a write-ahead log
@@ -122,3 +123,71 @@ def test_an_async_write_is_refused_if_the_driver_ignores_commits(template: Templ
 
     asyncio.run(write())
     assert write_lock.is_free(path)
+
+
+IGNORES_COMMITS = {"autocommit": True, "isolation_level": None}
+each_beginning = pytest.mark.parametrize("begun_by", ["BEGIN recipe", "savepoint"])
+
+
+@needs_autocommit
+@each_beginning
+def test_a_write_in_an_open_transaction_is_refused_if_the_driver_ignores_commits(
+    template: Template, tmp_path: Path, begun_by: str
+) -> None:
+    copyfile(template.path, path := tmp_path / "host.sqlite")
+    engine = host_engine(path, connect_args=IGNORES_COMMITS)
+    with Session(engine) as session:
+        _begin(session, begun_by)
+        with pytest.raises(BackendUnsupported, match="autocommit=True"):
+            STORES.localkv(session).put("taken", b"new")
+        assert STORES.localkv(session).get("taken") == b"old"
+    assert write_lock.is_free(path)
+    engine.dispose()
+
+
+@needs_autocommit
+@each_beginning
+def test_an_async_write_in_an_open_transaction_is_refused_if_the_driver_ignores_commits(
+    template: Template, tmp_path: Path, begun_by: str
+) -> None:
+    copyfile(template.path, path := tmp_path / "host.sqlite")
+
+    async def write() -> None:
+        engine = create_async_engine(f"sqlite+aiosqlite:///{path}", connect_args=IGNORES_COMMITS)
+        async with AsyncSession(engine) as session:
+            await session.run_sync(_begin, begun_by)
+            with pytest.raises(BackendUnsupported, match="autocommit=True"):
+                await STORES.localkv(session).put("taken", b"new")
+            assert await STORES.localkv(session).get("taken") == b"old"
+        assert write_lock.is_free(path)
+        await engine.dispose()
+
+    asyncio.run(write())
+
+
+def _begin(session: Session, begun_by: str) -> None:
+    """Let the driver be in a transaction before qstore's first statement."""
+    if begun_by == "savepoint":
+        session.begin_nested()
+    else:
+        event.listen(session.get_bind(), "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
+
+
+@needs_autocommit
+def test_async_savepoints_work_in_memory_with_autocommit_false() -> None:
+    """Only the driver's own thread can read the setting of such a connection."""
+
+    async def write() -> None:
+        engine = create_async_engine("sqlite+aiosqlite://", connect_args={"autocommit": False})
+        async with engine.connect() as connection:
+            await connection.run_sync(Base.metadata.create_all)
+            await connection.commit()
+            kv = STORES.localkv(connection)
+            async with connection.begin_nested():
+                await kv.put("key", b"value")
+            assert await kv.get("key") == b"value"
+            await connection.rollback()
+            assert await kv.get("key") is None
+        await engine.dispose()
+
+    asyncio.run(write())
