@@ -67,7 +67,7 @@ def fill(path: Path, *statements: str) -> Path:
     Then restore them, and rebuild the side tables.
     """
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-        connection.execute("PRAGMA synchronous=OFF")
+        connection.execute("PRAGMA synchronous=NORMAL")  # with OFF, the first measured checkpoint would sync all rows
         connection.execute("PRAGMA cache_size=-200000")
         connection.execute("BEGIN IMMEDIATE")
         own = "SELECT type, name, sql FROM sqlite_master WHERE type IN ('trigger', 'index') AND sql IS NOT NULL"

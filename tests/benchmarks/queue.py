@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import sqlite3
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 from qstore import LocalQueueRepository
@@ -17,17 +18,27 @@ from tests.benchmarks.raw import EVENT, RawQueue
 __all__ = ["lines"]
 
 FEW = 1000
-EACH_ROUND = 20
-"""Receives in each round. With ten messages each, they receive a fifth of the small store, which is then filled again."""
+EACH_ROUND = 50
+"""Receives in each round. With ten messages each, they receive half of the small store, which is then filled again."""
 
 
 class Receiving:
-    """Receives messages from a store, and afterwards restores them. Only the receives are timed."""
+    """Receives messages from a store, and afterwards restores them.
+
+    The receives are timed together with a checkpoint of the pages that they have written. Automatic checkpoints would
+    happen in only some of the rounds, and the median would depend on how many these are.
+    """
 
     def __init__(self, path: Path, max_messages: int) -> None:
         self.queue = LocalQueueRepository.open(f"sqlite:///{path}", durability="normal")
         self.max_messages = max_messages
         self._handles: list[str] = []
+        self._connection = sqlite3.connect(path)
+
+    def close(self) -> None:
+        """Close the store."""
+        self._connection.close()
+        self.queue.close()
 
     def contender(self) -> Contender:
         """Return the contender to measure."""
@@ -38,12 +49,18 @@ class Receiving:
             received = self.queue.receive(self.max_messages)
             assert len(received) == self.max_messages
             self._handles += [message.receipt_handle for message in received]
+        self._checkpoint()
 
     def _restore(self, times: int) -> None:
         if self._handles:
             self.queue.send_many([EVENT] * len(self._handles))
             self.queue.ack_many(self._handles)
         self._handles.clear()
+        self._checkpoint()
+
+    def _checkpoint(self) -> None:
+        [(_, written, copied)] = self._connection.execute("PRAGMA wal_checkpoint").fetchall()
+        assert copied == written
 
 
 def lines(directory: Path, scale: Scale) -> Iterator[Line]:
@@ -62,7 +79,7 @@ def lines(directory: Path, scale: Scale) -> Iterator[Line]:
         with ExitStack() as stack:
             receiving = {name: Receiving(path, max_messages) for name, path in paths.items()}
             for each in receiving.values():
-                stack.enter_context(each.queue)
+                stack.enter_context(closing(each))
             contenders = {name: each.contender() for name, each in receiving.items()}
             figures = interleaved(contenders, scale, times=scale.of(EACH_ROUND))
         for name in others:
