@@ -19,7 +19,7 @@ from qstore.naming import Naming
 from qstore.sql import Statement, sql_texts
 from qstore.validation import LATEST
 
-__all__ = ["COMBINED", "ConnectionTransaction", "Row", "StoreContext", "Transaction"]
+__all__ = ["ConnectionTransaction", "Row", "StoreContext", "Transaction"]
 
 Row = Sequence[Any]
 Cleanup = tuple[Callable[..., object], tuple[Any, ...]]
@@ -82,7 +82,7 @@ class StoreContext:
 class Transaction(ABC):
     """Runs the statements of an operation. Each result is read completely before it is returned."""
 
-    __slots__ = ("cleanup", "context", "now")
+    __slots__ = ("cleanup", "context", "last_group", "now")
 
     is_own = True
     """Whether qstore began the transaction and ends it after the operation. False in a caller's transaction."""
@@ -92,6 +92,8 @@ class Transaction(ABC):
         self.now = context.now
         """Returns the time in epoch seconds. An operation that writes already has the write lock at this time."""
         self.cleanup: Cleanup | None = None
+        self.last_group: str | None = None
+        """The group to which the transport has just published. It exists, so the next publish need not add it."""
 
     def clean_up_later(self, operation: Callable[..., object], *args: Any) -> None:
         """Run a best-effort write after this read, such as deleting an expired key. Its errors are ignored."""
@@ -131,13 +133,6 @@ class Transaction(ABC):
             )
 
 
-COMBINED: dict[Callable[..., object], Callable[[Transaction, list[Any]], Sequence[object]]] = {}
-"""Operations of which SQLite's writer queue can run several calls as one, and the function that does so.
-
-This function takes a list with the arguments of each call. It returns their results in this order.
-"""
-
-
 class ConnectionTransaction(Transaction):
     """A transaction on a SQLAlchemy connection. The engine's event listeners see the statements."""
 
@@ -147,6 +142,7 @@ class ConnectionTransaction(Transaction):
         self.context = context
         self.now = context.now
         self.cleanup = None
+        self.last_group = None
         self.is_own = is_own
         self._connection = connection
 

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, cast
+from typing import Any
 from weakref import finalize
 
 from typing_extensions import override
@@ -30,7 +30,7 @@ from qstore.database.errors import nested_write_error
 from qstore.database.transaction import Row, StoreContext, Transaction
 from qstore.sql import Statement
 from qstore.sqlite.file import StoreFile
-from qstore.sqlite.pending_write import PendingWrite, next_writes, run_combined
+from qstore.sqlite.pending_write import PendingWrite
 from qstore.sqlite.write_lock import WriteLock
 
 __all__ = ["GroupCommit", "SQLiteTransaction", "after_error"]
@@ -61,6 +61,7 @@ class SQLiteTransaction(Transaction):
         self.context = context
         self.now = context.now
         self.cleanup = None
+        self.last_group = None
         self._cursor = cursor
         self._sql = context.sql
 
@@ -246,38 +247,31 @@ class GroupCommit:
 
     def _commit(self, waiting: deque[PendingWrite], finished: list[PendingWrite], *, savepoints: bool) -> None:
         cursor = self.acquire()
+        kind: object = None
         try:
             self.file.check(cursor.connection)
             self.lock.begin(cursor.execute, timeout=waiting[0].deadline - time.monotonic())
-            while self._take_queued(waiting, MAX_BATCH - len(finished)):
-                writes = [waiting[0]] if savepoints else next_writes(waiting)
-                finished += writes
-                for _ in writes:
-                    write = waiting.popleft()
-                transaction = SQLiteTransaction(cursor, write.context)
-                if len(writes) > 1:
-                    run_combined(writes, transaction, cursor)
-                else:
-                    write.run(transaction, cursor, savepoint=savepoints)
+            while waiting:
+                finished.append(waiting[0])
+                write = waiting.popleft()
+                # Writes of the same kind share the object: it remembers the group that a publish has added.
+                if savepoints or kind != (kind := (write.operation, write.context)):
+                    transaction = SQLiteTransaction(cursor, write.context)
+                write.run(transaction, cursor, savepoint=savepoints)
                 if not cursor.connection.in_transaction:  # everything was undone, so the others run again
                     # Without savepoints, this write does too: its error can come from what was undone.
                     has_failed = write.error is not None and (savepoints or len(finished) == 1)
                     waiting.extendleft(reversed(finished[:-1] if has_failed else finished))
                     finished[:] = [write] if has_failed else []
                     return
+                if not waiting and len(finished) < MAX_BATCH and not self._queue.empty():
+                    waiting.append(self._queue.get_nowait())
             cursor.execute("COMMIT")
             if self.file.watcher.has_calls:
                 self.file.watcher.wake()
         finally:
             cursor.connection.rollback()
             self.release(cursor)
-
-    def _take_queued(self, waiting: deque[PendingWrite], at_most: int) -> bool:
-        """Move queued writes to those that wait for their turn in the transaction. Returns whether there are any."""
-        while len(waiting) < at_most and not self._queue.empty():
-            waiting.append(cast(PendingWrite, None))  # first: without memory, the write stays in the queue
-            waiting[-1] = self._queue.get_nowait()
-        return bool(waiting)
 
 
 def _resolve(done: asyncio.Future[None]) -> None:

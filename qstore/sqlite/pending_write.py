@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import takewhile
 from typing import Any
 
-from qstore.database.transaction import COMBINED, StoreContext, Transaction
+from qstore.database.transaction import StoreContext, Transaction
 
-__all__ = ["PendingWrite", "next_writes", "run_combined"]
+__all__ = ["PendingWrite"]
 
 
 @dataclass(slots=True, eq=False)
@@ -32,7 +30,7 @@ class PendingWrite:
 
     def run(self, transaction: Transaction, cursor: sqlite3.Cursor, *, savepoint: bool) -> None:
         """Run the operation. If it fails, undo it; without a savepoint, undo the whole transaction."""
-        self.result = self.error = None
+        self.error = None
         if self.is_abandoned:
             return
         if savepoint:
@@ -63,25 +61,3 @@ class PendingWrite:
                 time.sleep(0.01)
             except RuntimeError:  # the caller's event loop is closed
                 return
-
-
-def next_writes(waiting: deque[PendingWrite]) -> list[PendingWrite]:
-    """Return the first write, and those right behind it that can run in the same call."""
-    first = waiting[0]
-    if first.operation not in COMBINED or first.is_abandoned:
-        return [first]
-    kind = first.operation, first.context
-    return list(takewhile(lambda write: (write.operation, write.context) == kind and not write.is_abandoned, waiting))
-
-
-def run_combined(writes: list[PendingWrite], transaction: Transaction, cursor: sqlite3.Cursor) -> None:
-    """Run several writes in one call. If it fails, undo the whole transaction: then each write runs by itself."""
-    try:
-        results = COMBINED[writes[0].operation](transaction, [write.args for write in writes])
-        for write, result in zip(writes, results, strict=True):
-            write.result, write.error = result, None
-        has_failed = any(write.is_abandoned for write in writes)  # a caller has left while it ran
-    except BaseException:  # noqa: BLE001  each caller gets the error of its own call
-        has_failed = True
-    if has_failed and cursor.connection.in_transaction:
-        cursor.execute("ROLLBACK")

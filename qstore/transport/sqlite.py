@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from pydantic import TypeAdapter
 
-from qstore.database.transaction import COMBINED, Transaction
+from qstore.database.transaction import Transaction
 from qstore.database.watcher import Available
 from qstore.formats import TRANSPORT
 from qstore.sql import READ_SCHEMA_VERSION
@@ -41,32 +41,15 @@ __all__ = [
 def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:
     """Add a message, and its group if there is none. Returns the seq."""
     # The group first: then its entry in the index of `group_schedule` is written once.
-    tx.change(statements.PUBLISH_GROUP, group_id=group_id, priority=priority, now=tx.now())
+    if tx.last_group != group_id:
+        tx.change(statements.PUBLISH_GROUP, group_id=group_id, priority=priority, now=tx.now())
+        tx.last_group = group_id
     return tx.insert(statements.PUBLISH, group_id=group_id, event=event)
 
 
 def publish_many(tx: Transaction, messages: Sequence[tuple[str, str, int]]) -> list[int]:
     """Add messages (group id, event, priority) in order. Returns their seqs."""
-    priorities: dict[str, int] = {}
-    for group_id, _, priority in messages:
-        priorities.setdefault(group_id, priority)
-    now = tx.now()
-    # The groups first: then their entries in the index of `group_schedule` are written once.
-    for group_id, priority in priorities.items():
-        tx.change(statements.PUBLISH_GROUP, group_id=group_id, priority=priority, now=now)
-    seqs: list[int] = []
-    whole = len(messages) // statements.ROWS * statements.ROWS
-    for start in range(0, whole, statements.ROWS):
-        binds = {}
-        for row, (group_id, event, _) in enumerate(messages[start : start + statements.ROWS]):
-            binds[f"group{row}"], binds[f"event{row}"] = group_id, event
-        last = tx.insert(statements.PUBLISH_ROWS, **binds)
-        seqs += range(last - statements.ROWS + 1, last + 1)
-    seqs += [tx.insert(statements.PUBLISH, group_id=group_id, event=event) for group_id, event, _ in messages[whole:]]
-    return seqs
-
-
-COMBINED[publish] = publish_many
+    return [publish(tx, group_id, event, priority) for group_id, event, priority in messages]
 
 
 def claim(

@@ -28,25 +28,17 @@ __all__ = [
     "OTHER_IN_FLIGHT",
     "PUBLISH",
     "PUBLISH_GROUP",
-    "PUBLISH_ROWS",
     "REBUILD",
     "REDRIVE",
     "REDRIVE_GROUPS",
     "REFRESH",
     "RELEASE",
     "RELOCK",
-    "ROWS",
     "SCHEMA_CHECKED",
     "SET_ATTEMPTS",
 ]
 
 PUBLISH = Statement("INSERT INTO {messages} (group_id, event) VALUES (:group_id, :event)")
-
-ROWS = 10
-"""The number of messages that PUBLISH_ROWS adds. It takes about half the time of single INSERTs."""
-
-_ROWS = ", ".join(f"(:group{row}, :event{row})" for row in range(ROWS))
-PUBLISH_ROWS = Statement(f"INSERT INTO {{messages}} (group_id, event) VALUES {_ROWS}")
 
 # A group that comes back soon after it was drained keeps its last_claimed_at. See `group_schedule`.
 _LAST_CLAIMED_AT = f"""coalesce((

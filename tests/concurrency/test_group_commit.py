@@ -267,3 +267,14 @@ def test_error_of_a_queued_write_does_not_keep_its_connection(tmp_path: Path, is
         assert [failure() for failure in failures] == [None]
     finally:
         gc.enable()
+
+
+def test_publish_many_returns_the_right_seqs_if_a_trigger_of_the_user_adds_messages(tmp_path: Path) -> None:
+    path = tmp_path / "transport.sqlite"
+    with TransportRepository.open(path, event_type=int) as repository, closing(sqlite3.connect(path)) as connection:
+        repository.publish("copies", -1)
+        connection.execute("""CREATE TRIGGER copy AFTER INSERT ON messages WHEN NEW.group_id = 'g'
+            BEGIN INSERT INTO messages (group_id, event) VALUES ('copies', NEW.event); END""")
+        seqs = repository.publish_many(("g", number) for number in range(25))
+        stored = connection.execute("SELECT seq FROM messages WHERE group_id = 'g' ORDER BY seq")
+        assert seqs == [seq for (seq,) in stored]
