@@ -30,7 +30,7 @@ from qstore.database.errors import nested_write_error
 from qstore.database.transaction import Row, StoreContext, Transaction
 from qstore.sql import Statement
 from qstore.sqlite.file import StoreFile
-from qstore.sqlite.pending_write import PendingWrite
+from qstore.sqlite.pending_write import PendingWrite, finish_writes
 from qstore.sqlite.write_lock import WriteLock
 
 __all__ = ["GroupCommit", "SQLiteTransaction", "after_error"]
@@ -237,13 +237,14 @@ class GroupCommit:
                 if not finished:
                     finished.append(waiting[0])  # before it is removed: without memory, this fails
                     waiting.popleft()
-                for write in finished:
-                    write.error = error  # an earlier error could come from what was undone
+                finish_writes(finished, error)
+            else:
+                try:
+                    count += len(finished)
+                    self._is_sharing = count > 1 or not self._queue.empty()
+                finally:  # also after a MemoryError
+                    finish_writes(finished)  # last: a woken thread would wait for the GIL if this one went on
             savepoints = True
-            count += len(finished)
-            self._is_sharing = count > 1 or not self._queue.empty()
-            for write in finished:  # last: the woken thread would wait for the GIL if this one went on
-                write.finish()
 
     def _commit(self, waiting: deque[PendingWrite], finished: list[PendingWrite], *, savepoints: bool) -> None:
         cursor = self.acquire()

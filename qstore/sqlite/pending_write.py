@@ -10,7 +10,7 @@ from typing import Any
 
 from qstore.database.transaction import StoreContext, Transaction
 
-__all__ = ["PendingWrite"]
+__all__ = ["PendingWrite", "finish_writes"]
 
 
 @dataclass(slots=True, eq=False)
@@ -25,7 +25,7 @@ class PendingWrite:
     error: BaseException | None = None
     is_abandoned: bool = False
     notify: Callable[[], object] = lambda: None
-    """Tells the caller that the write has finished."""
+    """Tells the caller that the write has finished. Calling it twice is harmless."""
     deadline: float = 0.0
 
     def run(self, transaction: Transaction, cursor: sqlite3.Cursor, *, savepoint: bool) -> None:
@@ -51,13 +51,21 @@ class PendingWrite:
         if self.undo and self.result is not None and self.error is None:
             self.undo(transaction, self.result)
 
-    def finish(self) -> None:
-        """Tell the caller. It must not wait forever, even if there is no memory at the moment."""
-        while True:
-            try:
-                self.notify()
-                return
-            except MemoryError:
-                time.sleep(0.01)
-            except RuntimeError:  # the caller's event loop is closed
-                return
+
+def finish_writes(writes: list[PendingWrite], error: BaseException | None = None) -> None:
+    """Wake the callers. They must not wait forever, even if there is no memory at the moment.
+
+    `error`: the transaction has failed. It replaces the errors of the writes, which could come from undone changes.
+    """
+    while True:
+        try:
+            for write in writes:
+                if error is not None:
+                    write.error = error
+                try:
+                    write.notify()
+                except RuntimeError:  # the caller's event loop is closed, or the caller is already awake
+                    continue
+            return
+        except MemoryError:
+            time.sleep(0.01)

@@ -6,14 +6,18 @@ import ctypes
 import signal
 import threading
 import time
+from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
 
 from qstore import LocalKvRepository
+from qstore.sqlite.pending_write import PendingWrite
 from tests.concurrency.traced_store import Store
 
 
@@ -96,3 +100,30 @@ def test_exceptions_raised_in_worker_threads_stop_no_other_thread(kv: Store) -> 
         thread.join(60)
         assert not thread.is_alive(), "a thread hangs"
     assert repository.put("after", b"v")
+
+
+@pytest.mark.parametrize("callers", [12, 300])  # Python allocates memory for a count above 256
+def test_all_callers_are_woken_if_there_is_no_memory_after_the_commit(
+    kv: Store, monkeypatch: pytest.MonkeyPatch, callers: int
+) -> None:
+    testcapi = pytest.importorskip("_testcapi", reason="only this module of CPython can let one allocation fail")
+    database: Any = LocalKvRepository(kv.engine)._database
+    commit = database.writer._commit
+
+    def commit_and_fail_next_allocation(waiting: Any, finished: Any, *, savepoints: bool) -> None:
+        commit(waiting, finished, savepoints=savepoints)
+        testcapi.set_nomemory(0, 1)
+
+    monkeypatch.setattr(database.writer, "_commit", commit_and_fail_next_allocation)
+    woken: set[int] = set()
+    writes = [
+        PendingWrite(database.context, lambda _: "done", (), None, notify=partial(woken.add, number))
+        for number in range(callers)
+    ]
+    try:
+        with suppress(MemoryError):  # as in the background thread
+            database.writer._write_batch(deque(writes))
+    finally:
+        testcapi.remove_mem_hooks()
+    assert len(woken) == callers
+    assert {(write.result, write.error) for write in writes} == {("done", None)}
