@@ -22,13 +22,13 @@ from qstore.database.database import (
     waiting_in_transaction_error,
 )
 from qstore.database.dialects import has_one_writer
-from qstore.database.errors import ERRORS, described, opened_path, translate
+from qstore.database.errors import ERRORS, display_name, opened_path, translate
 from qstore.database.transaction import ConnectionTransaction, StoreContext, Transaction
 from qstore.database.watcher import Wait
 from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
 from qstore.naming import Naming, default_naming
 from qstore.postgresql.database import PostgreSQLDatabase
-from qstore.postgresql.engine import commits_each
+from qstore.postgresql.engine import uses_autocommit
 from qstore.postgresql.notifier import notify_listeners
 from qstore.postgresql.opened_database import OpenedPostgreSQLDatabase
 from qstore.postgresql.transaction import PostgreSQLTransaction, server_error
@@ -109,8 +109,8 @@ def join(database: Database, bind: CallerTransaction) -> Database:
     if not same_database(joined.engine, engine):
         raise InvalidInput(
             "session_or_connection",
-            f"expected a transaction on {described(engine)}, where this store is, found one on"
-            f" {described(joined.engine)}. For the store in that database, use stores.{database.context.names.store}"
+            f"expected a transaction on {display_name(engine)}, where this store is, found one on"
+            f" {display_name(joined.engine)}. For the store in that database, use stores.{database.context.names.store}"
             "(session)",
         )
     return joined
@@ -119,7 +119,7 @@ def join(database: Database, bind: CallerTransaction) -> Database:
 def check_back_end(engine: Engine, naming: Naming) -> None:
     """Refuse a back end that cannot do what the stores need."""
     if has_one_writer(engine.dialect):
-        check_version(lambda: described(engine))
+        check_version(lambda: display_name(engine))
         if engine.dialect.driver in ("turso", "aioturso", "turso_sync"):
             raise BackendUnsupported(
                 "expected qstore's own dialect on turso, found pyturso's, with which processes lose others' writes:"
@@ -207,14 +207,14 @@ class CallerTransactionDatabase(Database):
 
         So after an SQL error, the caller has to roll back. Refusals such as StaleLease are not SQL errors.
         """
-        is_autocommit = commits_each(connection)
+        is_autocommit = uses_autocommit(connection)
         try:
             result = operation(PostgreSQLTransaction(connection, context, is_own=is_autocommit), *args)
             if notifies and not isinstance(connection.get_transaction(), TwoPhaseTransaction):  # it allows no NOTIFY
                 notify_listeners(connection.engine, connection.exec_driver_sql, commits=is_autocommit)
             return result
         except ERRORS as error:
-            target = described(connection.engine)
+            target = display_name(connection.engine)
             translated = translate(error, target) or server_error(
                 error, context, target, is_rolled_back=not is_autocommit
             )
@@ -246,7 +246,7 @@ class CallerTransactionDatabase(Database):
         return connection, context
 
     def _raise(self, error: Exception, connection: Connection) -> Never:
-        translated = translate(error, described(connection.engine))
+        translated = translate(error, display_name(connection.engine))
         if translated is None:
             with suppress(*ERRORS):
                 translated = missing_tables_error(connection, self.context.on(connection))

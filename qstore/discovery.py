@@ -13,7 +13,7 @@ from sqlalchemy import URL, Connection, Engine, inspect
 
 from qstore import migrate
 from qstore.database.binds import Bind, engine_of, reading
-from qstore.database.errors import described, translated, without_passwords
+from qstore.database.errors import display_name, translating_errors, without_passwords
 from qstore.database.urls import Target, of_file, of_store
 from qstore.engine import open_application, open_engine
 from qstore.errors import FormatError, InvalidInput, QstoreError
@@ -25,7 +25,7 @@ from qstore.localqueue import LocalQueueRepository
 from qstore.naming import NATIVE, Naming
 from qstore.transport import TransportRepository
 
-__all__ = ["Place", "create_stores", "mounted_in", "places_in", "shown", "stores_at", "urls_at"]
+__all__ = ["StoreLocation", "create_stores", "display_target", "find_stores", "mounted_in", "open_stores", "urls_at"]
 
 REPOSITORIES: dict[str, Any] = {
     "transport": TransportRepository,
@@ -35,7 +35,7 @@ REPOSITORIES: dict[str, Any] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class StoreLocation:
     """The location of a store: a bind, the table names, and the name of the store."""
 
     bind: Bind
@@ -43,7 +43,7 @@ class Place:
     store: str
 
     def __str__(self) -> str:
-        return f"{self.store} in {described(self.engine)}"
+        return f"{self.store} in {display_name(self.engine)}"
 
     @property
     def engine(self) -> Engine:
@@ -69,7 +69,7 @@ class Place:
     @contextmanager
     def reading(self) -> Iterator[Connection]:
         """Yield a connection for reading: a new one from an engine, or the caller's connection."""
-        with translated(described(self.engine)), reading(self.bind) as connection:
+        with translating_errors(display_name(self.engine)), reading(self.bind) as connection:
             yield connection
 
 
@@ -87,24 +87,24 @@ def _is_file(path: str) -> bool:
     return os.path.exists(path) and not os.path.isdir(path)
 
 
-def stores_at(
+def open_stores(
     target: Target,
     closing: ExitStack,
     *,
     read_only: bool = True,
     field: str = "source",
     naming: Naming | None = None,
-) -> list[Place]:
+) -> list[StoreLocation]:
     """Open all stores of a target, in files of their own or mounted. InvalidInput if there are none."""
     places = _opened(target, closing, read_only=read_only, naming=naming)
     if not places:
-        raise InvalidInput(field, f"expected a place with stores, found none in {shown(target)}")
+        raise InvalidInput(field, f"expected a place with stores, found none in {display_target(target)}")
     return places
 
 
 def create_stores(
     target: Target, stores: Collection[str], closing: ExitStack, naming: Naming | None = None
-) -> list[Place]:
+) -> list[StoreLocation]:
     """Create the missing ones of these stores in a target, and open all of them.
 
     In the database of an application, the new tables get the prefix of the existing ones, or that of `naming`.
@@ -125,22 +125,24 @@ def create_stores(
     return [place for place in _opened(target, closing, read_only=False, naming=naming) if place.store in stores]
 
 
-def _opened(target: Target, closing: ExitStack, *, read_only: bool, naming: Naming | None = None) -> list[Place]:
+def _opened(
+    target: Target, closing: ExitStack, *, read_only: bool, naming: Naming | None = None
+) -> list[StoreLocation]:
     opened = []
     for url in urls_at(target):
         engine = open_engine(url, read_only=True)  # opening for writing would change another application's file
         closing.callback(engine.dispose)
-        places, refusals = _found_in(engine, naming)
+        places, refusals = _search_database(engine, naming)
         if refusals and not places:
-            raise _absent(naming, refusals, described(engine))
+            raise _no_store_error(naming, refusals, display_name(engine))
         if places and not read_only:
             engine = open_engine(url) if places[0].naming.native else open_application(url)
             closing.callback(engine.dispose)
-        opened += [Place(engine, place.naming, place.store) for place in places]
+        opened += [StoreLocation(engine, place.naming, place.store) for place in places]
     return opened
 
 
-def shown(target: Target) -> str:
+def display_target(target: Target) -> str:
     """Return a target as text for messages, without its password."""
     try:
         url = of_file(target)
@@ -149,30 +151,32 @@ def shown(target: Target) -> str:
     return url.database or "" if url.get_backend_name() == "sqlite" else without_passwords(url)
 
 
-def places_in(bind: Bind, naming: Naming | None = None) -> list[Place]:
+def find_stores(bind: Bind, naming: Naming | None = None) -> list[StoreLocation]:
     """Find the stores in a database. FormatError if there are none.
 
     Without a naming, this finds mounted stores with any prefix, or the native store of a file.
     """
-    places, refusals = _found_in(bind, naming)
+    places, refusals = _search_database(bind, naming)
     if not places:
-        raise _absent(naming, refusals, described(engine_of(bind)))
+        raise _no_store_error(naming, refusals, display_name(engine_of(bind)))
     return places
 
 
-def _found_in(bind: Bind, naming: Naming | None) -> tuple[list[Place], list[FormatError]]:
+def _search_database(bind: Bind, naming: Naming | None) -> tuple[list[StoreLocation], list[FormatError]]:
     """Return the stores in a database. If there are none, also return why the database is not a native store."""
-    target = described(engine_of(bind))
+    target = display_name(engine_of(bind))
     refusals: list[FormatError] = []
-    with translated(target), reading(bind) as connection:
+    with translating_errors(target), reading(bind) as connection:
         for each in [naming] if naming is not None else [*_mounted(connection, target), NATIVE]:
-            places = list(_there(bind, connection, each, refusals))
+            places = list(_stores_with_naming(bind, connection, each, refusals))
             if places:
                 return places, []
     return [], refusals
 
 
-def _there(bind: Bind, connection: Connection, naming: Naming, refusals: list[FormatError]) -> Iterator[Place]:
+def _stores_with_naming(
+    bind: Bind, connection: Connection, naming: Naming, refusals: list[FormatError]
+) -> Iterator[StoreLocation]:
     for store in FORMATS:
         try:
             state = inspect_store(connection, naming, store)
@@ -182,7 +186,7 @@ def _there(bind: Bind, connection: Connection, naming: Naming, refusals: list[Fo
             refusals.append(error)  # expected for two of the three stores, because a native file contains only one
         else:
             if state.exists and state.tables != {"meta"}:
-                yield Place(bind, naming, store)
+                yield StoreLocation(bind, naming, store)
 
 
 def mounted_in(target: Target) -> Naming | None:
@@ -192,8 +196,8 @@ def mounted_in(target: Target) -> Naming | None:
     for url in urls_at(target):
         engine = open_engine(url, read_only=True)
         try:
-            with translated(described(engine)), engine.connect() as connection:
-                return next(iter(_mounted(connection, described(engine))), None)
+            with translating_errors(display_name(engine)), engine.connect() as connection:
+                return next(iter(_mounted(connection, display_name(engine))), None)
         finally:
             engine.dispose()
     return None
@@ -211,7 +215,7 @@ def _mounted(connection: Connection, target: str) -> list[Naming]:
     return mounted
 
 
-def _absent(naming: Naming | None, refusals: list[FormatError], target: str) -> FormatError:
+def _no_store_error(naming: Naming | None, refusals: list[FormatError], target: str) -> FormatError:
     stem = os.path.splitext(os.path.basename(target))[0]
     for store, refusal in zip(FORMATS, refusals, strict=False):
         if store == stem and len(refusals) == len(FORMATS):

@@ -10,7 +10,7 @@ from sqlalchemy import URL, Engine, create_engine
 
 from qstore.aio.extra import asynchronous_extra
 from qstore.database.dialects import has_one_writer
-from qstore.database.errors import described, opened_path, read_only, translated
+from qstore.database.errors import display_name, is_read_only, opened_path, translating_errors
 from qstore.database.urls import Target, of_file
 from qstore.errors import BackendUnsupported, InvalidType
 from qstore.postgresql import engine as postgresql
@@ -122,9 +122,9 @@ def checkpoint(engine: Engine) -> Checkpoint:
         driver: Any = connection.connection.driver_connection
         if not has_one_writer(engine.dialect):
             raise BackendUnsupported(f"expected a SQLite engine, found {engine.name}, which needs no checkpoint() call")
-        if read_only(engine):
-            raise BackendUnsupported(f"{described(engine)}: expected a writable engine, found a read-only one")
-        with translated(described(engine)):
+        if is_read_only(engine):
+            raise BackendUnsupported(f"{display_name(engine)}: expected a writable engine, found a read-only one")
+        with translating_errors(display_name(engine)):
             busy, log_pages, done_pages = driver.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
     return Checkpoint(bool(busy), int(log_pages), int(done_pages))
 

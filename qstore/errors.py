@@ -52,7 +52,7 @@ def _rebuild(kind: type[QstoreError], args: tuple[Any, ...], data: dict[str, Any
     return error
 
 
-def shown(value: object) -> str:
+def short_repr(value: object) -> str:
     """Return the `repr` of a value for an error message, shortened if it is long."""
     try:
         written = repr(value)

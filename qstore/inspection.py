@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from sqlalchemy import ColumnClause, Connection, column, inspect, select, table
 from sqlalchemy.exc import NoSuchTableError
 
-from qstore.database.errors import described
+from qstore.database.errors import display_name
 from qstore.errors import FormatError
 from qstore.formats import FORMATS
 from qstore.naming import NATIVE, PREFIX, TURSO_INTERNAL, Names, Naming
@@ -142,7 +142,7 @@ class _Inspection:
         return self.names.naming.name(self.names.store, table).lower()
 
     def refusal(self, message: str, found: str) -> FormatError:
-        target = self.target or described(self.connection.engine)
+        target = self.target or display_name(self.connection.engine)
         return FormatError(message, found=found, supported=self.format.marker, target=target)
 
     def check_encoding(self) -> None:

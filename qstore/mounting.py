@@ -17,7 +17,7 @@ from qstore.aio.database import async_database_for
 from qstore.binding import Bind, database_for
 from qstore.clock import Clock
 from qstore.database.transaction import StoreContext
-from qstore.errors import InvalidInput, InvalidType, shown
+from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.formats import FORMATS, Format, Schema
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
@@ -172,7 +172,7 @@ def mount(
     naming = Naming(prefix, metadata.schema if schema is None else schema, metadata)
     wanted = (stores,) if isinstance(stores, str) else check_list("stores", stores, f"{', '.join(FORMATS)}")
     if not wanted or not all(isinstance(store, str) and store in FORMATS for store in wanted):
-        raise InvalidInput("stores", f"expected some of {', '.join(FORMATS)}, found {shown(stores)}")
+        raise InvalidInput("stores", f"expected some of {', '.join(FORMATS)}, found {short_repr(stores)}")
     mounts: dict[Naming, MountedStores] = metadata.info.setdefault("qstore_mounts", {})
     for other in mounts:
         if other != naming and str(other.prefix).lower() == prefix.lower():

@@ -9,7 +9,7 @@ from typing import Any
 
 from sqlalchemy import MetaData
 
-from qstore.errors import InvalidInput, InvalidType, shown
+from qstore.errors import InvalidInput, InvalidType, short_repr
 
 __all__ = ["NATIVE", "SERVER", "TURSO_INTERNAL", "Names", "Naming", "default_naming"]
 
@@ -42,7 +42,8 @@ class Naming:
                 raise InvalidType.of(name, value, "str")
             if not pattern.fullmatch(value):
                 raise InvalidInput(
-                    name, f"expected ASCII letters, digits and underscores ({pattern.pattern}), found {shown(value)}"
+                    name,
+                    f"expected ASCII letters, digits and underscores ({pattern.pattern}), found {short_repr(value)}",
                 )
 
     @property

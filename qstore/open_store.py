@@ -15,7 +15,7 @@ from qstore.aio.database import async_database_for, async_file_database
 from qstore.clock import Clock
 from qstore.database.cancellation import finish_if_cancelled, run_in_background
 from qstore.database.database import missing_tables_error
-from qstore.database.errors import described, translated
+from qstore.database.errors import display_name, translating_errors
 from qstore.database.transaction import StoreContext
 from qstore.engine import open_file
 from qstore.errors import FormatError
@@ -70,11 +70,11 @@ def _open_on_server(store: str, url: URL, *, create: bool) -> Engine:
 
 
 def _create_on_server(store: str, engine: Engine, *, create: bool) -> None:
-    with translated(described(engine)), connected(engine) as connection:
+    with translating_errors(display_name(engine)), connected(engine) as connection:
         state = inspect_store(connection, SERVER, store)
         if state.missing and not create:
             error = missing_tables_error(connection, StoreContext(SERVER, store, None))
-            raise error or _missing_store_error("no store", store, described(engine))
+            raise error or _missing_store_error("no store", store, display_name(engine))
     _upgrade_if_needed(engine, SERVER, store, state, create=create)
 
 

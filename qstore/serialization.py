@@ -12,7 +12,7 @@ from typing import Never, TypeVar, cast
 from pydantic import BaseModel, JsonValue, TypeAdapter, ValidationError
 from pydantic_core import PydanticSerializationError, from_json
 
-from qstore.errors import InvalidInput, InvalidType, UndecodablePayload, shown
+from qstore.errors import InvalidInput, InvalidType, UndecodablePayload, short_repr
 
 __all__ = ["as_text", "decode", "decode_json", "dump", "dump_json"]
 
@@ -173,7 +173,7 @@ def _check_json(field: str, value: object) -> None:
     elif isinstance(value, dict):
         for key, child in value.items():
             if not isinstance(key, str):
-                raise InvalidType(field, f"expected str keys, found {shown(key)} ({type(key).__qualname__})")
+                raise InvalidType(field, f"expected str keys, found {short_repr(key)} ({type(key).__qualname__})")
             _check_json(field, child)
     elif isinstance(value, (list, tuple)):
         for child in value:

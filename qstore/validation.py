@@ -10,7 +10,7 @@ from typing import Any, TypeVar, cast
 
 from pydantic import BaseModel, TypeAdapter
 
-from qstore.errors import InvalidInput, InvalidType, shown
+from qstore.errors import InvalidInput, InvalidType, short_repr
 
 __all__ = [
     "HIGHEST_INTEGER",
@@ -76,7 +76,7 @@ def check_choice(field: str, value: str, choices: Collection[str]) -> str:
     if not isinstance(value, str):
         raise InvalidType.of(field, value, expected)
     if value not in choices:
-        raise InvalidInput(field, f"expected {expected}, found {shown(value)}")
+        raise InvalidInput(field, f"expected {expected}, found {short_repr(value)}")
     return value
 
 
@@ -95,7 +95,7 @@ def check_int(field: str, value: int, *, at_least: int, at_most: int | None = No
         raise InvalidType.of(field, value, "int")
     if value < at_least or (at_most is not None and value > at_most):
         limits = f"at least {at_least:,}" if at_most is None else f"{at_least:,} to {at_most:,}"
-        raise InvalidInput(field, f"expected {limits}, found {shown(value)}")
+        raise InvalidInput(field, f"expected {limits}, found {short_repr(value)}")
     return int(value)
 
 
@@ -110,9 +110,9 @@ def seconds(field: str, duration: Seconds, *, above_zero: bool = False) -> float
     value = _number(field, duration)
     if value < 0 or (above_zero and value == 0):
         limit = "more than 0" if above_zero else "0 or more"
-        raise InvalidInput(field, f"expected {limit} seconds, found {shown(duration)}")
+        raise InvalidInput(field, f"expected {limit} seconds, found {short_repr(duration)}")
     if value > LONGEST:
-        raise InvalidInput(field, f"expected at most 100 years ({LONGEST:,} seconds), found {shown(duration)}")
+        raise InvalidInput(field, f"expected at most 100 years ({LONGEST:,} seconds), found {short_repr(duration)}")
     return float(value)
 
 
@@ -122,7 +122,7 @@ def ttl_milliseconds(field: str, ttl: Seconds) -> int:
         return ttl * 1000
     value = _number(field, ttl)
     if value < 0:
-        raise InvalidInput(field, f"expected 0 or more seconds, found {shown(ttl)}")
+        raise InvalidInput(field, f"expected 0 or more seconds, found {short_repr(ttl)}")
     if value > HIGHEST_INTEGER // 1000:
         return HIGHEST_INTEGER
     # Round to microseconds first: 4.035 * 1000 is 4035.0000000000005, which must not become 4036.
@@ -136,7 +136,7 @@ def _number(field: str, duration: Seconds) -> int | float:
     if isinstance(duration, bool) or not isinstance(duration, (int, float)):
         raise InvalidType.of(field, duration, "seconds (int or float) or a timedelta")
     if isinstance(duration, float) and not math.isfinite(duration):
-        raise InvalidInput(field, f"expected a finite number of seconds, found {shown(duration)}")
+        raise InvalidInput(field, f"expected a finite number of seconds, found {short_repr(duration)}")
     return duration
 
 
@@ -149,7 +149,9 @@ def adapter_for(event_type: type[T] | TypeAdapter[T]) -> TypeAdapter[T]:
     try:
         return _cached_adapter(cast(Any, event_type))
     except Exception as error:  # pydantic raises errors of every kind for what is no type
-        raise InvalidType("event_type", f"expected a type that pydantic knows, found {shown(event_type)}") from error
+        raise InvalidType(
+            "event_type", f"expected a type that pydantic knows, found {short_repr(event_type)}"
+        ) from error
 
 
 @lru_cache(maxsize=100)

@@ -14,7 +14,7 @@ from sqlalchemy.util import greenlet_spawn
 from qstore.aio.binds import sync_bind
 from qstore.aio.extra import asynchronous_extra
 from qstore.database.binds import WRITE
-from qstore.database.errors import described, translated
+from qstore.database.errors import display_name, translating_errors
 from qstore.errors import InvalidInput, InvalidType
 from qstore.sqlite.host_transaction import rolled_back_if_commit_fails, take_write_lock
 
@@ -106,13 +106,13 @@ def _begin(session: Session, *, lazy: bool) -> set[Connection]:
 
 
 def _lock(session: Any) -> None:
-    with translated("the session's database"):
+    with translating_errors("the session's database"):
         _lock_connection(session.connection(bind_arguments={"clause": WRITE}))
 
 
 def _lock_new_transaction(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     if not transaction.nested and _is_written(session, connection):
-        with translated(described(connection.engine)):
+        with translating_errors(display_name(connection.engine)):
             _lock_connection(connection)
 
 
@@ -135,7 +135,7 @@ def _commit(session: Session, connections: set[Connection]) -> None:
     session.flush()
     begun = [connection for connection in connections if not connection.closed]
     with ExitStack() as stack:
-        stack.enter_context(translated(" and ".join(sorted({described(each.engine) for each in begun}))))
+        stack.enter_context(translating_errors(" and ".join(sorted({display_name(each.engine) for each in begun}))))
         for connection in begun:
             stack.enter_context(rolled_back_if_commit_fails(connection))
         session.commit()

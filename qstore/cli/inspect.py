@@ -15,7 +15,18 @@ from rich.table import Table
 from sqlalchemy.exc import DBAPIError
 
 from qstore import View, open_view
-from qstore.cli.output import Json, Place, Prefix, Schema, console, naming_of, paste, print_json, rows_table, table
+from qstore.cli.output import (
+    Json,
+    Place,
+    Prefix,
+    Schema,
+    console,
+    naming_of,
+    print_json,
+    rows_table,
+    shell_commands,
+    table,
+)
 from qstore.database.errors import in_one_line
 from qstore.errors import QstoreError
 from qstore.explore.doctor import doctor as examine
@@ -28,7 +39,7 @@ FULL_WIDTH = 110
 """Width of a terminal, in characters, from which `stats` shows all its columns."""
 
 
-class What(StrEnum):
+class RowKind(StrEnum):
     """The kinds of rows that `peek` can show."""
 
     messages = "messages"
@@ -52,7 +63,7 @@ def _view(place: str, prefix: str | None, schema: str | None) -> Iterator[View]:
         with open_view(place, naming=naming_of(prefix, schema)) as view:
             yield view
     except DBAPIError as error:
-        command = paste("doctor PLACE", place, prefix, schema)
+        command = shell_commands("doctor PLACE", place, prefix, schema)
         raise QstoreError(f"{in_one_line(error)}. To find the cause, run: {command}") from error
 
 
@@ -78,7 +89,7 @@ def stats(place: Place, json: Json = False, prefix: Prefix = None, schema: Schem
 def _raise_errors(found: list[Summary], place: str, prefix: str | None, schema: str | None) -> None:
     """Raise an error if some of the stores cannot be read. Call this after the output for the other stores."""
     if errors := [each.error for each in found if each.error]:
-        command = paste("doctor PLACE", place, prefix, schema)
+        command = shell_commands("doctor PLACE", place, prefix, schema)
         raise QstoreError(f"{'; '.join(errors)}. To check all stores, run: {command}")
 
 
@@ -139,7 +150,7 @@ def _summary_table(found: list[Summary], width: int, before: list[Summary] | Non
 def peek(
     place: Place,
     what: Annotated[
-        What | None, typer.Argument(help="The kind of rows. By default, the first kind that exists.")
+        RowKind | None, typer.Argument(help="The kind of rows. By default, the first kind that exists.")
     ] = None,
     most: Annotated[int, typer.Option("-n", help="The maximum number of rows.", min=1)] = 10,
     prefix_of_keys: Annotated[str, typer.Option("--starting-with", help="Show only keys with this prefix.")] = "",
@@ -186,7 +197,7 @@ def explain(
         for subject, question in questions:
             found = view.explain(**question, min_priority=min_priority)
             states.append(found.state)
-            sentence, command = f"{subject}{found.sentence}", paste(found.command, place, prefix, schema)
+            sentence, command = f"{subject}{found.sentence}", shell_commands(found.command, place, prefix, schema)
             if json:
                 print_json({"state": found.state, "sentence": sentence, "command": command, **found.data})
             else:
@@ -219,7 +230,7 @@ def _explain_dead_letters(
     for store, count in counts.items():
         sentence = f"{store}: {count_dead_letters(count)}"
         show = f"dead-letters PLACE --store {store}"
-        command = paste(f"{show}\n{show} --redrive", place, prefix, schema)
+        command = shell_commands(f"{show}\n{show} --redrive", place, prefix, schema)
         if json:
             print_json(
                 {"state": "dead", "sentence": sentence, "command": command, "store": store, "dead_letters": count}
@@ -236,7 +247,7 @@ def doctor(place: Place, json: Json = False, prefix: Prefix = None, schema: Sche
     """
     findings = examine(place, naming=naming_of(prefix, schema))
     has_problems = any(each.severity == "problem" for each in findings)
-    commands = [paste(each.command, place, prefix, schema) for each in findings]
+    commands = [shell_commands(each.command, place, prefix, schema) for each in findings]
     if json:
         found = zip(findings, commands, strict=True)
         print_json([{**asdict(each), "command": command} for each, command in found])

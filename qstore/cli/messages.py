@@ -10,7 +10,7 @@ import typer
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository
 from qstore.cli.output import Json, Place, Prefix, Schema, open_repository, print_json
-from qstore.discovery import shown
+from qstore.discovery import display_target
 from qstore.errors import InvalidInput, UndecodablePayload
 
 __all__ = ["add_to"]
@@ -125,7 +125,7 @@ def purge(
     kind: Any = LocalKvRepository if expired else LocalQueueRepository
     with open_repository(kind, place, prefix, schema) as repository:
         if not (expired or yes):
-            typer.echo(f"Remove all messages of the queue in {shown(place)}? [y/N] ", nl=False, err=True)
+            typer.echo(f"Remove all messages of the queue in {display_target(place)}? [y/N] ", nl=False, err=True)
             if sys.stdin.readline().strip().lower() not in ("y", "yes"):
                 typer.echo("Nothing was removed.", err=True)
                 raise typer.Exit(1)

@@ -17,11 +17,11 @@ from qstore.cli.output import (
     console,
     naming_of,
     open_repository,
-    paste,
     print_json,
     rows_table,
+    shell_commands,
 )
-from qstore.discovery import shown
+from qstore.discovery import display_target
 from qstore.errors import InvalidInput
 from qstore.explore.explanation import escape
 
@@ -82,7 +82,7 @@ def dead_letters(
         chosen = {name: ids or (_first_ids(view, name, most) if most else None) for name in stores}
     if remove and not (ids or yes):
         which = f"the first {most:,}" if most else "all"
-        typer.echo(f"Delete {which} dead letters in {shown(place)}? [y/N] ", nl=False, err=True)
+        typer.echo(f"Delete {which} dead letters in {display_target(place)}? [y/N] ", nl=False, err=True)
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             typer.echo("Nothing was deleted.", err=True)
             raise typer.Exit(1)
@@ -139,7 +139,9 @@ def _change(
             elif why.state != "dead":
                 typer.echo(f"there is no message {id}", err=True)
             if why.state in ("dead", "behind"):
-                typer.echo("\n".join(filter(None, (sentence, paste(command, place, prefix, schema)))), err=not found)
+                typer.echo(
+                    "\n".join(filter(None, (sentence, shell_commands(command, place, prefix, schema)))), err=not found
+                )
     raise typer.Exit(0 if found else 1)
 
 

@@ -17,7 +17,7 @@ from rich.table import Table
 from sqlalchemy import URL
 
 from qstore.database.urls import Target, of_file
-from qstore.discovery import mounted_in, shown
+from qstore.discovery import display_target, mounted_in
 from qstore.engine import open_application
 from qstore.errors import FormatError, StoreBusy
 from qstore.explore.durations import format_duration
@@ -31,9 +31,9 @@ __all__ = [
     "Schema",
     "naming_of",
     "open_repository",
-    "paste",
     "print_json",
     "rows_table",
+    "shell_commands",
     "table",
 ]
 
@@ -98,23 +98,23 @@ def _explaining_locks(place: str, prefix: str | None, schema: str | None) -> Ite
     try:
         yield
     except StoreBusy as error:
-        command = paste("doctor PLACE", place, prefix, schema)
+        command = shell_commands("doctor PLACE", place, prefix, schema)
         raise StoreBusy(f"{error}. To find the process that holds the lock, run: {command}") from error
 
 
-def paste(command: str, place: str, prefix: str | None, schema: str | None) -> str:
+def shell_commands(command: str, place: str, prefix: str | None, schema: str | None) -> str:
     """Return `qstore` commands that the user can paste, from their arguments with PLACE. Never contains a password."""
     options = {"prefix": prefix, "schema": schema}
     given = "".join(f" --{name} {shlex.quote(value)}" for name, value in options.items() if value is not None)
-    return "\n".join(f"qstore {line.replace('PLACE', _paste_place(place), 1)}{given}" for line in command.splitlines())
+    return "\n".join(f"qstore {line.replace('PLACE', _shell_target(place), 1)}{given}" for line in command.splitlines())
 
 
-def _paste_place(place: str) -> str:
+def _shell_target(place: str) -> str:
     """Return a place for the shell. The URL of a server can contain a password, so prefer its environment variable."""
     if not place.startswith("postgres"):
         return shlex.quote(place)
     variables = (name for name, value in os.environ.items() if value == place and name.isidentifier())
-    return next((f'"${name}"' for name in variables), shlex.quote(shown(place)))
+    return next((f'"${name}"' for name in variables), shlex.quote(display_target(place)))
 
 
 def _target(place: str) -> Target:

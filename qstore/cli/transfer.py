@@ -13,7 +13,7 @@ from rich.progress import track
 
 from qstore import migrate, transfer
 from qstore.cli.output import Json, Place, Prefix, Schema, naming_of, print_json
-from qstore.discovery import stores_at
+from qstore.discovery import open_stores
 from qstore.errors import InvalidInput
 
 __all__ = ["add_to"]
@@ -52,7 +52,7 @@ def repair(place: Place, json: Json = False, prefix: Prefix = None, schema: Sche
     """Rebuild the side tables with which the stores find the next message. Print what was repaired."""
     naming = naming_of(prefix, schema)
     with ExitStack() as closing:
-        for found in stores_at(place, closing, read_only=False, field="target", naming=naming):
+        for found in open_stores(place, closing, read_only=False, field="target", naming=naming):
             done = migrate.repair(found.engine, naming=found.naming, stores=(found.store,))
             if json:
                 print_json({"store": found.store, "repaired": list(done)})

@@ -10,7 +10,7 @@ from typing import Any
 from sqlalchemy import ClauseElement, Connection, Engine, delete, table
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from qstore.database.errors import translated
+from qstore.database.errors import translating_errors
 from qstore.errors import InvalidType
 from qstore.postgresql.engine import connected
 
@@ -43,7 +43,7 @@ def engine_of(bind: Bind) -> Engine:
     if isinstance(bind, Connection):
         return bind.engine
     if isinstance(bind, (Session, scoped_session)):
-        with translated("the caller's database"):
+        with translating_errors("the caller's database"):
             return bind.connection().engine
     raise InvalidType.of("bind", bind, "a SQLAlchemy Engine, Connection or Session")
 

@@ -12,7 +12,7 @@ from typing import Never, TypeVar, TypeVarTuple
 from sqlalchemy import Connection, Engine
 from typing_extensions import override
 
-from qstore.database.errors import ERRORS, described, opened_path, read_only, translate, unsure
+from qstore.database.errors import ERRORS, display_name, is_commit_outcome_unknown, is_read_only, opened_path, translate
 from qstore.database.transaction import StoreContext, Transaction
 from qstore.database.watcher import Wait, WaitingCall, Watcher, release
 from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, StoreBusy
@@ -115,7 +115,7 @@ class EngineDatabase(Database):
         self._has_waited = False
 
     def __str__(self) -> str:
-        return described(self._engine)
+        return display_name(self._engine)
 
     @property
     @override
@@ -179,13 +179,13 @@ class EngineDatabase(Database):
     def raise_translated(self, error: Exception) -> Never:
         """Raise the qstore error for a database error. An unknown error is raised unchanged."""
         engine = self._engine
-        translated = translate(error, described(engine))
-        if translated is None and not unsure(error):  # a qstore error means that nothing was changed
+        translated = translate(error, display_name(engine))
+        if translated is None and not is_commit_outcome_unknown(error):  # a qstore error means that nothing was changed
             with suppress(QstoreError, *ERRORS), self._connect() as connection:
                 translated = missing_tables_error(connection, self.context)
         if translated is None:
             raise error
-        can_reconnect = engine.name == "postgresql" or (opened_path(engine) and not read_only(engine))
+        can_reconnect = engine.name == "postgresql" or (opened_path(engine) and not is_read_only(engine))
         if isinstance(translated, BackendUnsupported) and can_reconnect:
             # A connection stays read-only if the file or the server was read-only when it was opened, for example
             # because the name of the server led to a replica during a failover. The next call opens another one.
@@ -220,5 +220,5 @@ def missing_tables_error(connection: Connection, context: StoreContext) -> Qstor
         " naming=Naming(prefix), or use the object that mount() returned",
         found=found,
         supported=FORMATS[names.store].marker,
-        target=described(connection.engine),
+        target=display_name(connection.engine),
     )

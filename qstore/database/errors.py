@@ -18,22 +18,22 @@ __all__ = [
     "BUSY_TIMEOUT",
     "ERRORS",
     "SNAPSHOT_LOST",
-    "busy",
-    "conflict",
-    "described",
+    "display_name",
+    "file_replaced_error",
     "in_one_line",
-    "kept_out",
-    "looking",
-    "moved",
+    "is_busy",
+    "is_commit_outcome_unknown",
+    "is_conflict_error",
+    "is_read_only",
+    "lock_timeout_error",
     "nested_write_error",
     "opened_path",
-    "primary",
-    "read_only",
+    "primary_code",
     "sqlstate",
     "translate",
-    "translated",
-    "unreadable",
-    "unsure",
+    "translating_errors",
+    "translating_probe_errors",
+    "unreadable_file_error",
     "without_passwords",
 ]
 
@@ -46,7 +46,12 @@ SNAPSHOT_LOST = (
     " before you read (qstore.write_session or BEGIN IMMEDIATE) ({name})"
 )
 
-NO_ROOM = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_IOERR_TRUNCATE)
+DISK_FULL_CODES = (
+    sqlite3.SQLITE_FULL,
+    sqlite3.SQLITE_IOERR_WRITE,
+    sqlite3.SQLITE_IOERR_SHMSIZE,
+    sqlite3.SQLITE_IOERR_TRUNCATE,
+)
 """The result codes if a disk is full, or a limit of the file size is reached."""
 
 CONFLICTS = ("40001", "40P01")
@@ -57,7 +62,7 @@ ERRORS = (sqlite3.Error, SQLAlchemyError)
 
 
 @contextmanager
-def translated(target: str) -> Iterator[None]:
+def translating_errors(target: str) -> Iterator[None]:
     """Translate the database errors that are raised inside. Unknown errors are raised unchanged."""
     try:
         yield
@@ -74,8 +79,8 @@ def translate(error: BaseException, target: str) -> QstoreError | None:
     if isinstance(error, PoolTimeout):
         return StoreBusy(f"{target}: the connection pool timed out. Nothing was changed: repeat the call. {error}")
     if isinstance(error, sqlite3.Error):
-        return _of_sqlite(error, target)
-    return _of_server(error, target)
+        return _translate_sqlite(error, target)
+    return _translate_postgresql(error, target)
 
 
 def severity(error: BaseException) -> str | None:
@@ -93,12 +98,12 @@ def sqlstate(error: BaseException) -> str | None:
     return found
 
 
-def conflict(error: BaseException) -> bool:
+def is_conflict_error(error: BaseException) -> bool:
     """Whether PostgreSQL reported a deadlock or a serialization failure. The transaction can then be repeated."""
     return sqlstate(error) in CONFLICTS
 
 
-def _of_server(error: BaseException, target: str) -> QstoreError | None:
+def _translate_postgresql(error: BaseException, target: str) -> QstoreError | None:
     match state := sqlstate(error):
         case "40001" | "40P01" | "55P03":
             return StoreBusy(
@@ -125,26 +130,26 @@ def _of_server(error: BaseException, target: str) -> QstoreError | None:
             return None
 
 
-def _of_sqlite(error: sqlite3.Error, target: str) -> QstoreError | None:
+def _translate_sqlite(error: sqlite3.Error, target: str) -> QstoreError | None:
     code = getattr(error, "sqlite_errorcode", None)
     name = getattr(error, "sqlite_errorname", "")
-    match primary(error):
+    match primary_code(error):
         case None:
             return None
         case sqlite3.SQLITE_BUSY if code == sqlite3.SQLITE_BUSY_SNAPSHOT:
             return StoreBusy(SNAPSHOT_LOST.format(target=target, name=name))
         case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_LOCKED:
-            return kept_out(target, name)
+            return lock_timeout_error(target, name)
         # If the write-ahead log or its index cannot grow, SQLite reports an I/O error and not SQLITE_FULL.
-        case sqlite3.SQLITE_FULL | sqlite3.SQLITE_IOERR if code in NO_ROOM:
+        case sqlite3.SQLITE_FULL | sqlite3.SQLITE_IOERR if code in DISK_FULL_CODES:
             return StoreFull(
                 f"{target}: the disk is full, or the file has reached a size limit. Nothing was written: free some"
                 f" space and repeat the call ({name})"
             )
         case sqlite3.SQLITE_NOTADB | sqlite3.SQLITE_CORRUPT:
-            return unreadable(f"{error} ({name})", target)
+            return unreadable_file_error(f"{error} ({name})", target)
         case sqlite3.SQLITE_READONLY if code == sqlite3.SQLITE_READONLY_DBMOVED:
-            return moved(target)
+            return file_replaced_error(target)
         case sqlite3.SQLITE_READONLY if code == sqlite3.SQLITE_READONLY:
             return BackendUnsupported(f"{target}: expected a writable store, found a read-only one ({name})")
         case sqlite3.SQLITE_TOOBIG:
@@ -163,7 +168,7 @@ def _of_sqlite(error: sqlite3.Error, target: str) -> QstoreError | None:
             return None
 
 
-def unreadable(found: str, target: str) -> FormatError:
+def unreadable_file_error(found: str, target: str) -> FormatError:
     """Return the error for a file that SQLite cannot read."""
     return FormatError(
         "the file is not a readable SQLite database. If it was one, it is damaged: restore a backup, or save its rows"
@@ -175,7 +180,7 @@ def unreadable(found: str, target: str) -> FormatError:
 
 
 @contextmanager
-def looking(target: str) -> Iterator[None]:
+def translating_probe_errors(target: str) -> Iterator[None]:
     """Translate the errors of the first statements on a file, which are known to be correct.
 
     For a file in an unknown format, SQLite reports SQLITE_ERROR, as for a mistake in a statement. For a schema that is
@@ -184,14 +189,14 @@ def looking(target: str) -> Iterator[None]:
     try:
         yield
     except UnicodeDecodeError as error:  # the driver cannot decode SQLite's error message
-        raise unreadable(f"a schema that is not UTF-8: {error}", target) from error
+        raise unreadable_file_error(f"a schema that is not UTF-8: {error}", target) from error
     except sqlite3.Error as error:
-        if primary(error) not in (None, sqlite3.SQLITE_ERROR):
+        if primary_code(error) not in (None, sqlite3.SQLITE_ERROR):
             raise
-        raise unreadable(f"{error} ({getattr(error, 'sqlite_errorname', '')})", target) from error
+        raise unreadable_file_error(f"{error} ({getattr(error, 'sqlite_errorname', '')})", target) from error
 
 
-def kept_out(target: str, name: str = "SQLITE_BUSY") -> StoreBusy:
+def lock_timeout_error(target: str, name: str = "SQLITE_BUSY") -> StoreBusy:
     """Return the error for a write lock that did not become free in time."""
     return StoreBusy(
         f"{target}: another connection holds the write lock. Nothing was changed: repeat the call. If it is part of"
@@ -208,7 +213,7 @@ def nested_write_error(target: str) -> StoreBusy:
     )
 
 
-def moved(target: str) -> FormatError:
+def file_replaced_error(target: str) -> FormatError:
     """Return the error for a file that was emptied, deleted or replaced while it was open."""
     return FormatError(
         "the file was emptied, deleted or replaced while this engine had it open. Close the engine and open the store"
@@ -219,29 +224,29 @@ def moved(target: str) -> FormatError:
     )
 
 
-def busy(error: BaseException) -> bool:
+def is_busy(error: BaseException) -> bool:
     """Whether the error is SQLITE_BUSY: another connection has a lock."""
-    return isinstance(error, sqlite3.Error) and primary(error) == sqlite3.SQLITE_BUSY
+    return isinstance(error, sqlite3.Error) and primary_code(error) == sqlite3.SQLITE_BUSY
 
 
-def unsure(error: BaseException | None) -> bool:
+def is_commit_outcome_unknown(error: BaseException | None) -> bool:
     """Whether a commit that failed with this error may have taken effect, because data may have reached the disk."""
     if isinstance(error, DBAPIError):
-        return error.connection_invalidated or unsure(error.orig)
+        return error.connection_invalidated or is_commit_outcome_unknown(error.orig)
     return (
         isinstance(error, sqlite3.Error)
-        and primary(error) == sqlite3.SQLITE_IOERR
-        and getattr(error, "sqlite_errorcode", None) not in NO_ROOM
+        and primary_code(error) == sqlite3.SQLITE_IOERR
+        and getattr(error, "sqlite_errorcode", None) not in DISK_FULL_CODES
     )
 
 
-def primary(error: sqlite3.Error) -> int | None:
+def primary_code(error: sqlite3.Error) -> int | None:
     """Return SQLite's primary result code. None if the driver itself raised the error."""
     code: int | None = getattr(error, "sqlite_errorcode", None)
     return None if code is None else code & 0xFF
 
 
-def read_only(engine: Engine) -> bool:
+def is_read_only(engine: Engine) -> bool:
     """Whether the engine was opened with `read_only=True`."""
     file: Any = engine.get_execution_options().get("qstore_file")
     return file is not None and file.read_only
@@ -259,7 +264,7 @@ def opened_path(engine: Engine) -> str | None:
     return None if file is None else str(file.path)
 
 
-def described(engine: Engine) -> str:
+def display_name(engine: Engine) -> str:
     """Return the name of a database for messages: the path of the file, or the URL without passwords."""
     return opened_path(engine) or without_passwords(engine.url)
 

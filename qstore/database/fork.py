@@ -12,10 +12,10 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Engine, Pool, event
 
-__all__ = ["Sockets", "renewed_in_children", "socket_fd"]
+__all__ = ["Sockets", "renew_pool_after_fork", "socket_fd"]
 
 
-def renewed_in_children(
+def renew_pool_after_fork(
     engine: Engine,
     *,
     before: Callable[[Engine], None] = lambda _: None,
@@ -39,7 +39,7 @@ class Sockets:
         self._connections: WeakSet[Any] = WeakSet()
         event.listen(pool, "connect", self._connected)
 
-    def let_go(self) -> None:
+    def close_in_child(self) -> None:
         """Close the sockets in the child, without a message to the server.
 
         Each file descriptor then refers to /dev/null, so that the driver finds a dead connection.
@@ -62,7 +62,7 @@ def socket_fd(connection: Any) -> int:
     return int(connection._transport.get_extra_info("socket").fileno())
 
 
-class _Children:
+class _ForkHooks:
     def __init__(self) -> None:
         self._engines: WeakKeyDictionary[Engine, tuple[Callable[[Engine], None], Callable[[], None]]]
         self._engines = WeakKeyDictionary()
@@ -87,4 +87,4 @@ class _Children:
             engine.dispose(close=False)
 
 
-_children = _Children()
+_children = _ForkHooks()

@@ -6,7 +6,7 @@ import logging
 
 from sqlalchemy import Connection
 
-from qstore.database.errors import described
+from qstore.database.errors import display_name
 from qstore.formats import FORMATS
 from qstore.inspection import inspect_store
 from qstore.naming import Naming
@@ -65,6 +65,6 @@ def count_differences(connection: Connection, naming: Naming, store: str) -> str
 def _rebuild(connection: Connection, naming: Naming, store: str) -> None:
     """Fill the side tables and added columns from the messages. This reads all messages."""
     if statements := FORMATS[store].schemas[connection.dialect.name].backfill:
-        _log.info("%s: filling the side tables of the %s", described(connection.engine), store)
+        _log.info("%s: filling the side tables of the %s", display_name(connection.engine), store)
     for statement in statements:
         connection.exec_driver_sql(naming.of(store).render(statement))

@@ -13,7 +13,7 @@ from sqlalchemy import Connection, CursorResult, Delete, Dialect, Engine, delete
 from typing_extensions import override
 
 from qstore.clock import Clock
-from qstore.errors import FormatError, InvalidInput, InvalidType, shown
+from qstore.errors import FormatError, InvalidInput, InvalidType, short_repr
 from qstore.formats import FORMATS, Format
 from qstore.naming import Naming
 from qstore.sql import Statement, sql_texts
@@ -75,7 +75,7 @@ class StoreContext:
         """Return the time of the caller's clock. InvalidInput if it returns something else than epoch seconds."""
         now = cast(Clock, self.clock)()
         if not isinstance(now, (int, float)) or not abs(now) <= LATEST:
-            raise InvalidInput("clock", f"expected it to return epoch seconds, found {shown(now)}")
+            raise InvalidInput("clock", f"expected it to return epoch seconds, found {short_repr(now)}")
         return now
 
 

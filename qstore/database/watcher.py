@@ -275,7 +275,7 @@ def _wake(calls: list[WaitingCall], count: int) -> bool:
 _watchers: WeakSet[Watcher] = WeakSet()
 
 
-def _each(method: Callable[[Watcher], None]) -> None:
+def _for_each_watcher(method: Callable[[Watcher], None]) -> None:
     for watcher in list(_watchers):
         method(watcher)
 
@@ -286,10 +286,10 @@ def _register_at_fork_and_exit() -> None:
 
     Before 3.14, Python ends threads that still run at its exit. If such a thread is in a greenlet, the process crashes.
     """
-    atexit.register(_each, Watcher.stop)
+    atexit.register(_for_each_watcher, Watcher.stop)
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(
-            before=lambda: _each(Watcher.stop),
-            after_in_parent=lambda: _each(Watcher.resume),
-            after_in_child=lambda: _each(Watcher.reset),
+            before=lambda: _for_each_watcher(Watcher.stop),
+            after_in_parent=lambda: _for_each_watcher(Watcher.resume),
+            after_in_child=lambda: _for_each_watcher(Watcher.reset),
         )

@@ -17,9 +17,9 @@ from qstore import migrate
 from qstore.binding import in_memory
 from qstore.database.binds import Bind, engine_of, reading, without_sessionmaker
 from qstore.database.dialects import has_one_writer
-from qstore.database.errors import described, in_one_line
+from qstore.database.errors import display_name, in_one_line
 from qstore.database.urls import Target, of_file
-from qstore.discovery import Place, shown
+from qstore.discovery import StoreLocation, display_target
 from qstore.errors import InvalidInput, QstoreError, StoreBusy
 from qstore.explore import engine as viewing
 from qstore.explore import server, sqlite
@@ -79,13 +79,13 @@ def doctor(target: Target | Bind, *, naming: Naming | None = None) -> list[Findi
     if isinstance(target, sessionmaker):
         target = without_sessionmaker(target)
     if isinstance(target, Engine) and in_memory(target):
-        return [Finding(described(target), "memory", sqlite.IN_MEMORY)]
+        return [Finding(display_name(target), "memory", sqlite.IN_MEMORY)]
     try:
         view = open_view(target, naming=naming)
     except (QstoreError, SQLAlchemyError) as error:
         if isinstance(error, InvalidInput):
             raise
-        place = shown(target) if isinstance(target, PLACES) else described(engine_of(target))
+        place = display_target(target) if isinstance(target, PLACES) else display_name(engine_of(target))
         reason = str(error) if isinstance(error, QstoreError) else in_one_line(error)
         holders = _find_lock_holders(target) if isinstance(error, StoreBusy) else ()
         return [
@@ -126,11 +126,11 @@ def _findings(view: View, *, own: bool) -> Iterator[Finding]:
                 checked.add(engine)
                 one_writer = has_one_writer(engine.dialect)
                 checks = sqlite.checks(engine, own=own) if one_writer else server.checks()
-                yield from _run_checks(described(engine), place.bind, checks)
+                yield from _run_checks(display_name(engine), place.bind, checks)
             yield from _check_store(view, store)
         except (QstoreError, SQLAlchemyError) as error:
             reason = str(error) if isinstance(error, QstoreError) else in_one_line(error)
-            yield Finding(str(place), "cannot be read", reason.removeprefix(f"{described(engine)}: "))
+            yield Finding(str(place), "cannot be read", reason.removeprefix(f"{display_name(engine)}: "))
     yield from _find_lost_stores(view)
 
 
@@ -151,7 +151,7 @@ def _find_lost_stores(view: View) -> Iterator[Finding]:
         store = revision.partition(".")[0]
         if store not in view.stores:
             for sentence in migrate.check(place.bind, naming=place.naming, stores=(store,)):
-                yield Finding(described(place.engine), "not whole", sentence, "migrate upgrade PLACE")
+                yield Finding(display_name(place.engine), "not whole", sentence, "migrate upgrade PLACE")
 
 
 def _check_store(view: View, store: str) -> Iterator[Finding]:
@@ -173,7 +173,7 @@ def _check_store(view: View, store: str) -> Iterator[Finding]:
     yield from (Finding(str(place), kind, sentence, command) for kind, sentence, command in found)
 
 
-def _is_new_to_qstore(place: Place) -> bool:
+def _is_new_to_qstore(place: StoreLocation) -> bool:
     """Whether another program created this file, and qstore has not added its side tables yet."""
     state = place.state()
     side_tables = FORMATS[place.store].schemas[place.engine.name].extra_columns.keys() - {DEAD_LETTERS}
@@ -181,7 +181,7 @@ def _is_new_to_qstore(place: Place) -> bool:
     return place.naming.native and state.revision is None and not state.missing and is_plain
 
 
-def _check_ids(place: Place) -> Iterator[tuple[str, str, str]]:
+def _check_ids(place: StoreLocation) -> Iterator[tuple[str, str, str]]:
     if has_one_writer(place.engine.dialect) or not place.has_dead_letters():
         return
     with place.reading() as connection:

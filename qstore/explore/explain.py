@@ -140,14 +140,14 @@ def _describe_group(state: str, data: Mapping[str, Any], min_priority: int) -> s
         case "in flight":
             return (
                 f"has a message in flight: {data['holder']!r} has a lease on message {data['held']} until"
-                f" {time_until(data['until'], now)}.{_behind(data)}"
+                f" {time_until(data['until'], now)}.{_describe_waiting(data)}"
                 f" If {data['holder']!r} no longer runs, release message {data['held']}."
                 f" If you release it while {data['holder']!r} still runs, the message may be handled twice."
             )
         case "delayed":
             return (
                 f"is delayed: message {data['held']} cannot be claimed until {time_until(data['until'], now)}, and the"
-                f" whole group waits for it.{_behind(data)} To deliver it now, release it."
+                f" whole group waits for it.{_describe_waiting(data)} To deliver it now, release it."
             )
         case "stuck":
             return (
@@ -166,10 +166,10 @@ def _describe_group(state: str, data: Mapping[str, Any], min_priority: int) -> s
         turn = f"is ready, and {data['ahead']:,} {'group comes' if data['ahead'] == 1 else 'groups come'} before it"
     else:
         turn = "is next in rotation"
-    return f"{turn}: the worker that claims it gets message {data['next']}.{again}{_behind(data)}"
+    return f"{turn}: the worker that claims it gets message {data['next']}.{again}{_describe_waiting(data)}"
 
 
-def _behind(data: Mapping[str, Any]) -> str:
+def _describe_waiting(data: Mapping[str, Any]) -> str:
     waiting = data["messages"] - 1
     return f" {count_messages(waiting)} {'waits' if waiting == 1 else 'wait'} behind it." if waiting else ""
 

@@ -100,5 +100,5 @@ def fetch_row(reader: Reader, statement: Statement, **binds: object) -> tuple[fl
     with place.reading() as connection:
         now = reader.now(connection)
         clause = statement.clause(place.naming.of(place.store))
-        row = connection.execute(clause, {**binds, "now": reader.counted(now)})
+        row = connection.execute(clause, {**binds, "now": reader.to_store_time(now)})
         return now, row.one_or_none()

@@ -8,7 +8,7 @@ from importlib.util import find_spec
 from itertools import chain, islice, repeat
 from typing import Any, Literal, Protocol
 
-from qstore.errors import BackendUnsupported, InvalidInput, shown
+from qstore.errors import BackendUnsupported, InvalidInput, short_repr
 from qstore.explore.columns import Column, expanded, plain, transposed
 from qstore.explore.pages import PAGE, Payload, columns_of, pages_of
 from qstore.explore.reading import Reader
@@ -82,14 +82,14 @@ def check(payload: Payload | None, chunk: int | None, *, of_bytes: bool = False)
     """Raise InvalidInput if `payload` or `chunk` has a wrong value."""
     known = ("bytes", "text", "json") if of_bytes else ("text", "json")
     if payload is not None and payload not in known:
-        raise InvalidInput("payload", f"expected None, {' or '.join(map(repr, known))}, found {shown(payload)}")
+        raise InvalidInput("payload", f"expected None, {' or '.join(map(repr, known))}, found {short_repr(payload)}")
     if chunk is not None:
         check_int("chunk", chunk, at_least=1)
 
 
 def _writer(library: Library | None) -> Writer:
     if library not in (None, *LIBRARIES):
-        raise InvalidInput("library", f"expected {' or '.join(map(repr, LIBRARIES))}, found {shown(library)}")
+        raise InvalidInput("library", f"expected {' or '.join(map(repr, LIBRARIES))}, found {short_repr(library)}")
     for name in LIBRARIES if library is None else (library,):
         if find_spec(name) is not None:
             writer: Writer = import_module(f"qstore.explore.with_{name}")

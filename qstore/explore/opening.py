@@ -13,7 +13,7 @@ from qstore.aio.binds import is_async
 from qstore.clock import Clock
 from qstore.database.binds import Bind, without_sessionmaker
 from qstore.database.urls import Target
-from qstore.discovery import Place, places_in, shown, urls_at
+from qstore.discovery import StoreLocation, display_target, find_stores, urls_at
 from qstore.errors import FormatError, InvalidType, QstoreError
 from qstore.explore import engine as viewing
 from qstore.explore.pages import temporary_views
@@ -48,7 +48,7 @@ def open_view(
     if isinstance(target, sessionmaker):
         target = without_sessionmaker(target)
     if isinstance(target, (Engine, Connection, Session, scoped_session)):
-        return View(places_in(target, naming), clock=clock)
+        return View(find_stores(target, naming), clock=clock)
     return _opened(target, naming, clock, immutable=immutable)
 
 
@@ -59,22 +59,22 @@ def _opened(target: Target, naming: Naming | None, clock: Clock | None, *, immut
             "there is no store",
             found="no file",
             supported=", ".join(f"{store}.sqlite" for store in FORMATS),
-            target=shown(target),
+            target=display_target(target),
         )
     engines = tuple(viewing.create(url, immutable=immutable) for url in urls)
-    places: list[Place] = []
+    places: list[StoreLocation] = []
     errors: list[Exception] = []
     with ExitStack() as closing:
         for engine in engines:
             closing.callback(engine.dispose)
         for url, engine in zip(urls, engines, strict=True):
             try:
-                places += places_in(engine, naming)
+                places += find_stores(engine, naming)
             except (QstoreError, SQLAlchemyError) as error:
                 errors.append(error)
                 # In a directory, each file has the name of its store. The view's calls for this store will fail.
                 store, _ = os.path.splitext(os.path.basename(url.database or ""))
-                places.append(Place(engine, naming or NATIVE, store))
+                places.append(StoreLocation(engine, naming or NATIVE, store))
         if len(errors) == len(engines):
             raise errors[0]
         closing.pop_all()

@@ -43,7 +43,7 @@ class _Kind:
     """The order, if it is not that of the key. Then all rows are read at once."""
 
 
-def _left(column: str, per_second: int, when: str) -> str:
+def _time_left(column: str, per_second: int, when: str) -> str:
     return f"CASE WHEN {when} THEN {between(NOW, microseconds(column, per_second))} END"
 
 
@@ -68,7 +68,7 @@ KINDS = {
             Column("event", "payload"),
             Column("locked_by", "text"),
             Column("lock_expiry", "instant", microseconds("lock_expiry", 1)),
-            Column("lease_left", "duration", _left("lock_expiry", 1, _HELD)),
+            Column("lease_left", "duration", _time_left("lock_expiry", 1, _HELD)),
         ),
     ),
     "groups": _Kind(
@@ -107,7 +107,7 @@ KINDS = {
             ),
             Column("locked_by", "text"),
             Column("lock_expiry", "instant", microseconds("lock_expiry", 1)),
-            Column("lease_left", "duration", _left("lock_expiry", 1, "lock_expiry IS NOT NULL")),
+            Column("lease_left", "duration", _time_left("lock_expiry", 1, "lock_expiry IS NOT NULL")),
         ),
         # The groups that have been blocked longest come first, and those without messages last.
         order="CASE WHEN state IN ('orphaned', 'stuck') THEN 0 WHEN state IN ('in flight', 'delayed') THEN 1"
@@ -125,7 +125,7 @@ KINDS = {
             Column("enqueued_at", "instant", microseconds("enqueued_at", 1000)),
             Column("age", "duration", _age("enqueued_at", 1000)),
             Column("visible_at", "instant", microseconds("visible_at", 1000)),
-            Column("lease_left", "duration", _left("visible_at", 1000, "visible_at > :now")),
+            Column("lease_left", "duration", _time_left("visible_at", 1000, "visible_at > :now")),
             Column("attempt", "integer"),
             Column("receipt_handle", "text"),
         ),
@@ -168,7 +168,7 @@ KINDS = {
             Column("size", "integer", "length(value)"),
             Column("value", "payload"),
             Column("expires_at", "instant", microseconds("expires_at", 1000)),
-            Column("ttl_left", "duration", _left("expires_at", 1000, "expires_at IS NOT NULL")),
+            Column("ttl_left", "duration", _time_left("expires_at", 1000, "expires_at IS NOT NULL")),
         ),
     ),
 }
@@ -258,7 +258,7 @@ def _page(
         result = connection.execute(
             query.clause(reader.place.naming.of(wanted.store)),
             {
-                "now": reader.counted(now),
+                "now": reader.to_store_time(now),
                 "now_microseconds": int(now * 1_000_000),
                 "prefix": within.prefix,
                 "end": within.end,

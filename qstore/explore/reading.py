@@ -9,7 +9,7 @@ from sqlalchemy import Connection
 
 from qstore.clock import Clock, milliseconds
 from qstore.database.dialects import has_one_writer
-from qstore.discovery import Place
+from qstore.discovery import StoreLocation
 
 __all__ = ["Reader"]
 
@@ -18,7 +18,7 @@ __all__ = ["Reader"]
 class Reader:
     """A store that a view reads, and an optional clock for tests."""
 
-    place: Place
+    place: StoreLocation
     clock: Clock | None = field(default=None, repr=False)
 
     def now(self, connection: Connection) -> float:
@@ -29,6 +29,6 @@ class Reader:
             return time.time()
         return float(connection.exec_driver_sql("SELECT date_part('epoch', clock_timestamp())").scalar_one())
 
-    def counted(self, now: float) -> float:
+    def to_store_time(self, now: float) -> float:
         """Convert a time to the unit of the store: seconds in the transport, whole milliseconds in the others."""
         return now if self.place.store == "transport" else milliseconds(now)

@@ -66,14 +66,14 @@ def checks(engine: Engine, *, own: bool) -> Iterator[tuple[str, Check]]:
     yield "not in WAL", _journal
     yield "network", lambda _: _network(path)
     yield "full disk", lambda _: _full_disk(path)
-    yield "pinned log", lambda _: _pinned(path, engine)
+    yield "pinned log", lambda _: _blocked_checkpoint(path, engine)
     if on_turso(engine.url):
         yield "unreadable", _texts
     else:
         yield "SQLite bug", _wal_reset_bug
     if own:
         yield "no busy timeout", _busy_timeout
-        yield "deferred", lambda _: _deferred(engine)
+        yield "deferred", lambda _: _deferred_begin(engine)
 
 
 def _version() -> Iterator[str]:
@@ -186,7 +186,7 @@ def _texts(connection: Connection) -> Iterator[str]:
                 )
 
 
-def _pinned(path: str, engine: Engine) -> Iterator[str]:
+def _blocked_checkpoint(path: str, engine: Engine) -> Iterator[str]:
     size = log_size(engine)
     if size < LARGE_LOG:
         return
@@ -244,7 +244,7 @@ def _busy_timeout(connection: Connection) -> Iterator[str]:
         )
 
 
-def _deferred(engine: Engine) -> Iterator[str]:
+def _deferred_begin(engine: Engine) -> Iterator[str]:
     """Check with which statement the engine begins a transaction. This uses a connection of its own."""
     with engine.connect() as connection:
         driver = connection.connection.driver_connection

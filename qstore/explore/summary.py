@@ -11,8 +11,8 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
 
 from qstore.database.dialects import has_one_writer
-from qstore.database.errors import described, in_one_line
-from qstore.discovery import Place
+from qstore.database.errors import display_name, in_one_line
+from qstore.discovery import StoreLocation
 from qstore.engine import log_size
 from qstore.errors import QstoreError
 from qstore.explore import states
@@ -100,7 +100,7 @@ def summarise_each(readers: Iterable[Reader]) -> list[Summary]:
             found.append(summarise(reader))
         except (QstoreError, SQLAlchemyError) as error:
             errors.append(error)
-            store, target = reader.place.store, described(reader.place.engine)
+            store, target = reader.place.store, display_name(reader.place.engine)
             reason = str(error) if isinstance(error, QstoreError) else f"{target}: {in_one_line(error)}"
             found.append(Summary(store, target, FORMATS[store].marker, error=reason))
     if errors and len(errors) == len(found):
@@ -115,7 +115,7 @@ def summarise(reader: Reader) -> Summary:
     with place.reading() as connection:
         now = reader.now(connection)
         names = place.naming.of(place.store)
-        rows = connection.execute(_COUNTS[place.store].clause(names), {"now": reader.counted(now)}).all()
+        rows = connection.execute(_COUNTS[place.store].clause(names), {"now": reader.to_store_time(now)}).all()
         file, log = _sizes(connection, reader)
     counts = {state: count for state, count, *_ in rows}
     if place.store == "transport" and "ready" in counts:
@@ -128,7 +128,7 @@ def summarise(reader: Reader) -> Summary:
     starts = [float(oldest) for _, _, oldest, *_ in rows if oldest is not None]
     return Summary(
         store=place.store,
-        target=described(place.engine),
+        target=display_name(place.engine),
         format=FORMATS[place.store].marker,
         revision=revision,
         rows=sum(counts.values()),
@@ -140,7 +140,7 @@ def summarise(reader: Reader) -> Summary:
     )
 
 
-def _count_dead_letters(place: Place) -> int:
+def _count_dead_letters(place: StoreLocation) -> int:
     with place.reading() as connection:
         clause = _DEAD_LETTERS.clause(place.naming.of(place.store))
         return int(connection.execute(clause).scalar_one())

@@ -10,9 +10,9 @@ from sqlalchemy import Engine, MetaData
 
 from qstore import models
 from qstore.clock import Clock
-from qstore.database.errors import described
-from qstore.discovery import Place
-from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, shown
+from qstore.database.errors import display_name
+from qstore.discovery import StoreLocation
+from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, short_repr
 from qstore.explore import frames
 from qstore.explore.explain import explain_group, explain_key, explain_message
 from qstore.explore.explain_queued import explain_queued
@@ -49,7 +49,9 @@ class View:
     sees the data that is committed at that time.
     """
 
-    def __init__(self, places: list[Place], *, clock: Clock | None = None, owned: tuple[Engine, ...] = ()) -> None:
+    def __init__(
+        self, places: list[StoreLocation], *, clock: Clock | None = None, owned: tuple[Engine, ...] = ()
+    ) -> None:
         self._readers = {place.store: Reader(place, clock) for place in places}
         self._owned = owned
         self._is_closed = False
@@ -158,11 +160,13 @@ class View:
             raise InvalidInput("prefix", f"expected none for {kind}, because only keys have one, found {prefix!r}")
         if after is not None:
             if kind in ("groups", "keys"):
-                raise InvalidInput("after", f"expected None for {kind}, which have no numbers, found {shown(after)}")
+                raise InvalidInput(
+                    "after", f"expected None for {kind}, which have no numbers, found {short_repr(after)}"
+                )
             check_int("after", after, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
         return frames.records(kind, self._reader(STORES[kind]), check_int("most", most, at_least=1), prefix, after)
 
-    def place(self, store: str) -> Place:
+    def place(self, store: str) -> StoreLocation:
         """Return the bind and the table names of a store. FormatError if this view does not contain the store."""
         return self._reader(store).place
 
@@ -247,7 +251,7 @@ class View:
 
     @property
     def _target(self) -> str:
-        targets = {described(engine) for engine in self.engines.values()}
+        targets = {display_name(engine) for engine in self.engines.values()}
         return targets.pop() if len(targets) == 1 else os.path.commonpath(targets)
 
     def _reader(self, store: str) -> Reader:

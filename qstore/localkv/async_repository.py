@@ -10,7 +10,7 @@ from qstore.aio.database import open_database
 from qstore.clock import Clock
 from qstore.database.urls import FileBackend, Target, of_store
 from qstore.localkv.records import ScanPage
-from qstore.localkv.repository import LocalKvRepository, Value, readable
+from qstore.localkv.repository import LocalKvRepository, Value, decode_keys
 from qstore.naming import Naming
 from qstore.open_store import open_async
 from qstore.repository import AsyncRepository, Opening
@@ -112,6 +112,6 @@ class AsyncLocalKvRepository(AsyncRepository):
     async def _walk(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
         part = await self._run(self._sync._next_part, prefix, [])
         while part:
-            for item in readable(part):
+            for item in decode_keys(part):
                 yield item
             part = await self._run(self._sync._next_part, prefix, part)

@@ -10,7 +10,7 @@ from qstore.binding import Bind
 from qstore.clock import Clock
 from qstore.database.transaction import Transaction
 from qstore.database.urls import FileBackend, Target, of_store
-from qstore.errors import InvalidInput, InvalidType, PayloadTooLarge, shown
+from qstore.errors import InvalidInput, InvalidType, PayloadTooLarge, short_repr
 from qstore.localkv import postgresql, sqlite
 from qstore.localkv.interface import Items, LocalKvOperations
 from qstore.localkv.records import ScanPage
@@ -20,7 +20,7 @@ from qstore.repository import Repository, close_with
 from qstore.sqlite.file import Durability
 from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_list, check_text, ttl_milliseconds
 
-__all__ = ["LocalKvRepository", "Value", "readable"]
+__all__ = ["LocalKvRepository", "Value", "decode_keys"]
 
 LONGEST_KEY = 512
 """Bytes of UTF-8."""
@@ -172,14 +172,14 @@ class LocalKvRepository(Repository[LocalKvOperations]):
 
     def _page(self, tx: Transaction, prefix: str, offset: int, limit: int | None) -> ScanPage:
         if limit is None:
-            return ScanPage(readable(self._operations.scan(tx, prefix, offset, EVERYTHING)), None)
+            return ScanPage(decode_keys(self._operations.scan(tx, prefix, offset, EVERYTHING)), None)
         items = self._operations.scan(tx, prefix, offset, limit + 1)
-        return ScanPage(readable(items[:limit]), str(offset + limit) if len(items) > limit else None)
+        return ScanPage(decode_keys(items[:limit]), str(offset + limit) if len(items) > limit else None)
 
     def _walk(self, prefix: str) -> Iterator[tuple[str, bytes]]:
         part = self._next_part(prefix, [])
         while part:
-            yield from readable(part)
+            yield from decode_keys(part)
             part = self._next_part(prefix, part)
 
     def _next_part(self, prefix: str, last: Items) -> Items:
@@ -219,10 +219,10 @@ class LocalKvRepository(Repository[LocalKvOperations]):
 
 def _check_portable(field: str, key: str) -> None:
     if not _PORTABLE_KEY.fullmatch(key):
-        raise InvalidInput(field, f"expected only a-z A-Z 0-9 - _ : . (portable=True), found {shown(key)}")
+        raise InvalidInput(field, f"expected only a-z A-Z 0-9 - _ : . (portable=True), found {short_repr(key)}")
 
 
-def readable(items: Items) -> list[tuple[str, bytes]]:
+def decode_keys(items: Items) -> list[tuple[str, bytes]]:
     """Decode the keys. Omit keys that are not UTF-8: other programs wrote them, and no qstore call can use them."""
     try:
         return [(key.decode(), value) for key, value in items]
@@ -241,6 +241,7 @@ def _offset(cursor: str | None) -> int:
         raise InvalidType.of("cursor", cursor, "str, the next_cursor of the previous page")
     if not _CURSOR.fullmatch(cursor) or len(cursor) > 1000:
         raise InvalidInput(
-            "cursor", f"expected the next_cursor of the previous page, which has only digits, found {shown(cursor)}"
+            "cursor",
+            f"expected the next_cursor of the previous page, which has only digits, found {short_repr(cursor)}",
         )
     return min(int(cursor), HIGHEST_INTEGER)

@@ -8,8 +8,8 @@ from qstore.sql import LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, Statement
 __all__ = [
     "ACK",
     "ACK_MANY",
-    "BURY",
     "COUNT_AVAILABLE",
+    "DEAD_LETTER",
     "DELETE",
     "DELETE_DEAD_LETTERS",
     "EXISTS",
@@ -164,7 +164,7 @@ RELEASE = Statement(f"""
 DELETE = Statement(f"DELETE FROM {{messages}} WHERE id = CAST(:id AS bigint) AND {LIMIT_LOCK_WAIT}")
 
 # If another program has copied a dead letter to the queue, its id is in use, and the new dead letter gets another one.
-BURY = Statement(f"""
+DEAD_LETTER = Statement(f"""
     WITH m AS (
       DELETE FROM {{messages}} WHERE id = CAST(:id AS bigint) AND receipt_handle = CAST(:receipt AS text)
              AND {LIMIT_LOCK_WAIT} RETURNING *)

@@ -75,11 +75,11 @@ class LocalQueueRepository(Repository[LocalQueueOperations]):
         `payload`: text, a value that JSON supports, or a pydantic model. PayloadTooLarge if it takes more than 65,536
         bytes. `delay`: seconds after which the message can be received.
         """
-        return self._database.write(self._operations.send, *_stored(payload), _milliseconds("delay", delay))
+        return self._database.write(self._operations.send, *_encode_payload(payload), _milliseconds("delay", delay))
 
     def send_many(self, payloads: Iterable[Payload], *, delay: Seconds = 0) -> list[int]:
         """Add messages in order, in one transaction. Returns their ids."""
-        checked = [_stored(payload) for payload in check_list("payloads", payloads, "payloads")]
+        checked = [_encode_payload(payload) for payload in check_list("payloads", payloads, "payloads")]
         return self._database.write(self._operations.send_many, checked, _milliseconds("delay", delay))
 
     def receive(
@@ -187,7 +187,7 @@ class LocalQueueRepository(Repository[LocalQueueOperations]):
         return self._database.write(self._operations.purge)
 
 
-def _stored(payload: Payload) -> tuple[str, str]:
+def _encode_payload(payload: Payload) -> tuple[str, str]:
     """Return the type and the text of a payload, as the store saves them."""
     if isinstance(payload, str):
         payload_type, data = "text", check_text("payload", payload, or_empty=True)

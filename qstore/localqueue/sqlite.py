@@ -123,7 +123,7 @@ def extend(tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
 def dead_letter(tx: Transaction, receipt: Receipt, reason: str) -> None:
     """Move a message to the dead letters, if it still has this receipt."""
     id, uuid = receipt
-    if not tx.change(statements.BURY, id=id, receipt=uuid, reason=reason, now=milliseconds(tx.now())):
+    if not tx.change(statements.DEAD_LETTER, id=id, receipt=uuid, reason=reason, now=milliseconds(tx.now())):
         _raise_if_stale(tx, id, "dead_letter")
     tx.change(statements.ACK, id=id, receipt=uuid)
     tx.change(statements.FORGET_GIVEN_BACK, id=id)

@@ -7,7 +7,7 @@ from qstore.sql import SCHEMA_VERSION, Statement
 __all__ = [
     "ACK",
     "ADVANCE_WATERMARK",
-    "BURY",
+    "DEAD_LETTER",
     "DELETE",
     "DELETE_DEAD_LETTERS",
     "DUE",
@@ -131,7 +131,7 @@ RELEASE = Statement("UPDATE {messages} SET visible_at = :now WHERE id = :id AND 
 DELETE = Statement("DELETE FROM {messages} WHERE id = :id")
 
 # If another program has copied a dead letter to the queue, its id is in use, and the new dead letter gets another one.
-BURY = Statement("""
+DEAD_LETTER = Statement("""
     INSERT INTO {dead_letters} (id, payload_type, payload_data, enqueued_at, attempts, reason, dead_at)
     SELECT iif(id IN (SELECT id FROM {dead_letters}), (SELECT max(id) + 1 FROM {dead_letters}), id),
         payload_type, payload_data, enqueued_at, attempt, :reason, :now

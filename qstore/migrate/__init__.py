@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Engine
 from qstore.aio.binds import AsyncBind
 from qstore.aio.database import run_sync
 from qstore.database.binds import Bind, engine_of, reading, without_sessionmaker
-from qstore.database.errors import described, opened_path, translated
+from qstore.database.errors import display_name, opened_path, translating_errors
 from qstore.database.schema import count_differences, create_missing, repair_store
 from qstore.errors import FormatError, InvalidInput, InvalidType
 from qstore.formats import FORMATS
@@ -53,7 +53,7 @@ def upgrade(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] |
     which qstore finds by its tables, or by the file's name (`localkv.sqlite`). FormatError if the database belongs to
     another application. Then nothing is changed.
     """
-    naming, chosen = _chosen(bind, naming, stores)
+    naming, chosen = _naming_and_stores(bind, naming, stores)
 
     def work(connection: Connection) -> None:
         states = {store: inspect_store(connection, naming, store) for store in chosen}
@@ -76,7 +76,7 @@ def downgrade(
     With `drop_data=True` these tables are dropped too. In an application's database and on a server, all tables are
     dropped: InvalidInput, and nothing is changed, if they contain rows and `drop_data` is False.
     """
-    naming, chosen = _chosen(bind, naming, stores)
+    naming, chosen = _naming_and_stores(bind, naming, stores)
     run_locked(bind, naming, chosen, lambda it: _runner().downgrade(it, naming, chosen, drop_data=drop_data))
 
 
@@ -101,7 +101,7 @@ def check(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | N
 
     This reads all messages, to compare the side tables with them.
     """
-    naming, chosen = _chosen(bind, naming, stores)
+    naming, chosen = _naming_and_stores(bind, naming, stores)
     return tuple(_read(bind, lambda it: (wrong for store in chosen for wrong in _faults(it, naming, store))))
 
 
@@ -110,7 +110,7 @@ def repair(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | 
 
     Returns one sentence for each change. Everything happens in one transaction.
     """
-    naming, chosen = _chosen(bind, naming, stores)
+    naming, chosen = _naming_and_stores(bind, naming, stores)
     return run_locked(
         bind, naming, chosen, lambda it: tuple(done for store in chosen for done in repair_store(it, naming, store))
     )
@@ -121,7 +121,7 @@ def stamp(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | N
 
     FormatError, and nothing is changed, if a table, index or trigger is missing.
     """
-    naming, chosen = _chosen(bind, naming, stores)
+    naming, chosen = _naming_and_stores(bind, naming, stores)
     run_locked(bind, naming, chosen, lambda it: _runner().stamp(it, naming, chosen))
 
 
@@ -132,7 +132,7 @@ def sql(dialect: str = "sqlite", *, naming: Naming | None = None, stores: Iterab
     native file, whose tables have no prefix.
     """
     check_choice("dialect", dialect, ("sqlite", "postgresql"))
-    chosen = _named(stores, _checked(naming, dialect))
+    chosen = _check_stores(stores, _check_naming(naming, dialect))
     if naming is None:
         naming = default_naming(dialect) if len(chosen) == 1 else SERVER
     if naming.native and len(chosen) != 1:
@@ -193,11 +193,11 @@ def _faults(connection: Connection, naming: Naming, store: str) -> Iterator[str]
         yield f"{store}: the version table contains the unknown revision {state.revision}"
 
 
-def _chosen(bind: Bind, naming: Naming | None, stores: Iterable[str] | None) -> tuple[Naming, Sequence[str]]:
+def _naming_and_stores(bind: Bind, naming: Naming | None, stores: Iterable[str] | None) -> tuple[Naming, Sequence[str]]:
     """The naming, and the stores that are meant."""
     naming = _naming(bind, naming)
     if stores is not None or not naming.native:
-        return _translated(bind, naming), _named(stores, naming)
+        return _translated(bind, naming), _check_stores(stores, naming)
     engine = engine_of(bind)
     path = opened_path(engine) or engine.url.database or ""
     store = store_in_file(path, turso=on_turso(engine.url))
@@ -205,13 +205,13 @@ def _chosen(bind: Bind, naming: Naming | None, stores: Iterable[str] | None) -> 
         raise InvalidInput(
             "stores",
             f"expected one of {', '.join(FORMATS)}: a native file contains one store, and neither the tables nor the"
-            f" name of {described(engine)} tell which",
+            f" name of {display_name(engine)} tell which",
         )
     return naming, (store,)
 
 
 def _naming(bind: Bind, naming: Naming | None) -> Naming:
-    return _checked(naming, engine_of(bind).dialect.name)
+    return _check_naming(naming, engine_of(bind).dialect.name)
 
 
 def _translated(bind: Bind, naming: Naming) -> Naming:
@@ -221,7 +221,7 @@ def _translated(bind: Bind, naming: Naming) -> Naming:
     return naming.translated(found.get_execution_options())
 
 
-def _checked(naming: Naming | None, dialect: str) -> Naming:
+def _check_naming(naming: Naming | None, dialect: str) -> Naming:
     if naming is None:
         return default_naming(dialect)
     if not isinstance(naming, Naming):
@@ -229,7 +229,7 @@ def _checked(naming: Naming | None, dialect: str) -> Naming:
     return naming
 
 
-def _named(stores: Iterable[str] | None, naming: Naming) -> Sequence[str]:
+def _check_stores(stores: Iterable[str] | None, naming: Naming) -> Sequence[str]:
     if stores is None:
         return naming.mounted_stores() or tuple(FORMATS)
     return [
@@ -239,5 +239,5 @@ def _named(stores: Iterable[str] | None, naming: Naming) -> Sequence[str]:
 
 
 def _read(bind: Bind, look: Callable[[Connection], Iterable[T]]) -> list[T]:
-    with translated(described(engine_of(bind))), reading(bind) as connection:
+    with translating_errors(display_name(engine_of(bind))), reading(bind) as connection:
         return list(look(connection))

@@ -12,7 +12,7 @@ from sqlalchemy.exc import DBAPIError
 from qstore.binding import check_back_end
 from qstore.database.binds import Bind, without_sessionmaker
 from qstore.database.dialects import has_one_writer
-from qstore.database.errors import described, opened_path, sqlstate, translated
+from qstore.database.errors import display_name, opened_path, sqlstate, translating_errors
 from qstore.errors import StoreBusy
 from qstore.inspection import inspect_file
 from qstore.naming import Naming
@@ -29,11 +29,11 @@ T = TypeVar("T")
 UPGRADE_LOCK = "SELECT pg_advisory_xact_lock(2148425870211470387)"
 
 
-LOWEST = "read committed"
+READ_COMMITTED = "read committed"
 """The isolation level at which each statement sees all earlier commits."""
 
 # SQLSTATEs: a table, column, index or row exists already.
-MADE_ALREADY = ("42P07", "42701", "42710", "23505")
+ALREADY_EXISTS = ("42P07", "42701", "42710", "23505")
 
 
 def run_locked(bind: Bind, naming: Naming, stores: Iterable[str], work: Callable[[Connection], T]) -> T:
@@ -43,19 +43,19 @@ def run_locked(bind: Bind, naming: Naming, stores: Iterable[str], work: Callable
     """
     bind = without_sessionmaker(bind)
     if not isinstance(bind, Engine):
-        with translated("the caller's database"):
+        with translating_errors("the caller's database"):
             connection = bind if isinstance(bind, Connection) else bind.connection()
             check_back_end(connection.engine, naming)
             if not connection.in_transaction():
                 connection.begin()  # as SQLAlchemy does before the first statement
-        with translated(described(connection.engine)), _locked(connection, savepoint=True):
+        with translating_errors(display_name(connection.engine)), _locked(connection, savepoint=True):
             return work(connection)
     check_back_end(bind, naming)
     if (path := opened_path(bind)) is not None:
         for store in stores:  # refuses a foreign file: a connection of the engine would change its journal mode
             inspect_file(path, naming, store, turso=on_turso(bind.url))
     with (
-        translated(described(bind)),
+        translating_errors(display_name(bind)),
         connected(bind) as connection,
         _begin(connection),
         _locked(connection),
@@ -100,15 +100,15 @@ def _locked(connection: Connection, *, savepoint: bool = False) -> Iterator[None
             yield
         return
     with connection.begin_nested() if savepoint else nullcontext(), _limited_lock_wait(connection):
-        level = connection.exec_driver_sql("SHOW transaction_isolation").scalar_one() if savepoint else LOWEST
+        level = connection.exec_driver_sql("SHOW transaction_isolation").scalar_one() if savepoint else READ_COMMITTED
         connection.exec_driver_sql(UPGRADE_LOCK)
         try:
             yield
         except DBAPIError as error:
-            if level == LOWEST or sqlstate(error) not in MADE_ALREADY:
+            if level == READ_COMMITTED or sqlstate(error) not in ALREADY_EXISTS:
                 raise
             raise StoreBusy(
-                f"{described(connection.engine)}: another upgrade has created the tables since this transaction first"
-                " read, so this transaction cannot see them. Nothing was changed: roll back and repeat the whole"
-                f" transaction, or use the isolation level {LOWEST} (found: {level})"
+                f"{display_name(connection.engine)}: another upgrade has created the tables since this transaction"
+                " first read, so this transaction cannot see them. Nothing was changed: roll back and repeat the whole"
+                f" transaction, or use the isolation level {READ_COMMITTED} (found: {level})"
             ) from error

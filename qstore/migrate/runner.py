@@ -17,14 +17,14 @@ from alembic.runtime.migration import MigrationContext, MigrationStep
 from alembic.script import ScriptDirectory
 from sqlalchemy import Connection, MetaData, Table
 
-from qstore.database.errors import described
+from qstore.database.errors import display_name
 from qstore.database.schema import create_missing
 from qstore.errors import FormatError, InvalidInput
 from qstore.formats import FORMATS, Format
 from qstore.formats.format import DEAD_LETTERS
 from qstore.inspection import inspect_store
 from qstore.naming import Naming
-from qstore.postgresql.engine import commits_each
+from qstore.postgresql.engine import uses_autocommit
 from qstore.validation import check_choice
 
 __all__ = [
@@ -95,7 +95,7 @@ def run_revisions(context: MigrationContext, naming: Naming, revisions: Sequence
 @contextmanager
 def _transaction(connection: Connection | None) -> Iterator[None]:
     """Begin and commit a transaction on PostgreSQL if the migration runs in Alembic's `autocommit_block`."""
-    if connection is None or connection.dialect.name != "postgresql" or not commits_each(connection):
+    if connection is None or connection.dialect.name != "postgresql" or not uses_autocommit(connection):
         yield
         return
     connection.exec_driver_sql("BEGIN")
@@ -115,7 +115,7 @@ def refuse_incomplete(connection: Connection, naming: Naming, store: str) -> Non
             "the store is not complete, so it cannot be stamped. migrate.upgrade creates what is missing",
             found=f"no {', no '.join(sorted(state.missing | state.missing_extras))}",
             supported=FORMATS[store].marker,
-            target=described(connection.engine),
+            target=display_name(connection.engine),
         )
 
 
@@ -214,7 +214,7 @@ def _context(connection: Connection, naming: Naming, **options: Any) -> Migratio
             "the version table contains an unknown revision, perhaps of a later version of qstore",
             found=", ".join(sorted(map(str, unknown))),
             supported=", ".join(sorted(known)),
-            target=described(connection.engine),
+            target=display_name(connection.engine),
         )
     return context
 

@@ -12,7 +12,7 @@ from sqlalchemy.exc import DBAPIError
 from typing_extensions import override
 
 from qstore.database.database import EngineDatabase
-from qstore.database.errors import ERRORS, conflict, sqlstate
+from qstore.database.errors import ERRORS, is_conflict_error, sqlstate
 from qstore.database.transaction import StoreContext, Transaction
 from qstore.database.watcher import Watcher
 from qstore.errors import QstoreError
@@ -114,7 +114,7 @@ def _is_write_repeatable(error: Exception) -> bool:
 
     If a connection breaks without an error message, the server may have committed the statement.
     """
-    return conflict(error) or sqlstate(error) == ADMIN_SHUTDOWN or _was_not_sent(error)
+    return is_conflict_error(error) or sqlstate(error) == ADMIN_SHUTDOWN or _was_not_sent(error)
 
 
 def _is_read_repeatable(error: Exception) -> bool:

@@ -16,8 +16,8 @@ from sqlalchemy.engine import URL, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.util import await_only
 
-from qstore.database.errors import described, in_one_line, sqlstate, translate
-from qstore.database.fork import Sockets, renewed_in_children, socket_fd
+from qstore.database.errors import display_name, in_one_line, sqlstate, translate
+from qstore.database.fork import Sockets, renew_pool_after_fork, socket_fd
 from qstore.errors import BackendUnsupported, StoreBusy
 from qstore.postgresql.event_loop import renew_in_other_loops, use_running_loop
 from qstore.postgresql.pooler import is_pooled, load_array_types, pooled_engine_arguments, without_parameter
@@ -30,12 +30,12 @@ __all__ = [
     "EXTRAS",
     "autocommit",
     "check_encoding",
-    "commits_each",
     "connected",
     "create",
     "create_async",
     "driver_extra",
     "sleep",
+    "uses_autocommit",
 ]
 
 EXTRAS = {"psycopg": "postgres", "asyncpg": "asyncpg"}
@@ -64,7 +64,7 @@ def create(url: URL, *, read_only: bool, for_store: bool = False) -> Engine:
     with driver_extra(url):
         engine = create_sync_engine(**arguments)
     engine.update_execution_options(qstore_opened=for_store)
-    renewed_in_children(engine, forget=Sockets(engine.pool).let_go)
+    renew_pool_after_fork(engine, forget=Sockets(engine.pool).close_in_child)
     return engine
 
 
@@ -76,7 +76,7 @@ def create_async(url: URL, *, read_only: bool, for_store: bool = False) -> Async
         engine = create_async_engine(**_engine_arguments(url, read_only=read_only, for_store=for_store))
     if is_pooled(url) and url.get_driver_name() == "asyncpg":
         event.listen(engine.sync_engine, "connect", load_array_types)
-    renewed_in_children(engine.sync_engine, forget=Sockets(engine.sync_engine.pool).let_go)
+    renew_pool_after_fork(engine.sync_engine, forget=Sockets(engine.sync_engine.pool).close_in_child)
     renew_in_other_loops(engine.sync_engine)
     return engine
 
@@ -129,7 +129,7 @@ def _connect(engine: Engine) -> Connection:
                 raise
             if is_repeated:  # otherwise the server has ended the session while it began
                 raise StoreBusy(
-                    f"{described(engine)}: cannot connect to the server, which may be starting. Nothing was changed:"
+                    f"{display_name(engine)}: cannot connect to the server, which may be starting. Nothing was changed:"
                     f" repeat the call later. {in_one_line(error)}"
                 ) from error
     return connection
@@ -205,24 +205,24 @@ def _unreadable(engine: Engine, error: TypeError) -> BackendUnsupported:
     functions = [frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)]
     if functions[-2:-1] != ["_get_server_version_info"]:
         raise error
-    return _unfit(engine, "SQL_ASCII")
+    return _encoding_error(engine, "SQL_ASCII")
 
 
 def check_encoding(connection: Connection) -> None:
     """Raise BackendUnsupported if the encoding of the database is not UTF8."""
     encoding = connection.exec_driver_sql("SHOW server_encoding").scalar_one()
     if encoding != "UTF8":
-        raise _unfit(connection.engine, encoding)
+        raise _encoding_error(connection.engine, encoding)
 
 
-def _unfit(engine: Engine, encoding: str) -> BackendUnsupported:
+def _encoding_error(engine: Engine, encoding: str) -> BackendUnsupported:
     return BackendUnsupported(
-        f"{described(engine)}: expected a database with the encoding UTF8, found {encoding}. Create a new database with"
-        " CREATE DATABASE … ENCODING 'UTF8' TEMPLATE template0"
+        f"{display_name(engine)}: expected a database with the encoding UTF8, found {encoding}. Create a new database"
+        " with CREATE DATABASE … ENCODING 'UTF8' TEMPLATE template0"
     )
 
 
-def commits_each(connection: Connection) -> bool:
+def uses_autocommit(connection: Connection) -> bool:
     """Whether a caller's connection is in AUTOCOMMIT, so that each statement is a transaction."""
     driver: Any = connection.connection.dbapi_connection
     return bool(driver.autocommit)

@@ -9,7 +9,7 @@ from weakref import ReferenceType, WeakKeyDictionary, ref
 
 from sqlalchemy import Engine
 
-from qstore.database.errors import described
+from qstore.database.errors import display_name
 from qstore.errors import QstoreError
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def use_running_loop(engine: Engine) -> None:
             return
         if loop is not None and process == os.getpid() and loop.is_running():
             raise QstoreError(
-                f"{described(engine)}: this store is in use in another event loop. Open a store in each event loop"
+                f"{display_name(engine)}: this store is in use in another event loop. Open a store in each event loop"
             )
         engine.dispose(close=False)  # the old connections cannot be closed without their event loop
     _loops[engine] = os.getpid(), ref(running)

@@ -10,7 +10,7 @@ from typing import Any
 
 from sqlalchemy import URL
 
-from qstore.errors import InvalidInput, shown
+from qstore.errors import InvalidInput, short_repr
 
 __all__ = ["is_pooled", "load_array_types", "pooled_engine_arguments", "pooled_url", "without_parameter"]
 
@@ -21,7 +21,7 @@ PARAMETER = "pgbouncer"
 def pooled_url(url: URL) -> URL:
     """Return the URL with the parameter. InvalidInput for a file."""
     if url.get_backend_name() != "postgresql":
-        raise InvalidInput("pooled", f"expected the URL of PgBouncer, found {shown(url.database)}")
+        raise InvalidInput("pooled", f"expected the URL of PgBouncer, found {short_repr(url.database)}")
     return url.update_query_dict({PARAMETER: "true"})
 
 
@@ -29,7 +29,9 @@ def is_pooled(url: URL) -> bool:
     """Whether a URL has the parameter."""
     value = url.query.get(PARAMETER, "false")
     if value not in ("true", "false"):
-        raise InvalidInput("target", f"expected {PARAMETER}=true or {PARAMETER}=false in the URL, found {shown(value)}")
+        raise InvalidInput(
+            "target", f"expected {PARAMETER}=true or {PARAMETER}=false in the URL, found {short_repr(value)}"
+        )
     return value == "true"
 
 

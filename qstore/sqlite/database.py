@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Engine, NullPool
 from typing_extensions import override
 
 from qstore.database.database import EngineDatabase
-from qstore.database.errors import ERRORS, busy
+from qstore.database.errors import ERRORS, is_busy
 from qstore.database.transaction import StoreContext, Transaction
 from qstore.database.watcher import Watcher
 from qstore.errors import QstoreError
@@ -20,7 +20,7 @@ from qstore.sqlite.engine import engine_on
 from qstore.sqlite.file import StoreFile
 from qstore.sqlite.group_commit import GroupCommit, SQLiteTransaction, after_error
 from qstore.sqlite.pending_write import PendingWrite
-from qstore.sqlite.probe import patiently
+from qstore.sqlite.probe import retry_while_busy
 from qstore.sqlite.watcher import FileWatcher
 
 __all__ = ["SQLiteDatabase"]
@@ -64,9 +64,9 @@ class SQLiteDatabase(EngineDatabase):
                 try:
                     result = operation(transaction, *args)
                 except sqlite3.OperationalError as error:
-                    if not busy(error):  # SQLite does not wait while another process recovers the log
+                    if not is_busy(error):  # SQLite does not wait while another process recovers the log
                         raise
-                    result = patiently(lambda: operation(transaction, *args))
+                    result = retry_while_busy(lambda: operation(transaction, *args))
             except BaseException:
                 cursor = after_error(cursor)
                 raise

@@ -6,7 +6,7 @@ from typing import Any
 
 from sqlalchemy import URL, Connection, Engine, Pool, QueuePool, create_engine, event
 
-from qstore.database.fork import renewed_in_children
+from qstore.database.fork import renew_pool_after_fork
 from qstore.errors import InvalidInput
 from qstore.sqlite.file import Durability, StoreFile, shared_file
 from qstore.sqlite.probe import check_version
@@ -40,7 +40,7 @@ def prepare(engine: Engine, file: StoreFile) -> None:
     event.listen(engine.pool, "checkout", lambda *_: file.check())
     event.listen(engine, "savepoint", _begin_before_savepoint)
     event.listen(engine, "engine_disposed", lambda _: file.close())
-    renewed_in_children(engine, before=file.close_idle, forget=file.forget_connections)
+    renew_pool_after_fork(engine, before=file.close_idle, forget=file.forget_connections)
 
 
 def refuse_memory(database: str | None) -> None:

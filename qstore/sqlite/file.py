@@ -13,10 +13,10 @@ from weakref import WeakSet, WeakValueDictionary, finalize
 
 from sqlalchemy import Engine
 
-from qstore.database.errors import BUSY_TIMEOUT, looking, moved, translated
+from qstore.database.errors import BUSY_TIMEOUT, file_replaced_error, translating_errors, translating_probe_errors
 from qstore.errors import BackendUnsupported, FormatError
-from qstore.sqlite.probe import log_waits, patiently, refuse_other_files, uri
-from qstore.turso.file_lock import opening_with_sqlite
+from qstore.sqlite.probe import log_waits, refuse_other_files, retry_while_busy, uri
+from qstore.turso.file_lock import sqlite_open_lock
 from qstore.validation import check_choice
 
 __all__ = ["Durability", "FileConnection", "StoreFile", "keep_forever", "shared_file"]
@@ -105,7 +105,7 @@ class StoreFile:
         refuse_other_files(self.path)
         if self.read_only and not os.path.exists(self.path):
             raise self.nothing_to_read_error()
-        with translated(self.path), opening_with_sqlite(self.path):
+        with translating_errors(self.path), sqlite_open_lock(self.path):
             connection = sqlite3.connect(
                 uri(self.path, self._mode()),
                 uri=True,
@@ -115,8 +115,8 @@ class StoreFile:
             )
             self._connections.add(connection)
             try:
-                with looking(self.path):
-                    patiently(lambda: self._configure(connection))
+                with translating_probe_errors(self.path):
+                    retry_while_busy(lambda: self._configure(connection))
                 connection.log = _identities(self.path)[1]
                 connection.open_directory(self._directory)
                 if timeout == 0:
@@ -169,7 +169,7 @@ class StoreFile:
             self._is_lost = True
             keep_forever(connection)  # closing it would write the orphaned log into the file
         if self._is_lost:
-            raise moved(self.path)
+            raise file_replaced_error(self.path)
         if file in _used_by_parent:
             raise BackendUnsupported(
                 f"{self.path}: the parent process had a connection to the file in use when it forked (in a transaction"

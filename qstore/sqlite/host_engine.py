@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from qstore.database.database import EngineDatabase
 from qstore.database.engine_watcher import EngineWatcher
-from qstore.database.errors import ERRORS, read_only
+from qstore.database.errors import ERRORS, is_read_only
 from qstore.database.schema import create_missing
 from qstore.database.transaction import ConnectionTransaction, Transaction
 from qstore.database.watcher import Watcher
@@ -93,7 +93,7 @@ class HostEngineDatabase(EngineDatabase):
 
     def _clean_up(self, operation: Callable[..., object], args: tuple[Any, ...]) -> None:
         """Run a best-effort write, unless the write lock is taken."""
-        if not read_only(self._engine):
+        if not is_read_only(self._engine):
             with (
                 suppress(QstoreError, *ERRORS),
                 self._engine.connect() as connection,

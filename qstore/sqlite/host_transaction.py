@@ -20,8 +20,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.util import await_only
 
 from qstore.database.cancellation import raise_if_cancelled
-from qstore.database.errors import busy as is_busy
-from qstore.database.errors import described
+from qstore.database.errors import display_name, is_busy
 from qstore.errors import BackendUnsupported
 from qstore.sqlite.write_lock import WriteLock
 
@@ -59,8 +58,8 @@ def take_write_lock(connection: Connection) -> None:
     autocommit = _autocommit_setting(connection, driver) if is_async else getattr(driver, "autocommit", None)
     if autocommit is True:
         raise BackendUnsupported(
-            f"{described(connection.engine)}: with autocommit=True, Python's sqlite3 driver ignores commit(), so this"
-            " write would be lost. Nothing was written. Create the engine without this argument, or with"
+            f"{display_name(connection.engine)}: with autocommit=True, Python's sqlite3 driver ignores commit(), so"
+            " this write would be lost. Nothing was written. Create the engine without this argument, or with"
             " isolation_level='AUTOCOMMIT'"
         )
     if statement != TAKE_WRITE_LOCK and (transaction := connection.get_transaction()) is not None:
@@ -203,7 +202,7 @@ def _refuse_outermost_savepoint(connection: Connection) -> None:
     driver = _driver(connection)
     if driver.isolation_level is not None and _autocommit_setting(connection, driver) is not False:
         raise BackendUnsupported(
-            f"{described(connection.engine)}: savepoints (begin_nested) do not work with the default settings of"
+            f"{display_name(connection.engine)}: savepoints (begin_nested) do not work with the default settings of"
             " Python's sqlite3 driver: the end of a savepoint can commit your transaction. Nothing was written. Add the"
             " BEGIN recipe from SQLAlchemy's documentation of SQLite to your engine (section Serializable isolation /"
             " Savepoints / Transactional DDL), or create the engine with qstore.open_engine"

@@ -14,9 +14,9 @@ from typing import TypeVar
 from sqlalchemy import URL, Connection, StaticPool, create_engine
 from sqlalchemy.exc import DBAPIError
 
-from qstore.database.errors import BUSY_TIMEOUT, looking, primary, translated
+from qstore.database.errors import BUSY_TIMEOUT, primary_code, translating_errors, translating_probe_errors
 from qstore.errors import FormatError
-from qstore.turso.file_lock import PATIENCE, opening_with_sqlite, uri
+from qstore.turso.file_lock import PATIENCE, sqlite_open_lock, uri
 
 __all__ = [
     "ASYNC_TURSO",
@@ -25,9 +25,9 @@ __all__ = [
     "check_version",
     "log_waits",
     "on_turso",
-    "patiently",
     "probe",
     "refuse_other_files",
+    "retry_while_busy",
     "uri",
 ]
 
@@ -89,7 +89,7 @@ def probe(path: str, inspect: Callable[[Connection], T], *, patience: float = PA
     refuse_other_files(path)
     if not os.path.exists(path):
         return None
-    with opening_with_sqlite(path, patience=patience):
+    with sqlite_open_lock(path, patience=patience):
         return _probe(path, inspect)
 
 
@@ -106,23 +106,23 @@ def _probe(path: str, inspect: Callable[[Connection], T]) -> T:
             linked = os.path.join(directory, "store")
             os.link(path, linked)
             os.link(path + "-wal", linked + "-wal")
-            with translated(path):
-                return patiently(lambda: _inspect(linked, path, "mode=ro", inspect))
+            with translating_errors(path):
+                return retry_while_busy(lambda: _inspect(linked, path, "mode=ro", inspect))
     modes = ("mode=ro&readonly_shm=1", "mode=ro", "mode=rw") if has_log else ("mode=rw", "mode=ro")
-    with translated(path):
+    with translating_errors(path):
         for mode in modes[:-1]:
             try:
-                return patiently(lambda mode=mode: _inspect(path, path, mode, inspect))  # type: ignore[misc]  # mypy has no type for a lambda's default
+                return retry_while_busy(lambda mode=mode: _inspect(path, path, mode, inspect))  # type: ignore[misc]  # mypy has no type for a lambda's default
             except sqlite3.OperationalError as error:
-                if primary(error) not in _TRY_NEXT_MODE:
+                if primary_code(error) not in _TRY_NEXT_MODE:
                     raise
-        return patiently(lambda: _inspect(path, path, modes[-1], inspect))
+        return retry_while_busy(lambda: _inspect(path, path, modes[-1], inspect))
 
 
 def _inspect(file: str, target: str, mode: str, inspect: Callable[[Connection], T]) -> T:
     driver = sqlite3.connect(uri(file, mode), uri=True, timeout=BUSY_TIMEOUT, isolation_level=None)
     engine = create_engine(URL.create("sqlite", database=target), creator=lambda: driver, poolclass=StaticPool)
-    with closing(driver), looking(target), engine.connect() as connection:
+    with closing(driver), translating_probe_errors(target), engine.connect() as connection:
         try:
             driver.execute("BEGIN")  # one snapshot for all queries
             return inspect(connection)
@@ -138,7 +138,7 @@ def log_waits(path: str) -> bool:
         return False
 
 
-def patiently(attempt: Callable[[], T]) -> T:
+def retry_while_busy(attempt: Callable[[], T]) -> T:
     """Repeat an attempt for up to BUSY_TIMEOUT while SQLite is busy.
 
     SQLite itself does not wait if another process sets up or recovers the write-ahead log.
@@ -149,7 +149,7 @@ def patiently(attempt: Callable[[], T]) -> T:
         try:
             return attempt()
         except sqlite3.OperationalError as error:
-            if primary(error) != sqlite3.SQLITE_BUSY or time.monotonic() > deadline:
+            if primary_code(error) != sqlite3.SQLITE_BUSY or time.monotonic() > deadline:
                 raise
         time.sleep(pause)
         pause = min(pause * 2, 0.05)

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from qstore.database.errors import busy
+from qstore.database.errors import is_busy
 
 try:
     import fcntl
@@ -30,10 +30,10 @@ TIME_SLICE = 0.008
 
 Execute = Callable[[str], object]
 
-LINE_LENGTH = 16
+QUEUE_SLOTS = 16
 """Bytes in the line. Further processes wait without a place."""
 
-LINE_TIMEOUT = 0.25
+QUEUE_TIMEOUT = 0.25
 """Seconds after which a waiting process ignores the line: the first process in it may be stopped."""
 
 
@@ -47,12 +47,12 @@ class WriteLock:
         self._files: dict[str, int] = {}
         self._slice_ends = 0.0
 
-    def try_begin(self, execute: Execute, *, is_first: bool = False) -> bool:
+    def try_begin(self, execute: Execute, *, ignore_queue: bool = False) -> bool:
         """Begin a write transaction. Returns False if the lock is taken, or if other processes should have it first.
 
-        `execute` runs SQL on a connection that does not wait for locks itself. `is_first`: ignore other processes.
+        `execute` runs SQL on a connection that does not wait for locks itself. `ignore_queue`: ignore other processes.
         """
-        if self._fair and not is_first and time.monotonic() >= self._slice_ends:
+        if self._fair and not ignore_queue and time.monotonic() >= self._slice_ends:
             if os.path.exists(self._path):
                 if not self._lock_byte(0):
                     return False
@@ -61,7 +61,7 @@ class WriteLock:
         try:
             execute("BEGIN IMMEDIATE")
         except sqlite3.OperationalError as error:
-            if busy(error):
+            if is_busy(error):
                 return False
             raise
         return True
@@ -71,15 +71,15 @@ class WriteLock:
         started = time.monotonic()
         if self.try_begin(execute):
             return
-        place = LINE_LENGTH
+        place = QUEUE_SLOTS
         try:
             while (waited := time.monotonic() - started) < timeout:
                 while self._fair and place > 0 and self._lock_byte(place - 1):
                     self._unlock_byte(place)
                     place -= 1
                 time.sleep(0.0005 if place == 0 else 0.001)
-                may_try = place == 0 or waited >= LINE_TIMEOUT or not self._fair
-                if may_try and self.try_begin(execute, is_first=True):
+                may_try = place == 0 or waited >= QUEUE_TIMEOUT or not self._fair
+                if may_try and self.try_begin(execute, ignore_queue=True):
                     # If the first process in the line is stopped, do not wait for it again soon.
                     self._slice_ends = time.monotonic() + (TIME_SLICE if place == 0 else 1.0)
                     return

@@ -9,7 +9,7 @@ import os
 from contextlib import ExitStack
 
 from qstore.database.urls import Target
-from qstore.discovery import stores_at
+from qstore.discovery import open_stores
 from qstore.naming import Naming
 from qstore.transfer.jsonl import new_file, read_file, write_file
 from qstore.transfer.rows import Track, read_stores, write_stores
@@ -28,7 +28,7 @@ def copy(
     with several prefixes. `track` may show progress, like `rich.progress.track`.
     """
     with ExitStack() as closing:
-        places = stores_at(source, closing, naming=naming)
+        places = open_stores(source, closing, naming=naming)
         return write_stores(target, lambda: read_stores(places), track)
 
 
@@ -47,7 +47,7 @@ def export(
     `naming` and `track`: as for `copy`.
     """
     with new_file(file, overwrite=overwrite) as lines, ExitStack() as closing:
-        return write_file(lines, lambda: read_stores(stores_at(source, closing, naming=naming)), track)
+        return write_file(lines, lambda: read_stores(open_stores(source, closing, naming=naming)), track)
 
 
 def import_(

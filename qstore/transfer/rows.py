@@ -16,9 +16,9 @@ from sqlalchemy.exc import DataError, IntegrityError, InterfaceError, Programmin
 from qstore import migrate, write_session
 from qstore.database.errors import in_one_line
 from qstore.database.urls import Target
-from qstore.discovery import Place, create_stores
-from qstore.discovery import shown as redacted
-from qstore.errors import InvalidInput, shown
+from qstore.discovery import StoreLocation, create_stores
+from qstore.discovery import display_target as redacted
+from qstore.errors import InvalidInput, short_repr
 from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
 from qstore.naming import Naming
@@ -38,7 +38,7 @@ class Line(NamedTuple):
     row: dict[str, Any]
 
     def __str__(self) -> str:
-        return f"{self.store} {self.table} {shown(next(iter(self.row.values()), None))}"
+        return f"{self.store} {self.table} {short_repr(next(iter(self.row.values()), None))}"
 
 
 class Summary(BaseModel):
@@ -57,7 +57,7 @@ Track = Callable[[Iterable[Line], int], Iterable[Line]]
 
 
 @contextmanager
-def read_stores(places: Iterable[Place]) -> Iterator[tuple[dict[str, Summary], Iterator[Line]]]:
+def read_stores(places: Iterable[StoreLocation]) -> Iterator[tuple[dict[str, Summary], Iterator[Line]]]:
     """Open stores as a source. Each store is read in one transaction, from one snapshot."""
     with ExitStack() as snapshots:
         stores = [replace(place, bind=snapshots.enter_context(_snapshot(place))) for place in places]
@@ -66,7 +66,7 @@ def read_stores(places: Iterable[Place]) -> Iterator[tuple[dict[str, Summary], I
 
 
 @contextmanager
-def _snapshot(place: Place) -> Iterator[Connection]:
+def _snapshot(place: StoreLocation) -> Iterator[Connection]:
     with place.reading() as connection:
         if connection.dialect.name == "postgresql":
             connection.execution_options(isolation_level="REPEATABLE READ")
@@ -85,20 +85,20 @@ def _reading_any_text(connection: Connection) -> Any:
     return driver
 
 
-def _run(place: Place, statement: str, parameters: Any = None, **options: Any) -> CursorResult[Any]:
+def _run(place: StoreLocation, statement: str, parameters: Any = None, **options: Any) -> CursorResult[Any]:
     """Execute a statement. `{messages}` in it is replaced by the full name of that table."""
     with place.reading() as connection:
         sql = text(place.naming.of(place.store).render(statement))
         return connection.execute(sql, parameters, execution_options=options)
 
 
-def _tables(place: Place) -> list[Table]:
+def _tables(place: StoreLocation) -> list[Table]:
     """The tables of a store that exist. Files of other programs have no dead letters until qstore opens them."""
     has_dead_letters = place.has_dead_letters()
     return [table for table in TABLES[place.store] if table.name != DEAD_LETTERS or has_dead_letters]
 
 
-def _summary(place: Place) -> Summary:
+def _summary(place: StoreLocation) -> Summary:
     counts = (_run(place, f"SELECT count(*) FROM {_contents(table)}").scalar_one() for table in _tables(place))
     return Summary(rows=sum(counts), last_id=max(_last_id(place), _highest_id(place)))
 
@@ -107,7 +107,7 @@ def _contents(table: Table) -> str:
     return f"{{{table.name}}} AS t WHERE {table.condition or 'true'}"
 
 
-def _lines(places: Iterable[Place]) -> Generator[Line, None, None]:
+def _lines(places: Iterable[StoreLocation]) -> Generator[Line, None, None]:
     for place in places:
         missing = place.state().missing_extras
         for table in _tables(place):
@@ -156,7 +156,7 @@ def write_stores(target: Target, source: Source, track: Track, naming: Naming | 
     return counts
 
 
-def _begin(places: Iterable[Place], transactions: ExitStack) -> list[Place]:
+def _begin(places: Iterable[StoreLocation], transactions: ExitStack) -> list[StoreLocation]:
     """Begin one transaction for each database. It locks out other writers."""
     sessions = {place.engine: write_session(_read_committed(place.engine)) for place in places}
     connections = {engine: transactions.enter_context(session).connection() for engine, session in sessions.items()}
@@ -181,7 +181,7 @@ def _read_committed(engine: Engine) -> Engine:
     return engine.execution_options(isolation_level="READ COMMITTED") if engine.name == "postgresql" else engine
 
 
-def _insert(places: dict[str, Place], lines: Iterable[Line]) -> None:
+def _insert(places: dict[str, StoreLocation], lines: Iterable[Line]) -> None:
     for (store, name), group in groupby(lines, lambda line: line[:2]):
         [table] = [each for each in TABLES[store] if each.name == name]
         columns, values = ", ".join(table.columns), ", ".join(f":{column}" for column in table.columns)
@@ -196,7 +196,7 @@ def _insert(places: dict[str, Place], lines: Iterable[Line]) -> None:
                 raise InvalidInput("source", f"cannot store a row from {batch[0]} to {batch[-1]}: {reason}") from error
 
 
-def _write(place: Place, statement: str, rows: list[dict[str, Any]]) -> None:
+def _write(place: StoreLocation, statement: str, rows: list[dict[str, Any]]) -> None:
     """Execute a statement for each row. SQLite also stores text that is not UTF-8; a server refuses it."""
     if place.engine.name == "sqlite":
         invalid = {name for row in rows for name, value in row.items() if _as_bytes(value) is not value}
@@ -213,7 +213,7 @@ def _as_bytes(value: Any) -> Any:
     return value
 
 
-def _last_id(place: Place) -> int:
+def _last_id(place: StoreLocation) -> int:
     """The highest id that a store has ever generated, also if its message was deleted."""
     if place.store == "localkv":
         return 0
@@ -223,7 +223,7 @@ def _last_id(place: Place) -> int:
     return _run(place, f"SELECT max(last_value) FROM {_sequence(place)} WHERE is_called").scalar() or 0
 
 
-def _highest_id(place: Place) -> int:
+def _highest_id(place: StoreLocation) -> int:
     """The highest id of a message or dead letter. After a migration has rebuilt a table, `_last_id` can be lower."""
     if place.store == "localkv":
         return 0
@@ -232,13 +232,13 @@ def _highest_id(place: Place) -> int:
     return max(0, *(number or 0 for number in highest))
 
 
-def _sequence(place: Place) -> str:
+def _sequence(place: StoreLocation) -> str:
     key = "seq" if place.store == "transport" else "id"
     query = f"SELECT pg_get_serial_sequence('{{messages}}', '{key}')"
     return str(_run(place, query).scalar_one())
 
 
-def _finish(place: Place, last_id: int) -> None:
+def _finish(place: StoreLocation, last_id: int) -> None:
     """Let new ids begin after the last one. On a server, also update the columns that find the next message."""
     if last_id and place.engine.name == "sqlite":
         values = {"name": place.naming.name(place.store, "messages"), "last_id": last_id}

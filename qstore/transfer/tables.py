@@ -13,7 +13,7 @@ __all__ = ["TABLES", "Table"]
 
 
 @dataclass(frozen=True, slots=True)
-class Added:
+class SideValue:
     """A value that is stored beside the messages, in different places on SQLite and PostgreSQL."""
 
     name: str
@@ -32,7 +32,7 @@ class Table:
     name: str
     columns: tuple[str, ...]
     condition: str = ""
-    added: Added | None = None
+    added: SideValue | None = None
 
     @property
     def fields(self) -> tuple[str, ...]:
@@ -40,7 +40,7 @@ class Table:
         return self.columns if self.added is None else (*self.columns, self.added.name)
 
 
-def _mapped(mapped: type[DeclarativeBase], condition: str = "", added: Added | None = None) -> Table:
+def _mapped(mapped: type[DeclarativeBase], condition: str = "", added: SideValue | None = None) -> Table:
     return Table(mapped.__tablename__, tuple(mapped.__mapper__.columns.keys()), condition, added)
 
 
@@ -49,7 +49,7 @@ _ATTEMPTS = """coalesce((SELECT g.attempts FROM {{{}}} AS g
 
 _SET_ATTEMPTS = "UPDATE {{{}}} SET tried_seq = :seq, attempts = :attempts WHERE group_id = :group_id"
 
-ATTEMPTS = Added(
+ATTEMPTS = SideValue(
     "attempts",
     place={"sqlite": "group_schedule", "postgresql": "groups.attempts"},
     read={"sqlite": _ATTEMPTS.format("group_schedule"), "postgresql": _ATTEMPTS.format("groups")},
@@ -57,7 +57,7 @@ ATTEMPTS = Added(
 )
 """How many deliveries of a message have ended."""
 
-GIVEN_BACK = Added(
+GIVEN_BACK = SideValue(
     "given_back",
     place={"sqlite": "given_back", "postgresql": "messages.given_back"},
     read={

@@ -9,7 +9,7 @@ from pydantic import TypeAdapter
 
 from qstore.database.transaction import Transaction
 from qstore.database.watcher import Available
-from qstore.errors import StaleLease, shown
+from qstore.errors import StaleLease, short_repr
 from qstore.transport.records import EventT, Lease
 
 __all__ = ["PARKED", "TransportOperations", "gone_error", "overtaken_error", "stale_error"]
@@ -101,9 +101,9 @@ def stale_error(lease: Lease[EventT], operation: str, locked_by: str | None, unt
     elif locked_by == PARKED:
         found = f"it is delayed until {until}"
     else:
-        found = f"it is leased to {shown(locked_by)} until {until}"
+        found = f"it is leased to {short_repr(locked_by)} until {until}"
     return StaleLease(
-        f"cannot {operation} message {lease.seq}: expected it leased to {shown(lease.worker_id)} until"
+        f"cannot {operation} message {lease.seq}: expected it leased to {short_repr(lease.worker_id)} until"
         f" {lease.lock_expiry}, but {found}",
         seq=lease.seq,
     )

@@ -135,7 +135,7 @@ def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]]) -> None:
         seqs, group_ids, worker_ids, lock_expiries = (list(column) for column in zip(*left, strict=True))
         binds = {"seqs": seqs, "group_ids": group_ids, "worker_ids": worker_ids, "lock_expiries": lock_expiries}
         were_claimed_together = len(set(zip(worker_ids, lock_expiries, strict=True))) == 1
-        statement = statements.ACK_CLAIM if were_claimed_together else statements.ACK_MANY
+        statement = statements.ACK_SAME_LEASE if were_claimed_together else statements.ACK_MANY
         rows = tx.rows(statement, **binds, worker_id=worker_ids[0], lock_expiry=lock_expiries[0])
         found = {seq for (seq,) in rows}
         if len(found) == len(left):
@@ -168,7 +168,7 @@ def extend(tx: Transaction, lease: Lease[EventT], visibility: float) -> Lease[Ev
 
 def dead_letter(tx: Transaction, lease: Lease[EventT], reason: str) -> None:
     """Move a message to the dead letters. Its group continues with the next message."""
-    if tx.row(dead_letters.BURY, **_lease_binds(lease), attempts=lease.attempt, reason=reason) is None:
+    if tx.row(dead_letters.DEAD_LETTER, **_lease_binds(lease), attempts=lease.attempt, reason=reason) is None:
         check_message_is_gone(tx, lease, "dead_letter")
 
 
@@ -243,7 +243,7 @@ def _update_lease(
     hold: float | None,
     attempts: int | None = None,
 ) -> Any:
-    row = tx.row(statements.RELOCK, **_lease_binds(lease), new_holder=new_holder, hold=hold, attempts=attempts)
+    row = tx.row(statements.UPDATE_LEASE, **_lease_binds(lease), new_holder=new_holder, hold=hold, attempts=attempts)
     if row is None:
         check_message_is_gone(tx, lease, operation)
     return row

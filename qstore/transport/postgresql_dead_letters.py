@@ -4,7 +4,7 @@ from qstore.sql import LIMIT_LOCK_WAIT, SERVER_NOW, Statement
 from qstore.transport.postgresql_leases import HAS_LEASE
 
 __all__ = [
-    "BURY",
+    "DEAD_LETTER",
     "DELETE",
     "DELETE_DEAD_LETTERS",
     "FIND_DEAD_LETTERS",
@@ -16,7 +16,7 @@ __all__ = [
 
 # `dead_letter`: like ACK, but it moves the message. Its attempts are forgotten. If another program has copied a dead
 # letter to the queue, its seq is in use, and the new dead letter gets another one.
-BURY = Statement(f"""
+DEAD_LETTER = Statement(f"""
     WITH g AS (
       UPDATE {{groups}} AS g SET holder = NULL, until = NULL,
              tried_seq = CASE g.tried_seq WHEN g.head THEN 0 ELSE g.tried_seq END

@@ -16,8 +16,8 @@ from qstore.transport.postgresql_leases import HAS_LEASE, HAVE_LEASES, HAVE_SAME
 
 __all__ = [
     "ACK",
-    "ACK_CLAIM",
     "ACK_MANY",
+    "ACK_SAME_LEASE",
     "CLAIMS",
     "COUNT_AVAILABLE",
     "COUNT_PRIORITIES",
@@ -27,8 +27,8 @@ __all__ = [
     "MAKE_AVAILABLE",
     "PUBLISH",
     "PUBLISH_MANY",
-    "RELOCK",
     "SET_PRIORITIES",
+    "UPDATE_LEASE",
     "claim_statement",
 ]
 
@@ -261,11 +261,11 @@ def _ack_many(have_leases: str) -> Statement:
 ACK_MANY = _ack_many(HAVE_LEASES)
 
 # The same for messages that were claimed together.
-ACK_CLAIM = _ack_many(HAVE_SAME_LEASE)
+ACK_SAME_LEASE = _ack_many(HAVE_SAME_LEASE)
 
 # Parameters for nack: :new_holder and :hold are NULL. For nack with a delay: '__parked__' and the delay. For extend:
 # the worker and the visibility. :attempts is how many deliveries have ended, or NULL if that does not change.
-RELOCK = Statement(f"""
+UPDATE_LEASE = Statement(f"""
     WITH g AS (
       UPDATE {{groups}} AS g SET holder = CAST(:new_holder AS text), until = t.now + CAST(:hold AS double precision),
              parked_until = CASE CAST(:new_holder AS text) WHEN '__parked__'

@@ -11,7 +11,7 @@ from qstore.binding import Bind
 from qstore.clock import Clock
 from qstore.database.transaction import Transaction
 from qstore.database.urls import FileBackend, Target, of_store
-from qstore.errors import InvalidInput, InvalidType, shown
+from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.naming import Naming
 from qstore.open_store import open_store
 from qstore.repository import Repository, close_with
@@ -88,12 +88,13 @@ class TransportRepository(Repository[TransportOperations], Generic[EventT]):
 
         `priority`: 0 to 4. It applies to the group, and only if the group has no messages yet.
         """
-        return self._database.write(self._operations.publish, *self._checked(group_id, event, priority))
+        return self._database.write(self._operations.publish, *self._check_message(group_id, event, priority))
 
     def publish_many(self, messages: Iterable[tuple[str, EventT] | tuple[str, EventT, int]]) -> list[int]:
         """Add messages `(group_id, event[, priority])` in order, in one transaction. Returns their seqs."""
         checked = [
-            self._checked(*_check_parts(each)) for each in check_list("messages", messages, "(group_id, event) tuples")
+            self._check_message(*_check_parts(each))
+            for each in check_list("messages", messages, "(group_id, event) tuples")
         ]
         return self._database.write(self._operations.publish_many, checked)
 
@@ -218,7 +219,7 @@ class TransportRepository(Repository[TransportOperations], Generic[EventT]):
         for lease in leases:
             self._operations.undo_claim(tx, lease)
 
-    def _checked(self, group_id: str, event: EventT, priority: int = LOWEST_PRIORITY) -> tuple[str, str, int]:
+    def _check_message(self, group_id: str, event: EventT, priority: int = LOWEST_PRIORITY) -> tuple[str, str, int]:
         if self._model is not None and not isinstance(event, self._model):
             raise InvalidType.of("event", event, self._model.__qualname__)
         return (
@@ -257,7 +258,7 @@ def _check_lease(lease: Lease[EventT]) -> Lease[EventT]:
         raise InvalidType("lease", "expected fields with the types that claim returns, found others")
     check_int("lease", lease.attempt, at_least=1, at_most=2**31 - 1)
     if abs(lease.seq) > HIGHEST_INTEGER:
-        raise InvalidInput("lease", f"expected a seq as claim returns it, found {shown(lease.seq)}")
+        raise InvalidInput("lease", f"expected a seq as claim returns it, found {short_repr(lease.seq)}")
     if not lease.worker_id.isascii() or "\0" in lease.worker_id:
         check_text("lease", lease.worker_id)
     if not lease.group_id.isascii():  # bytes that are not UTF-8 are escaped, as `claim` returns them

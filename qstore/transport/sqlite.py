@@ -159,7 +159,7 @@ def extend(tx: Transaction, lease: Lease[EventT], visibility: float) -> Lease[Ev
 def dead_letter(tx: Transaction, lease: Lease[EventT], reason: str) -> None:
     """Move a message to the dead letters. Its group continues with the next message."""
     fence = {"seq": lease.seq, "worker_id": lease.worker_id, "lock_expiry": lease.lock_expiry}
-    if tx.change(statements.BURY, **fence, attempts=lease.attempt, reason=reason, now=tx.now()):
+    if tx.change(statements.DEAD_LETTER, **fence, attempts=lease.attempt, reason=reason, now=tx.now()):
         tx.change(statements.FORGET_ATTEMPTS, seq=lease.seq, group_id=lease.group_id.encode(errors="surrogateescape"))
         ack(tx, lease)
     else:
@@ -228,7 +228,7 @@ def _remove(tx: Transaction, lease: Lease[EventT]) -> bool:
 
 def _update_lease(tx: Transaction, lease: Lease[EventT], locked_by: str | None, lock_expiry: float | None) -> int:
     return tx.change(
-        statements.RELOCK,
+        statements.UPDATE_LEASE,
         seq=lease.seq,
         worker_id=lease.worker_id,
         lock_expiry=lease.lock_expiry,

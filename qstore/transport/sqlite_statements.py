@@ -12,11 +12,11 @@ __all__ = [
     "ACK",
     "ACK_GROUP",
     "AVAILABLE",
-    "BURY",
     "CLAIM_GROUP",
     "CLAIM_MESSAGE",
     "CORRECT_CLOCK",
     "COUNT_RELEASED",
+    "DEAD_LETTER",
     "DELETE",
     "DELETE_DEAD_LETTERS",
     "ENDED_ATTEMPTS",
@@ -33,9 +33,9 @@ __all__ = [
     "REDRIVE_GROUPS",
     "REFRESH",
     "RELEASE",
-    "RELOCK",
     "SCHEMA_CHECKED",
     "SET_ATTEMPTS",
+    "UPDATE_LEASE",
 ]
 
 PUBLISH = Statement("INSERT INTO {messages} (group_id, event) VALUES (:group_id, :event)")
@@ -137,7 +137,7 @@ ACK_GROUP = Statement("""
 """)
 
 # nack and extend.
-RELOCK = Statement("""
+UPDATE_LEASE = Statement("""
     UPDATE {messages} SET locked_by = :new_locked_by, lock_expiry = :new_lock_expiry
       WHERE seq = :seq AND locked_by = :worker_id AND lock_expiry = :lock_expiry
 """)
@@ -151,7 +151,7 @@ HOLDER = Statement("SELECT CAST(locked_by AS BLOB), lock_expiry FROM {messages} 
 
 # `dead_letter`. `dead_at` is in epoch seconds. If another program has copied a dead letter to the queue, its seq is in
 # use, and the new dead letter gets another one.
-BURY = Statement("""
+DEAD_LETTER = Statement("""
     INSERT INTO {dead_letters} (seq, group_id, event, priority, attempts, reason, dead_at)
     SELECT iif(seq IN (SELECT seq FROM {dead_letters}), (SELECT max(seq) + 1 FROM {dead_letters}), seq),
         group_id, event, coalesce((SELECT priority FROM {groups} AS g WHERE g.group_id = m.group_id), 0),

@@ -20,13 +20,13 @@ from threading import Condition, RLock
 from types import ModuleType
 from typing import Any
 
-from qstore.database.errors import BUSY_TIMEOUT, busy
+from qstore.database.errors import BUSY_TIMEOUT, is_busy
 from qstore.errors import BackendUnsupported, FormatError
 from qstore.turso.errors import as_sqlite, busy_error
 from qstore.turso.file_lock import FileLock
 from qstore.turso.statements import Result, Statements, Values
 
-__all__ = ["OpenedFile", "import_turso", "leave", "use"]
+__all__ = ["SharedConnection", "close_shared", "import_turso", "open_shared"]
 
 FEATURES = "multiprocess_wal"
 """Lets several processes share a file. turso silently ignores the name of a feature that it does not know."""
@@ -37,7 +37,7 @@ MAX_ATTEMPTS = 5
 """How often opening a file, or beginning a transaction, is tried if another process interferes."""
 
 
-class OpenedFile:
+class SharedConnection:
     """An open file with its connection, and the user that has the connection at the moment."""
 
     def __init__(self, path: str) -> None:
@@ -137,7 +137,7 @@ class OpenedFile:
                 self._statements.run("ROLLBACK")
             self.release(user)
 
-    def owned_by(self, user: object) -> bool:
+    def is_owned_by(self, user: object) -> bool:
         """Whether this user has the connection, and so is in a transaction."""
         return self._owner is user
 
@@ -167,25 +167,25 @@ class OpenedFile:
 
 
 _lock = RLock()
-_open: dict[str, OpenedFile] = {}
+_open: dict[str, SharedConnection] = {}
 _open_in_parent: set[str] = set()
 """The files that the parent had open when this process was forked."""
 
 
-def use(path: str) -> OpenedFile:
-    """Return a file, and open it if it is not open yet. Call `leave` once for each call."""
+def open_shared(path: str) -> SharedConnection:
+    """Return a file, and open it if it is not open yet. Call `close_shared` once for each call."""
     path = os.path.realpath(path)
     if path in _open_in_parent:
         raise _forked_error(path)
     with _lock:
         opened = _open.get(path)
         if opened is None:
-            opened = _open[path] = OpenedFile(path)
+            opened = _open[path] = SharedConnection(path)
         opened.users += 1
         return opened
 
 
-def leave(opened: OpenedFile, user: object) -> None:
+def close_shared(opened: SharedConnection, user: object) -> None:
     """End the use of a file. Rolls back the user's transaction. The last user closes the file."""
     if opened.process != os.getpid():
         return
@@ -243,7 +243,7 @@ def _connect(turso: ModuleType, path: str) -> Any:
                     supported="UTF-8",
                     target=path,
                 ) from error
-            passing = busy(error) or "coordination" in str(error)
+            passing = is_busy(error) or "coordination" in str(error)
             if time.monotonic() > deadline or (tried >= MAX_ATTEMPTS and not passing):
                 raise
         time.sleep(0.005 * min(tried, 10))

@@ -11,7 +11,7 @@ from typing import Any
 
 from qstore.database.errors import BUSY_TIMEOUT
 from qstore.sqlite.host_transaction import TAKE_WRITE_LOCK
-from qstore.turso.connection import leave, use
+from qstore.turso.connection import close_shared, open_shared
 from qstore.turso.statements import Result, Values
 
 __all__ = ["Connection", "Cursor"]
@@ -85,7 +85,7 @@ class Connection:
     """A connection to a file. All connections of a process to the file share one turso connection and take turns."""
 
     def __init__(self, path: str) -> None:
-        self._opened: Any = use(path)
+        self._opened: Any = open_shared(path)
         self._settings = {
             "busy_timeout": f"{BUSY_TIMEOUT * 1000:.0f}",
             "synchronous": "FULL",
@@ -101,7 +101,7 @@ class Connection:
     @property
     def in_transaction(self) -> bool:
         """Whether this connection is in a transaction."""
-        return self._opened is not None and self._opened.owned_by(self)
+        return self._opened is not None and self._opened.is_owned_by(self)
 
     @property
     def total_changes(self) -> int:
@@ -134,7 +134,7 @@ class Connection:
         """Roll back and close. Does nothing if the connection is closed already."""
         opened, self._opened = self._opened, None
         if opened is not None:
-            leave(opened, self)
+            close_shared(opened, self)
 
     def __del__(self) -> None:
         if getattr(self, "_opened", None) is not None:

@@ -14,14 +14,14 @@ from sqlalchemy import Connection as SQLAlchemyConnection
 from sqlalchemy import Engine, NullPool
 from sqlalchemy.dialects import registry
 
-from qstore.database.errors import BUSY_TIMEOUT, translated
+from qstore.database.errors import BUSY_TIMEOUT, translating_errors
 from qstore.errors import FormatError
 from qstore.sqlite.engine import engine_on
 from qstore.sqlite.file import Durability, StoreFile, keep_forever
 from qstore.sqlite.probe import ASYNC_TURSO, TURSO, probe, refuse_other_files
 from qstore.turso.connection import import_turso
 from qstore.turso.dbapi import Connection
-from qstore.turso.file_lock import IN_USE, turso_has
+from qstore.turso.file_lock import IN_USE, is_open_in_turso
 
 __all__ = ["TursoFile", "create", "probe_shared", "view"]
 
@@ -57,8 +57,8 @@ def probe_shared(path: str, inspect: Callable[[SQLAlchemyConnection], T]) -> T |
     """As `qstore.sqlite.probe.probe`, but read the file with turso if a process has it open with turso."""
     deadline = time.monotonic() + BUSY_TIMEOUT
     while True:
-        if turso_has(path):
-            with translated(path), view(path).connect() as connection:
+        if is_open_in_turso(path):
+            with translating_errors(path), view(path).connect() as connection:
                 return inspect(connection)
         try:
             return probe(path, inspect, patience=0)
@@ -79,7 +79,7 @@ class TursoFile(StoreFile):
         refuse_other_files(self.path)
         if self.read_only and not os.path.exists(self.path):
             raise self.nothing_to_read_error()
-        with translated(self.path):
+        with translating_errors(self.path):
             connection = Connection(self.path)
         self._connections.add(connection)
         connection.execute(f"PRAGMA synchronous = {self._durability}")

@@ -17,7 +17,7 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any
 from urllib.parse import quote
 
-from qstore.database.errors import BUSY_TIMEOUT, busy, translated
+from qstore.database.errors import BUSY_TIMEOUT, is_busy, translating_errors
 from qstore.errors import FormatError, StoreBusy
 
 try:
@@ -25,7 +25,7 @@ try:
 except ImportError:  # Windows, which the turso backend does not support
     fcntl = None  # type: ignore[assignment]  # a module has no other type
 
-__all__ = ["IN_USE", "PATIENCE", "FileLock", "opening_with_sqlite", "turso_has", "uri"]
+__all__ = ["IN_USE", "PATIENCE", "FileLock", "is_open_in_turso", "sqlite_open_lock", "uri"]
 
 IN_USE = "a file in use with turso"
 """`FormatError.found` if a file cannot be opened with SQLite because it is open with turso."""
@@ -65,7 +65,7 @@ class FileLock:
         while time.monotonic() < deadline:
             alone = opened is None and _try_lock(self._file, fcntl.LOCK_EX)
             if alone:
-                if not turso_has(self._path):  # a program without qstore does not take the lock
+                if not is_open_in_turso(self._path):  # a program without qstore does not take the lock
                     _prepare(self._path)
                 opened = opening()
             if _try_lock(self._file, fcntl.LOCK_SH):
@@ -90,7 +90,7 @@ def _os_errors_as_format_error(path: str, sentence: str) -> Iterator[None]:
 
 
 @contextmanager
-def opening_with_sqlite(path: str, patience: float = PATIENCE) -> Iterator[None]:
+def sqlite_open_lock(path: str, patience: float = PATIENCE) -> Iterator[None]:
     """Keep turso from opening a file. Inside, open it with SQLite and run the first statement.
 
     FormatError if a process has the file open with turso.
@@ -105,9 +105,9 @@ def opening_with_sqlite(path: str, patience: float = PATIENCE) -> Iterator[None]
             file = os.open(path + ".lock", os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
     try:
         began = time.monotonic()
-        while (file >= 0 and not _try_lock(file, fcntl.LOCK_EX)) or turso_has(path):
+        while (file >= 0 and not _try_lock(file, fcntl.LOCK_EX)) or is_open_in_turso(path):
             # A process has the file open with turso, or is opening it with SQLite or turso.
-            if time.monotonic() > began + (patience if turso_has(path) else BUSY_TIMEOUT):
+            if time.monotonic() > began + (patience if is_open_in_turso(path) else BUSY_TIMEOUT):
                 raise FormatError(
                     "a process has the file open with turso, so it cannot be opened with SQLite at the same time. Close"
                     " it in turso first, or open it with turso here, too: backend='turso', or the URL sqlite+turso:///",
@@ -122,7 +122,7 @@ def opening_with_sqlite(path: str, patience: float = PATIENCE) -> Iterator[None]
             os.close(file)
 
 
-def turso_has(path: str) -> bool:
+def is_open_in_turso(path: str) -> bool:
     """Whether a process has the file open with turso, with or without qstore. turso itself locks the file `-tshm`."""
     query = getattr(fcntl, "F_OFD_GETLK", None)
     try:
@@ -180,7 +180,7 @@ def _prepare(path: str) -> None:
     deadline = time.monotonic() + PATIENCE
     while True:
         with (
-            translated(path),
+            translating_errors(path),
             closing(sqlite3.connect(uri(path, "mode=rwc"), uri=True, timeout=0, isolation_level=None)) as connection,
         ):
             connection.execute("PRAGMA locking_mode = EXCLUSIVE")
@@ -193,7 +193,7 @@ def _prepare(path: str) -> None:
                 connection.execute("COMMIT")
                 break
             except sqlite3.OperationalError as error:
-                if not busy(error):
+                if not is_busy(error):
                     raise
         if time.monotonic() > deadline:
             raise FormatError(

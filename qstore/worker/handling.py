@@ -14,7 +14,7 @@ from sqlalchemy import Connection, event
 
 from qstore.database.errors import ERRORS, in_one_line
 from qstore.errors import BackendUnsupported, InvalidInput, QstoreError, StaleLease, StaleReceipt, StoreBusy, StoreFull
-from qstore.postgresql.engine import commits_each
+from qstore.postgresql.engine import uses_autocommit
 from qstore.sqlite.host_transaction import is_in_transaction
 from qstore.validation import seconds
 from qstore.worker.delivery import Delivery
@@ -61,7 +61,7 @@ NO_TRANSACTIONS = (
 LOST = "another worker has it, or the store was not available for too long"
 
 
-class _Lost(Exception):
+class _LeaseLost(Exception):
     """The worker no longer has the message, so the changes of the handler are not committed."""
 
 
@@ -220,7 +220,7 @@ class Handling:
                 self._run_handler(delivery, delivery.message)
             else:
                 self._handle_in_session(delivery)
-        except _Lost:
+        except _LeaseLost:
             if not delivery.is_abandoned:
                 # If the worker still has the message after the rollback, no other worker has taken it.
                 if self._renew(delivery):
@@ -271,14 +271,14 @@ class Handling:
             if is_locked and connection is not None and not is_in_transaction(connection):
                 raise QstoreError(ROLLED_BACK)
             if not delivery.decide():
-                raise _Lost
+                raise _LeaseLost
             queue = self._settings.queue.within(session)
             try:
                 # `ack` ignores a message that is gone, because another worker has handled it. `extend` refuses it.
                 renewed = self._runtime.call(queue.extend, delivery.message, delivery.visibility)
                 self._runtime.call(queue.ack, renewed or delivery.message)
             except STALE as error:
-                raise _Lost from error
+                raise _LeaseLost from error
 
 
 def _before_lock(delivery: Delivery, _session: object, _transaction: object, connection: Connection) -> None:
@@ -286,7 +286,7 @@ def _before_lock(delivery: Delivery, _session: object, _transaction: object, con
     delivery.connection = connection
     if connection.dialect.name == "sqlite":
         delivery.stop_renewal()
-    elif commits_each(connection):
+    elif uses_autocommit(connection):
         raise InvalidInput("session", NO_TRANSACTIONS)
 
 
@@ -294,4 +294,4 @@ def _after_lock(delivery: Delivery, _session: object, _transaction: object, conn
     delivery.holds_write_lock = connection.dialect.name == "sqlite"
     if delivery.is_abandoned:  # while it waited for the lock. It must not block other writers if it hangs
         delivery.release_write_lock()
-        raise _Lost
+        raise _LeaseLost

@@ -29,7 +29,13 @@ def test_each_call_returns_what_the_model_expects(store: str, kind: str, tmp_pat
 
 BROKEN: dict[str, tuple[str, Any, str, str, str]] = {
     "an ack without a fence": ("transport", transport, "ACK", "lock_expiry = :lock_expiry", ":lock_expiry > 0"),
-    "a nack with a stale lease": ("transport", transport, "RELOCK", "lock_expiry = :lock_expiry", ":lock_expiry > 0"),
+    "a nack with a stale lease": (
+        "transport",
+        transport,
+        "UPDATE_LEASE",
+        "lock_expiry = :lock_expiry",
+        ":lock_expiry > 0",
+    ),
     "a second message of a group": ("transport", transport, "NEXT", "AND locked_until IS NULL", ""),
     "a lease that expires too early": ("transport", transport, "CLAIM_MESSAGE", ":lock_expiry", ":lock_expiry - 1"),
     "groups in the wrong order": ("transport", transport, "NEXT", "ORDER BY last_claimed_at, ", "ORDER BY "),
@@ -63,7 +69,7 @@ BROKEN_ON_A_SERVER: dict[str, tuple[str, Any, str, str, str]] = {
         *("WHEN g.until >= (", "WHEN g.until > ("),
     ),
     "a nack with a stale lease": (
-        *("transport", transport_on_a_server, "RELOCK"),
+        *("transport", transport_on_a_server, "UPDATE_LEASE"),
         *("AND g.until = CAST(:lock_expiry AS double precision)", "AND CAST(:lock_expiry AS float8) > 0"),
     ),
     "messages out of order": (

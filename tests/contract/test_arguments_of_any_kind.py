@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from qstore import QstoreError
-from qstore.errors import shown
+from qstore.errors import short_repr
 from tests.backends import STORES, Backend, ManualClock, backend_of
 from tests.contract.contents import TABLES, contents
 from tests.contract.events import event
@@ -98,7 +98,9 @@ def test_a_method_accepts_any_value_or_raises_a_qstore_error_and_changes_nothing
     for name, parameter, call in _calls(store, filled):
         for value in with_numpy(UNUSUAL_VALUES):
             if _is_used(parameter, value):
-                with _succeeds_or_raises_qstore_error(filled_backend, store, f"{name}({parameter}={shown(value)})"):
+                with _succeeds_or_raises_qstore_error(
+                    filled_backend, store, f"{name}({parameter}={short_repr(value)})"
+                ):
                     call(repository, value)
     _assert_column_types(filled_backend, store)
 
@@ -115,7 +117,7 @@ def test_a_lease_with_a_changed_field_is_refused(filled_backend: Backend, clock:
             continue
         forged = replace(filled.lease, **{field: value})
         for settle in (repository.ack, repository.nack, lambda lease: repository.extend(lease, 5)):
-            with _succeeds_or_raises_qstore_error(filled_backend, "transport", f"{field}={shown(value)}"):
+            with _succeeds_or_raises_qstore_error(filled_backend, "transport", f"{field}={short_repr(value)}"):
                 if field != "group_id":  # acks do not compare the group
                     settle(forged)
         if field != "group_id":

@@ -13,7 +13,7 @@ from sqlalchemy import Engine, MetaData
 
 import qstore
 from qstore import Naming, QstoreError, migrate
-from qstore.errors import shown
+from qstore.errors import short_repr
 from qstore.transfer import copy
 from tests.contract.twins import KINDS
 from tests.contract.unusual_values import FLAGS, UNUSUAL_VALUES, has_bool, with_numpy
@@ -106,7 +106,7 @@ def test_a_function_accepts_any_value_or_raises_a_qstore_error(
             except QstoreError:
                 continue
             except Exception as error:
-                error.add_note(f"{call} {shown(value)}")
+                error.add_note(f"{call} {short_repr(value)}")
                 raise
     finally:
         engine.dispose()

@@ -29,7 +29,7 @@ from qstore import (
     open_async_engine,
     open_engine,
 )
-from qstore.discovery import shown
+from qstore.discovery import display_target
 from qstore.transfer import copy
 from tests.backends import Backend
 from tests.integration.situations import STORES
@@ -179,7 +179,7 @@ def test_no_error_or_log_contains_a_password(
         lambda: _connected(url),
         lambda: repr(TransportRepository(open_engine(url))),
         lambda: repr(AsyncTransportRepository(open_async_engine(url))),
-        lambda: shown(url),
+        lambda: display_target(url),
         lambda: copy(url, tmp_path / "copy"),
         lambda: copy(tmp_path / "source", url),
     ]

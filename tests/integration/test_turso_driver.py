@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from qstore.database.errors import unsure
+from qstore.database.errors import is_commit_outcome_unknown
 from qstore.turso.dbapi import Connection
 from qstore.turso.errors import as_sqlite
-from qstore.turso.file_lock import turso_has
+from qstore.turso.file_lock import is_open_in_turso
 from tests.concurrency.processes import children
 from tests.concurrency.turso_workers import hold_open
 
@@ -116,7 +116,7 @@ def test_a_file_is_closed_even_if_an_error_is_still_referenced(tmp_path: Path) -
         connection.execute("CREATE TABLE t (x NOT NULL)")
         with pytest.raises(sqlite3.IntegrityError) as other:
             connection.execute("INSERT INTO t VALUES (NULL)")
-    assert not turso_has(str(tmp_path / "localkv.sqlite"))
+    assert not is_open_in_turso(str(tmp_path / "localkv.sqlite"))
     assert kept.value.sqlite_errorcode != other.value.sqlite_errorcode
 
 
@@ -137,4 +137,4 @@ def test_disk_errors_have_the_codes_of_sqlite(said: str, code: int) -> None:
     with pytest.raises(sqlite3.OperationalError, match=said) as caught, as_sqlite():
         raise error(said)
     assert caught.value.sqlite_errorcode == code
-    assert unsure(caught.value) == (code & 0xFF == sqlite3.SQLITE_IOERR)
+    assert is_commit_outcome_unknown(caught.value) == (code & 0xFF == sqlite3.SQLITE_IOERR)
