@@ -117,7 +117,7 @@ def _translate_postgresql(error: BaseException, target: str) -> QstoreError | No
             )
         # If the disk is full while the server writes its log, it panics. Then the transaction may be committed or not.
         case "53100" if severity(error) != "PANIC":
-            return StoreFull(f"{target}: the server's disk is full. Nothing was written: free some space and repeat")
+            return StoreFull(f"{target}: the server's disk is full. Nothing was written: free disk space and retry")
         case "53200":
             return StoreFull(
                 f"{target}: the server has no memory left for this call. Nothing was written. Each group that you"
@@ -181,7 +181,7 @@ def unreadable_file_error(found: str, target: str) -> FormatError:
 
 @contextmanager
 def translating_probe_errors(target: str) -> Iterator[None]:
-    """Translate the errors of the first statements on a file, which are known to be correct.
+    """Translate the errors of the first statements on a file. Their SQL is valid, so an error points to the file.
 
     For a file in an unknown format, SQLite reports SQLITE_ERROR, as for a mistake in a statement. For a schema that is
     not UTF-8, the driver raises an error without a code.

@@ -6,7 +6,7 @@ available, and wakes as many calls. Each of them then claims a message as if it 
 
 from __future__ import annotations
 
-import _thread
+import _thread  # unlike `threading`, it starts a thread in one C call, which a signal handler cannot interrupt
 import atexit
 import os
 import time

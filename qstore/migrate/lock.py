@@ -52,7 +52,7 @@ def run_locked(bind: Bind, naming: Naming, stores: Iterable[str], work: Callable
             return work(connection)
     check_back_end(bind, naming)
     if (path := opened_path(bind)) is not None:
-        for store in stores:  # refuses a foreign file: a connection of the engine would change its journal mode
+        for store in stores:  # reject a file that is not a store, before the engine changes its journal mode
             inspect_file(path, naming, store, turso=on_turso(bind.url))
     with (
         translating_errors(display_name(bind)),

@@ -78,12 +78,12 @@ def take_write_lock(connection: Connection) -> None:
             with busy_timeout(connection, 0) as (cursor, timeout):
                 _frequent_attempts.begin(cursor.execute, timeout=timeout / 10)
         return
-    with busy_timeout(connection, 0) as (cursor, timeout):  # wait in the same line as the stores on this file
+    with busy_timeout(connection, 0) as (cursor, timeout):  # wait in the same queue as the stores on this file
         file.writer.lock.begin(cursor.execute, timeout=timeout)
 
 
 _frequent_attempts = WriteLock("", fair=False)
-"""Asks SQLite for the write lock every millisecond. It uses no file, because the processes form no line."""
+"""Asks SQLite for the write lock every millisecond. It uses no file, because the processes form no queue."""
 
 _begun: WeakSet[Transaction] = WeakSet()
 """Transactions that began with BEGIN IMMEDIATE. Savepoints work in them, whatever the settings of the driver are."""
@@ -167,14 +167,14 @@ _waiting: WeakKeyDictionary[Engine, list[Connection]] = WeakKeyDictionary()
 def _take_write_lock_async(connection: Connection, statement: str) -> None:
     """Wait for the lock in the event loop. In SQLite, the driver's thread would wait, and could not be cancelled.
 
-    Only the first connection in the line asks SQLite for the lock. If all of them did, they would slow down the writer.
+    Only the first connection in the queue asks SQLite for the lock. If all did, they would slow down the writer.
     """
-    line = _waiting.setdefault(connection.engine, [])
+    queue = _waiting.setdefault(connection.engine, [])
     with busy_timeout(connection, 0) as (cursor, timeout):
         deadline = time.monotonic() + timeout
-        line.append(connection)
-        # A transaction that has begun may already have the lock, for which the others in the line wait.
-        may_ask = statement == TAKE_WRITE_LOCK or line[0] is connection
+        queue.append(connection)
+        # A transaction that has begun may already have the lock, for which the others in the queue wait.
+        may_ask = statement == TAKE_WRITE_LOCK or queue[0] is connection
         try:
             while True:
                 is_late = time.monotonic() >= deadline
@@ -187,9 +187,9 @@ def _take_write_lock_async(connection: Connection, statement: str) -> None:
                             raise
                 await_only(asyncio.sleep(0.001))
                 raise_if_cancelled()
-                may_ask = line[0] is connection
+                may_ask = queue[0] is connection
         finally:
-            line.remove(connection)
+            queue.remove(connection)
 
 
 def _refuse_outermost_savepoint(connection: Connection) -> None:

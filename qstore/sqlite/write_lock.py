@@ -1,11 +1,13 @@
 """SQLite's write lock: processes that wait for it get it in the order in which they started to wait.
 
 SQLite sleeps up to 100 ms between two attempts, but the lock is free for microseconds only. So a process that writes
-all the time would keep the others out. Here the waiting processes form a line: each of them locks one byte of an empty
-file beside the database, and moves up when the byte before it becomes free. The process at byte 0 takes SQLite's lock.
+all the time would starve the others. Here the waiting processes form a queue: each of them locks one byte of the empty
+`-waiting` file, and moves up when the byte before it becomes free. The process at byte 0 takes SQLite's lock.
 
-The line only makes the waiting fair. SQLite's lock alone keeps writers apart, so a program that does not know the line
-does no harm. The kernel releases the bytes of a process that is killed.
+The queue only makes the waiting fair. SQLite's lock alone keeps writers apart, so a program that bypasses the queue
+still writes safely. The kernel releases the bytes of a process that is killed.
+
+The threads of one process wait for each other in `group_commit.py`.
 """
 
 from __future__ import annotations
@@ -31,10 +33,10 @@ TIME_SLICE = 0.008
 Execute = Callable[[str], object]
 
 QUEUE_SLOTS = 16
-"""Bytes in the line. Further processes wait without a place."""
+"""Slots in the queue, one byte each. Additional processes wait in no particular order."""
 
 QUEUE_TIMEOUT = 0.25
-"""Seconds after which a waiting process ignores the line: the first process in it may be stopped."""
+"""Seconds after which a waiting process ignores the queue: the first process in it may be stopped."""
 
 
 class WriteLock:
@@ -50,7 +52,7 @@ class WriteLock:
     def try_begin(self, execute: Execute, *, ignore_queue: bool = False) -> bool:
         """Begin a write transaction. Returns False if the lock is taken, or if other processes should have it first.
 
-        `execute` runs SQL on a connection that does not wait for locks itself. `ignore_queue`: ignore other processes.
+        `execute` runs SQL on a connection that does not wait for locks itself.
         """
         if self._fair and not ignore_queue and time.monotonic() >= self._slice_ends:
             if os.path.exists(self._path):
@@ -80,7 +82,7 @@ class WriteLock:
                 time.sleep(0.0005 if place == 0 else 0.001)
                 may_try = place == 0 or waited >= QUEUE_TIMEOUT or not self._fair
                 if may_try and self.try_begin(execute, ignore_queue=True):
-                    # If the first process in the line is stopped, do not wait for it again soon.
+                    # If the first process in the queue is stopped, do not wait for it again soon.
                     self._slice_ends = time.monotonic() + (TIME_SLICE if place == 0 else 1.0)
                     return
         finally:
@@ -88,7 +90,7 @@ class WriteLock:
         execute("BEGIN IMMEDIATE")
 
     def close(self) -> None:
-        """Close the file with the line. It is opened again when it is needed."""
+        """Close the `-waiting` file. It is opened again when it is needed."""
         while self._files:
             os.close(self._files.popitem()[1])
 

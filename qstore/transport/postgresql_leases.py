@@ -33,7 +33,7 @@ HAVE_LEASES = """((head, holder, until) IN (SELECT * FROM unnest(
 
 HAVE_SAME_LEASE = """(head IN (SELECT unnest(CAST(:seqs AS bigint[])))) IS TRUE
          AND holder = CAST(:worker_id AS text) AND until = CAST(:lock_expiry AS double precision)"""
-"""The same for messages that were claimed together: they have the same worker and the same end of the lease."""
+"""The same for messages that were claimed together: they have the same worker and the same lease expiry."""
 
 HOLDERS = Statement(
     "SELECT seq, locked_by, float8send(lock_expiry) FROM {messages} WHERE seq = ANY (CAST(:seqs AS bigint[]))"
@@ -42,7 +42,7 @@ HOLDERS = Statement(
 # For transactions with snapshot isolation: PostgreSQL reports a conflict if the group has changed since the snapshot.
 FIND_GROUP = Statement("SELECT head FROM {groups} WHERE group_id = CAST(:group_id AS text) FOR NO KEY UPDATE")
 
-# The same if the snapshot contains no such group. An id that did not exist is deleted again.
+# Detects a group that was created after the snapshot: inserting its id causes a conflict. Otherwise the id is deleted.
 INSERT_GROUP_ID = Statement(
     "INSERT INTO {group_ids} (group_id) VALUES (CAST(:group_id AS text)) ON CONFLICT (group_id) DO NOTHING"
 )

@@ -35,7 +35,7 @@ __all__ = [
 LOCK_KEY = "hashtextextended(i.group_id, CAST(CAST('{messages}' AS regclass) AS bigint))"
 """The number of a group's advisory lock. Publishers of a group take turns: they hold this lock until they commit."""
 
-# Takes the lock with a limited wait, also in a caller's transaction, which has its own `lock_timeout` again afterwards.
+# Takes the lock with a limited wait, also in a caller's transaction, and then restores the caller's `lock_timeout`.
 # PostgreSQL evaluates the three expressions from left to right.
 _LOCK = f"""CASE i.lock_timeout WHEN '0' THEN set_config('lock_timeout', '{SERVER_LOCK_TIMEOUT}', true) END,
              pg_advisory_xact_lock({LOCK_KEY}),
@@ -44,7 +44,7 @@ _LOCK = f"""CASE i.lock_timeout WHEN '0' THEN set_config('lock_timeout', '{SERVE
 # The seq is assigned under the lock, so the messages of a group are committed in the order of their seqs. INSERT … ON
 # CONFLICT finds out whether the group exists: unlike a SELECT, it sees what was committed while the statement waited
 # for the lock. If another program has deleted the group, it is inserted again.
-# Returns no row, and inserts nothing, if the group has no messages, but still has another priority. Then the caller
+# Returns no row, and inserts nothing, if the group has no messages and its stored priority differs. Then the caller
 # runs SET_PRIORITIES first.
 PUBLISH = Statement(f"""
     WITH l (group_id, priority) AS MATERIALIZED (
@@ -240,8 +240,8 @@ ACK = Statement(f"""
 def _ack_many(have_leases: str) -> Statement:
     """Return the statement that acks all messages or none.
 
-    It returns the messages whose groups it could lock: if these are not all, nothing is changed. It does not wait for a
-    lock, because a statement that locks several groups could then deadlock with a claim.
+    It returns the messages whose groups it could lock. If any group cannot be locked, nothing is changed. It does not
+    wait for a lock, because a statement that locks several groups could then deadlock with a claim.
     """
     return Statement(f"""
     WITH l AS MATERIALIZED (

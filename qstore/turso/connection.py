@@ -52,7 +52,7 @@ class SharedConnection:
         self._file_lock = FileLock(path)
         try:
             self._connection = self._file_lock.open(lambda: _connect(turso, path))
-            self._native: Any = self._connection._conn
+            self._native: Any = self._connection._conn  # pyturso has no public way to keep a prepared statement
             self._statements = Statements(turso, self._native)
             _check_index(path)
         except BaseException:
