@@ -128,7 +128,7 @@ SET_ATTEMPTS = Statement("""
     UPDATE {group_schedule} SET tried_seq = :seq, attempts = :attempts WHERE group_id = CAST(:group_id AS TEXT)
 """)
 
-# From here on the row must still carry that very lease. The seed asks for `seq` alone.
+# The following statements change a message only if it still has the lease of the caller.
 ACK = Statement("DELETE FROM {messages} WHERE seq = :seq AND locked_by = :worker_id AND lock_expiry = :lock_expiry")
 
 ACK_GROUP = Statement("""
