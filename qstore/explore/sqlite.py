@@ -13,6 +13,7 @@ from sqlalchemy.exc import DBAPIError
 
 from qstore.database.errors import in_one_line
 from qstore.engine import log_size
+from qstore.sqlite.file import CHECKPOINT
 from qstore.sqlite.probe import FLOOR, on_turso
 
 __all__ = ["HINTS", "IN_MEMORY", "checks", "writers"]
@@ -42,8 +43,8 @@ NETWORK = {
     "fuse.s3fs",
 }
 
-LARGE_LOG = 8 * 1024 * 1024
-"""Bytes: four times the size at which SQLite checkpoints the write-ahead log."""
+LARGE_LOG = 2 * max(CHECKPOINT.values())
+"""Bytes: twice the size that the write-ahead log of a healthy store reaches between two checkpoints."""
 
 LITTLE_SPACE = 10_000_000
 """Bytes: with less space on the disk, `doctor` reports a problem."""

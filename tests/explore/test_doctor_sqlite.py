@@ -109,13 +109,20 @@ def test_doctor_names_the_process_that_keeps_the_wal_from_shrinking(tmp_path: Pa
         with closing(sqlite3.connect(tmp_path / "localkv.sqlite", isolation_level=None)) as reader:
             reader.execute("BEGIN")
             reader.execute("SELECT * FROM kv").fetchall()
-            for number in range(10):
+            for number in range(20):
                 kv.put(f"{number}", os.urandom(1_000_000))
             found = kinds(tmp_path)["pinned log"]
             assert f"process {os.getpid()} (" in found
             assert "has a read transaction open" in found
             reader.execute("ROLLBACK")
         assert "no process was found that reads from it" in kinds(tmp_path)["pinned log"]
+
+
+def test_doctor_accepts_the_usual_size_of_the_wal_with_normal_durability(tmp_path: Path) -> None:
+    with LocalKvRepository.open(tmp_path, durability="normal") as kv:
+        for _ in range(20):
+            kv.put("a", os.urandom(1_000_000))
+        assert kinds(tmp_path) == {}
 
 
 @pytest.mark.parametrize(
