@@ -18,6 +18,9 @@ __all__ = ["as_text", "decode", "decode_json", "dump", "dump_json"]
 
 T = TypeVar("T")
 
+SHORT_JSON = 400
+"""Characters with which JSON cannot exceed the limits of pydantic's parser: 200 levels, and 4,300 digits."""
+
 
 def dump_json(field: str, value: object) -> str:
     """Convert a plain value to compact JSON. Keeps the order of keys, and does not escape Unicode characters.
@@ -40,11 +43,11 @@ def dump_json(field: str, value: object) -> str:
     return dumped
 
 
-def dump(field: str, value: T, adapter: TypeAdapter[T] | None = None) -> str:
+def dump(field: str, value: T, adapter: TypeAdapter[T] | None = None, *, is_valid: bool = False) -> str:
     """Convert a pydantic model, or a value of the adapter's type, to JSON. InvalidType if the value has another type.
 
     For a model this uses `model_dump_json()`, as the file formats require. The adapter would omit the fields of a
-    subclass.
+    subclass. `is_valid`: the caller knows that the JSON will match the adapter's type.
     """
     kind: type = type(value)
     try:
@@ -57,7 +60,7 @@ def dump(field: str, value: T, adapter: TypeAdapter[T] | None = None) -> str:
         # Raises if a reader could not decode the JSON, for example because it is nested too deeply.
         if adapter is None:
             from_json(dumped, allow_inf_nan=False)
-        else:
+        elif not is_valid or len(dumped) > SHORT_JSON:
             adapter.validator.validate_json(dumped, by_alias=True, by_name=True)  # faster than the adapter's method
     except (ValueError, PydanticSerializationError) as error:
         raise _not_serializable(field, value, adapter, error) from error

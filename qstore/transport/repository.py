@@ -224,9 +224,17 @@ class TransportRepository(Repository[TransportOperations], Generic[EventT]):
             raise InvalidType.of("event", event, self._model.__qualname__)
         return (
             check_text("group_id", group_id, at_most=LONGEST_ID),
-            dump("event", event, self._adapter),
+            dump("event", event, self._adapter, is_valid=self._model is Event and _is_valid_event(event)),
             check_int("priority", priority, at_least=LOWEST_PRIORITY, at_most=HIGHEST_PRIORITY),
         )
+
+
+def _is_valid_event(event: object) -> bool:
+    """Whether an `Event` has only its three fields, with their types. This is faster than reading its JSON back."""
+    if type(event) is not Event or event.__pydantic_extra__:
+        return False
+    fields = event.__dict__
+    return type(fields.get("id")) is type(fields.get("kind")) is str and type(fields.get("data")) is dict
 
 
 def _check_claim(worker_id: str, visibility: Seconds, min_priority: int) -> tuple[str, float, int]:

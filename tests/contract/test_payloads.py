@@ -205,3 +205,41 @@ def test_every_published_event_can_be_decoded(backend: Backend) -> None:
         lease = claim(transport)
         assert lease.event.data == {"n": n}
         transport.ack(lease)
+
+
+def test_the_shortest_event_that_is_nested_too_deeply_is_refused(checking_backend: Backend) -> None:
+    """`publish` does not read short events back. They are too short to exceed the limits of pydantic's parser."""
+    transport = checking_backend.transport()
+    for depth in range(180, 210):
+        deep = Event(id="", kind="", data={"": json.loads("[" * depth + "]" * depth)})
+        try:
+            transport.publish("g", deep)
+        except InvalidInput:
+            return
+        lease = claim(transport)
+        assert lease.event == deep
+        transport.ack(lease)
+    pytest.fail("no event was refused")
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+def test_an_event_that_was_made_invalid_after_its_creation_is_refused(checking_backend: Backend) -> None:
+    class WithoutKind(Event):
+        kind: str = Field(exclude=True)
+
+    transport = checking_backend.transport()
+    incomplete, shadowed = Event(kind="a"), Event(kind="a")
+    del incomplete.kind
+    assert shadowed.model_extra is not None
+    shadowed.model_extra["kind"] = 1
+    changed = [Event(kind="a").model_copy(update={name: 1}) for name in Event.model_fields]
+    for invalid in (*changed, incomplete, shadowed, WithoutKind(kind="a")):
+        with pytest.raises(InvalidInput, match="read back"):
+            transport.publish("g", invalid)
+    assert transport.claim("w") is None
+
+
+def test_a_default_event_is_refused_if_the_event_type_cannot_read_it(checking_backend: Backend) -> None:
+    transport = checking_backend.transport(event_type=TypeAdapter[Any](Opened))
+    with pytest.raises(InvalidInput, match="read back"):
+        transport.publish("g", Event(kind="a"))
