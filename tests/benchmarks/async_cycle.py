@@ -19,9 +19,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from qstore import AsyncTransportRepository, Event, TransportRepository
 from qstore.sqlite.file import Durability
-from tests.benchmarks.cycle import event_of
+from tests.benchmarks.cycle import PAGES, event_of
 from tests.benchmarks.lines import Line, at_least, at_most, faster, slower
-from tests.benchmarks.measuring import Contender, Scale, interleaved
+from tests.benchmarks.measuring import Contender, Scale, interleaved, turns_per_checkpoint
 from tests.benchmarks.raw import EVENT, RawTransport
 from tests.concurrency.reference import ReferenceTransport
 
@@ -107,6 +107,7 @@ def _one_task(directory: Path, scale: Scale) -> Iterator[Line]:
             },
             scale,
             times=100,
+            turns=scale.of(turns_per_checkpoint("normal", pages=100 * PAGES), 1),
         )
         for closing in (ours.close(), driver.close(), engine.dispose()):
             runner.run(closing)

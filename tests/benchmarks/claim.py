@@ -15,15 +15,18 @@ from qstore.sqlite.file import Durability
 from qstore.transport import sqlite_statements as statements
 from tests.benchmarks.filling import filled_transport
 from tests.benchmarks.lines import Line, at_least, at_most, faster, slower
-from tests.benchmarks.measuring import Contender, Contenders, Figures, Scale, interleaved, short
+from tests.benchmarks.measuring import Contender, Contenders, Figures, Scale, interleaved, short, turns_per_checkpoint
 from tests.benchmarks.raw import EVENT
 from tests.concurrency.reference import ReferenceTransport
 
 __all__ = ["lines"]
 
 FEW = 100
-EACH_ROUND = 80
-"""Claims in each round. The small store has more messages than that."""
+EACH_TURN = 80
+"""Claims in each turn. The small store has more messages than that."""
+
+PAGES = 11
+"""Pages that a claim and an ack write."""
 
 GROWN = "claim+ack, {messages} messages, {groups} groups, {parked} parked, {durability}"
 
@@ -63,7 +66,8 @@ def _grown(small: Path, large: Path, durability: Durability, scale: Scale, what:
                 "large": lambda times: _claim_and_ack(many, times),
             },
             scale,
-            times=EACH_ROUND,
+            times=EACH_TURN,
+            turns=scale.of(turns_per_checkpoint(durability, pages=EACH_TURN * PAGES), 1),
         )
         return slower(what, figures, "large", f"the same with {FEW}", at_most(1.5))
 
@@ -94,7 +98,7 @@ def _attempts(path: Path, scale: Scale) -> Line:
                 "ours": Contender(claim, before=replace_claimed),
             },
             scale,
-            times=EACH_ROUND,
+            times=EACH_TURN,
         )
         return slower("claim, with the number of attempts", figures, "ours", "without attempts", at_most(1.05))
 

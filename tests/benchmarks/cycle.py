@@ -8,13 +8,16 @@ from pathlib import Path
 from qstore import Event, TransportRepository
 from qstore.sqlite.file import Durability
 from tests.benchmarks.lines import Limit, Line, at_most, slower
-from tests.benchmarks.measuring import Scale, interleaved
+from tests.benchmarks.measuring import Scale, interleaved, turns_per_checkpoint
 from tests.benchmarks.raw import EVENT, RawTransport
 
-__all__ = ["GROUPS", "cycles", "event_of", "lines"]
+__all__ = ["GROUPS", "PAGES", "cycles", "event_of", "lines"]
 
 GROUPS = 50
 """Number of groups for the existing and the new messages."""
+
+PAGES = 19
+"""Pages that a publish, a claim and an ack write in an empty store."""
 
 SETTINGS: tuple[tuple[int, Durability, Limit], ...] = (
     (0, "normal", at_most(1.6)),
@@ -38,14 +41,15 @@ def _line(stem: Path, scale: Scale, what: str, standing: int, durability: Durabi
         for number in range(standing):
             raw.publish(f"group{number % GROUPS}", EVENT)
             ours.publish(f"group{number % GROUPS}", event_of(EVENT))
+        times = 100 if durability == "normal" else 10
         figures = interleaved(
             {
                 "raw sqlite3": lambda times: raw.cycle(times, groups=GROUPS),
                 "ours": lambda times: cycles(ours, event_of(EVENT), times),
             },
             scale,
-            times=1000 if durability == "normal" else 10,
-            warm=scale.of(150, 10),
+            times=times,
+            turns=turns_per_checkpoint(durability, pages=times * PAGES),
         )
     raw.close()
     return slower(what, figures, "ours", "raw sqlite3", limit)

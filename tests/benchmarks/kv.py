@@ -17,7 +17,7 @@ from qstore import LocalKvRepository
 from qstore.sqlite.file import Durability
 from tests.benchmarks.filling import filled_kv
 from tests.benchmarks.lines import Line, at_most, missing, plain, slower
-from tests.benchmarks.measuring import Figures, Scale, interleaved
+from tests.benchmarks.measuring import Figures, Scale, interleaved, turns_per_checkpoint
 from tests.benchmarks.raw import EVENT, RawKv
 
 __all__ = ["KEYS", "callgrind", "lines"]
@@ -69,10 +69,12 @@ def _repository(path: Path, raw_path: Path, durability: Durability, scale: Scale
             ours.put("k00000000", EVENT.encode())
             figures = _gets({"ours": ours.get, "raw sqlite3": raw.get}, scale)
             yield slower("get", figures, "ours", "raw sqlite3", at_most(1.5))
+        times = 1500 if durability == "normal" else 50
         figures = interleaved(
             {"raw sqlite3": _puts(raw.put), "ours": _puts(ours.put)},
             scale,
-            times=scale.of(2000, 500) if durability == "normal" else 10,
+            times=times,
+            turns=scale.of(turns_per_checkpoint(durability, pages=times), 1),
         )
         yield slower(f"put, overwriting, {durability.upper()}", figures, "ours", "raw sqlite3", at_most(1.45))
     raw.close()

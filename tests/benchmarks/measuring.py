@@ -1,18 +1,19 @@
 """Measures contenders in turns, in many rounds, so that other load on the machine affects all of them equally.
 
 Rounds are short, so that other load affects only some of them. But if the work causes checkpoints, each round must be
-long enough to contain one. Otherwise the median would not include their cost.
+long enough to contain one. Otherwise the median would not include their cost. Such a round consists of short turns.
 """
 
 from __future__ import annotations
 
 import gc
+import math
 import time
 from collections.abc import Callable, Iterable, Mapping
 from statistics import median
 from typing import NamedTuple
 
-from qstore.sqlite.file import Durability
+from qstore.sqlite.file import CHECKPOINT, PAGE_SIZE, Durability
 
 __all__ = [
     "Contender",
@@ -26,6 +27,7 @@ __all__ = [
     "ratios",
     "seconds",
     "short",
+    "turns_per_checkpoint",
 ]
 
 Work = Callable[[int], object]
@@ -83,28 +85,36 @@ class Scale(NamedTuple):
 LEAST_ROUNDS = 3
 
 
-def interleaved(contenders: Contenders, scale: Scale, *, times: int, warm: int = 0) -> Figures:
-    """Run all contenders in turns. The first round, with at least `warm` calls, is not counted."""
+def interleaved(contenders: Contenders, scale: Scale, *, times: int, turns: int = 1) -> Figures:
+    """Run all contenders in turns. The first round is not counted.
+
+    `turns`: how often each contender runs in a round. Rounds with several turns are long, so they get twice the time.
+    """
     entered = {name: each if isinstance(each, Contender) else Contender(each) for name, each in contenders.items()}
     taken: dict[str, list[float]] = {name: [] for name in entered}
     began = time.monotonic()
     gc.collect()
     gc.freeze()  # the collection before each measurement then takes 1 ms and not 50, so there are more rounds
     try:
-        for turn in range(scale.rounds + 1):
-            if turn > LEAST_ROUNDS and time.monotonic() - began > scale.patience:
+        for number in range(scale.rounds + 1):
+            if number > LEAST_ROUNDS and time.monotonic() - began > scale.patience * min(turns, 2):
                 break
-            for name, each in entered.items():
+            took = dict.fromkeys(entered, 0.0)
+            for name, each in [*entered.items()] * turns:
                 often = each.times or times
-                if not turn:
-                    often = max(often, warm)
                 each.before(often)
-                took = seconds(each.run, often) / often * 1e6
-                if turn:
-                    taken[name].append(took)
+                took[name] += seconds(each.run, often) / often / turns * 1e6
+            if number:
+                for name, microseconds in took.items():
+                    taken[name].append(microseconds)
     finally:
         gc.unfreeze()
     return taken
+
+
+def turns_per_checkpoint(durability: Durability, *, pages: int) -> int:
+    """Return the number of turns after which qstore has run a checkpoint, if each turn writes this number of pages."""
+    return math.ceil(CHECKPOINT[durability] / PAGE_SIZE / pages)
 
 
 def short(number: int) -> str:

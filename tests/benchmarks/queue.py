@@ -12,7 +12,7 @@ from qstore import LocalQueueRepository
 from qstore.sqlite.file import Durability
 from tests.benchmarks.filling import fill_raw_queue, filled_queue
 from tests.benchmarks.lines import Line, at_most, plain, slower
-from tests.benchmarks.measuring import Contender, Scale, interleaved, short
+from tests.benchmarks.measuring import Contender, Scale, interleaved, short, turns_per_checkpoint
 from tests.benchmarks.raw import EVENT, RawQueue
 
 __all__ = ["lines"]
@@ -129,7 +129,8 @@ def _cycle(directory: Path, durability: Durability, scale: Scale, *, must: bool)
                 ours.ack(message.receipt_handle)
 
         times = 200 if durability == "normal" else 10
-        figures = interleaved({"raw sqlite3": raw.cycle, "ours": cycle}, scale, times=times, warm=scale.of(150, 10))
+        turns = turns_per_checkpoint(durability, pages=times * 12)  # the pages in tests/plans/costs.txt
+        figures = interleaved({"raw sqlite3": raw.cycle, "ours": cycle}, scale, times=times, turns=turns)
     raw.close()
     what = f"send+receive+ack, empty, {durability.upper()}"
     return slower(what, figures, "ours", "raw sqlite3", at_most(1.45, must=must))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import itertools
 import json
 import math
 import time
@@ -61,6 +62,17 @@ def test_figure_is_the_time_of_one_call_without_preparation(monkeypatch: pytest.
     contender = Contender(lambda times: clock.advance(0.001 * times), before=lambda _: clock.advance(0.5))
     figures = measuring.interleaved({"ours": contender}, QUICK, times=10)
     assert figures["ours"] == pytest.approx([1000] * len(figures["ours"]))
+
+
+def test_a_round_of_several_turns_includes_rare_costs(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = FakeClock(monkeypatch)
+    durations = itertools.cycle([0.001, 0.002, 0.001, 0.002, 0.007, 0.002])
+
+    def work(times: int) -> None:
+        clock.advance(next(durations))
+
+    figures = measuring.interleaved({"ours": work, "raw": work}, QUICK, times=1, turns=3)
+    assert lines.slower("a cycle", figures, "ours", "raw").value == pytest.approx(1.5)
 
 
 def test_ratio_is_the_median_of_the_ratios_of_all_rounds() -> None:
