@@ -187,15 +187,20 @@ def autocommit(connection: Connection) -> Iterator[None]:
     isolation level, and not the one that an event listener of the application has set.
     """
     driver: Any = connection.connection.dbapi_connection
-    if driver.autocommit or connection.dialect.get_readonly(driver):  # type: ignore[attr-defined]  # PostgreSQL's dialects have it
-        yield
-        return
-    driver.commit()  # an event listener may have begun a transaction
-    driver.autocommit = True
+    was_autocommit = driver.autocommit
+    if not was_autocommit:
+        if connection.dialect.get_readonly(driver):  # type: ignore[attr-defined]  # PostgreSQL's dialects have it
+            yield
+            return
+        driver.commit()  # an event listener may have begun a transaction
+        driver.autocommit = True
     try:
+        connection.begin()
+        if not uses_autocommit(connection):  # a listener for "begin" has run BEGIN
+            connection.exec_driver_sql("COMMIT")
         yield
     finally:
-        if not connection.invalidated:
+        if not was_autocommit and not connection.invalidated:
             driver.autocommit = False
 
 
@@ -223,9 +228,13 @@ def _encoding_error(engine: Engine, encoding: str) -> BackendUnsupported:
 
 
 def uses_autocommit(connection: Connection) -> bool:
-    """Whether a caller's connection is in AUTOCOMMIT, so that each statement is a transaction."""
-    driver: Any = connection.connection.dbapi_connection
-    return bool(driver.autocommit)
+    """Whether each statement is a transaction: the connection is in AUTOCOMMIT, and nobody has run BEGIN on it."""
+    pooled: Any = connection.connection
+    if not pooled.dbapi_connection.autocommit:
+        return False
+    if connection.dialect.driver == "asyncpg":
+        return not pooled.driver_connection.is_in_transaction()
+    return not pooled.driver_connection.info.transaction_status  # 0 means idle
 
 
 def sleep(dialect: Dialect, seconds: float) -> None:

@@ -1,0 +1,99 @@
+"""Applications that run BEGIN themselves on PostgreSQL, where the driver would otherwise commit each statement."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from sqlalchemy import URL, Connection, Engine, create_engine, event
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from qstore import AsyncLocalQueueRepository, LocalQueueRepository, TransportRepository
+from tests.backends import MOUNTED, ManualClock
+
+
+@pytest.fixture(params=["psycopg", "psycopg2", "psycopg_async", "asyncpg"])
+def driver_url(request: pytest.FixtureRequest, url: URL) -> URL:
+    pytest.importorskip(request.param.removesuffix("_async"))
+    return url.set(drivername=f"postgresql+{request.param}")
+
+
+def run_with_autocommit(url: URL, function: Callable[[Connection], None]) -> None:
+    async def run() -> None:
+        engine = create_async_engine(url, isolation_level="AUTOCOMMIT")
+        try:
+            async with engine.connect() as connection:
+                await connection.run_sync(function)
+        finally:
+            await engine.dispose()
+
+    if url.get_dialect().is_async:
+        asyncio.run(run())
+        return
+    engine = create_engine(url, isolation_level="AUTOCOMMIT")
+    try:
+        with engine.connect() as connection:
+            function(connection)
+    finally:
+        engine.dispose()
+
+
+@pytest.mark.parametrize("level", ["AUTOCOMMIT", "READ COMMITTED"])
+def test_message_is_committed_if_an_event_listener_runs_begin(engine: Engine, driver_url: URL, level: str) -> None:
+    """SQLAlchemy's documentation suggests this listener for SQLite. Some applications add it to each engine."""
+
+    def begin(connection: Connection) -> None:
+        connection.exec_driver_sql("BEGIN")
+
+    async def send() -> None:
+        host = create_async_engine(driver_url, isolation_level=level)
+        event.listen(host.sync_engine, "begin", begin)
+        try:
+            await AsyncLocalQueueRepository(host, naming=MOUNTED).send("payload")
+        finally:
+            await host.dispose()
+
+    if driver_url.get_dialect().is_async:
+        asyncio.run(send())
+    else:
+        host = create_engine(driver_url, isolation_level=level)
+        event.listen(host, "begin", begin)
+        try:
+            LocalQueueRepository(host, naming=MOUNTED).send("payload")
+        finally:
+            host.dispose()
+    assert [message.payload for message in LocalQueueRepository(engine, naming=MOUNTED).receive(10)] == ["payload"]
+
+
+def transport(bind: Any) -> TransportRepository[str]:
+    return TransportRepository(bind, event_type=str, naming=MOUNTED)
+
+
+def test_call_with_several_statements_does_not_commit_the_transaction(engine: Engine, driver_url: URL) -> None:
+    def publish_and_roll_back(connection: Connection) -> None:
+        connection.exec_driver_sql("BEGIN")
+        transport(connection).publish("group", "event")
+        transport(connection).redrive()
+        connection.exec_driver_sql("ROLLBACK")
+
+    run_with_autocommit(driver_url, publish_and_roll_back)
+    assert transport(engine).claim("w") is None
+
+
+def test_claim_does_not_change_the_settings_of_the_transaction(
+    engine: Engine, driver_url: URL, server_clock: ManualClock
+) -> None:
+    def claim(connection: Connection) -> None:
+        connection.exec_driver_sql("SET synchronous_commit = on")
+        connection.exec_driver_sql("BEGIN")
+        assert transport(connection).claim("w") is not None
+        assert connection.exec_driver_sql("SHOW synchronous_commit").scalar() == "on"
+        assert connection.exec_driver_sql("SHOW lock_timeout").scalar() == "0"
+
+    transport(engine).publish("group", "event")
+    [lease] = transport(engine).claim_many("w", 1)
+    transport(engine).nack(lease, 1)
+    server_clock.advance(2)
+    run_with_autocommit(driver_url, claim)
