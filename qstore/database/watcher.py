@@ -166,7 +166,8 @@ class Watcher(ABC):
         if self._is_held:
             self._is_held = False
             self._is_running.release()
-        self._start()
+        with suppress(MemoryError, RuntimeError):  # the next call that waits tries again
+            self._start()
 
     def _start(self) -> None:
         if not self._new_calls.empty() and not self._is_running.locked():

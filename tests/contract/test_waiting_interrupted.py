@@ -9,7 +9,9 @@ import signal
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 from weakref import ref
 
 import pytest
@@ -119,6 +121,23 @@ def test_child_that_is_forked_while_a_thread_waits_can_send_the_message(
                 os._exit(1)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
         assert waiting.result() is not None
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+def test_calls_are_woken_again_after_no_thread_could_be_started_during_a_fork(
+    tmp_path: Path, threads: ThreadPoolExecutor
+) -> None:
+    with TransportRepository.open(tmp_path / "a.db") as first, TransportRepository.open(tmp_path / "b.db") as second:
+        calls = {each: waits(partial(each.claim, "worker", wait=LONG), threads) for each in (first, second)}
+        with patch("_thread.start_new_thread", side_effect=RuntimeError("can't start new thread")):
+            child = os.fork()
+            if not child:
+                os._exit(0)
+        os.waitpid(child, 0)
+        for transport, call in calls.items():
+            assert transport.claim("another worker", wait=0.01) is None  # starts the thread
+            transport.publish("group", EVENT)
+            assert call.result() is not None
 
 
 @pytest.mark.filterwarnings("ignore:.*was deleted while still open:ResourceWarning")  # from psycopg
