@@ -23,9 +23,6 @@ PAGES = (1024, 4096)
 CHECKPOINTS = (2, 16)
 """MiB of WAL."""
 
-LOG = 4 * 1024 * 1024
-"""The size of the WAL in bytes at which SQLite starts a checkpoint by default, with pages of 4 KiB."""
-
 DEFAULT = "default settings"
 
 
@@ -42,6 +39,7 @@ def lines(directory: Path, scale: Scale) -> Iterator[Line]:
 def _payload(directory: Path, scale: Scale, name: str, size: int, durability: Durability) -> Iterator[Line]:
     stem = f"{size}-{durability}"
     filling = durability == "normal" and not scale.quick
+    log = sqlite.CHECKPOINT[durability]  # a round that writes this many bytes includes a checkpoint
     raw = RawTransport(directory / f"{stem}.raw", durability)
     raw_kv = RawKv(directory / f"{stem}-kv.raw", durability)
     event = _event(size)
@@ -55,10 +53,10 @@ def _payload(directory: Path, scale: Scale, name: str, size: int, durability: Du
             "raw sqlite3": lambda times: raw.cycle(times, text, GROUPS),
             "ours": lambda times: cycles(transport, event, times),
         }
-        figures = interleaved(contenders, scale, times=LOG // _cycle(size) if filling else 10)
+        figures = interleaved(contenders, scale, times=log // _cycle(size) if filling else 10)
         yield slower(f"publish+claim+ack of {name}, {durability.upper()}", figures, "ours", "raw sqlite3")
         puts = {"raw sqlite3": _puts(raw_kv, size), "ours": _puts(kv, size)}
-        figures = interleaved(puts, scale, times=LOG // (4096 + size) if filling else 10)
+        figures = interleaved(puts, scale, times=log // (4096 + size) if filling else 10)
         yield slower(f"put of {name}, {durability.upper()}", figures, "ours", "raw sqlite3")
     raw.close()
     raw_kv.close()
