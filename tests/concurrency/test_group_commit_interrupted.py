@@ -92,7 +92,8 @@ def test_exceptions_raised_in_worker_threads_stop_no_other_thread(kv: Store) -> 
         thread.start()
     random = Random(0)
     for _ in range(200):
-        victim = random.choice(threads).ident
+        # The id of a thread that has ended can now belong to qstore's writer thread.
+        victim = random.choice([thread.ident for thread in threads if thread.is_alive()] or [0])
         ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(victim or 0), ctypes.py_object(Interrupted))
         time.sleep(random.uniform(0, 0.002))
     stopped.set()
