@@ -12,6 +12,7 @@ from sqlalchemy import Dialect, TextClause, text
 from qstore.naming import Names
 
 __all__ = [
+    "COMMIT_WITHOUT_SYNC",
     "LIMIT_LOCK_WAIT",
     "LOCK_TIMEOUT",
     "READ_SCHEMA_VERSION",
@@ -40,6 +41,13 @@ LOCK_TIMEOUT = 5.0
 
 SERVER_LOCK_TIMEOUT = f"{LOCK_TIMEOUT * 1000:.0f}ms"
 """The same as a value of PostgreSQL's `lock_timeout`."""
+
+COMMIT_WITHOUT_SYNC = "CASE WHEN CAST(:is_own AS boolean) THEN set_config('synchronous_commit', 'off', true) END"
+"""An expression, in SQL for PostgreSQL. The statement releases its locks without waiting for the disk.
+
+A crash of the server can undo the statement, so use it only for changes that the next call would make again. It has no
+effect on later statements, or in a caller's transaction.
+"""
 
 LIMIT_LOCK_WAIT = f"""(SELECT CASE WHEN current_setting('lock_timeout') = '0' AND CAST(:is_own AS boolean)
       THEN set_config('lock_timeout', '{SERVER_LOCK_TIMEOUT}', true) ELSE '' END) IS NOT NULL"""

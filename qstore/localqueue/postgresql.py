@@ -6,14 +6,14 @@ RELEASE_EXPIRED makes the message available again.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-from qstore.database.transaction import Transaction
+from qstore.database.transaction import Row, Transaction
 from qstore.database.watcher import Available
 from qstore.localqueue import postgresql_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage
-from qstore.postgresql.expiry import is_snapshot_isolated, release_expired
+from qstore.postgresql.isolation import is_snapshot_isolated
 
 __all__ = [
     "ack",
@@ -50,9 +50,7 @@ def send_many(tx: Transaction, payloads: Sequence[tuple[str, str]], delay: int) 
 def receive(tx: Transaction, max_messages: int, visibility_timeout: int) -> list[ReceivedMessage]:
     """Deliver the first visible messages, each with a new receipt."""
     binds = {"max_messages": max_messages, "visibility_timeout": visibility_timeout}
-    rows = tx.rows(statements.RECEIVE, **binds)
-    if not rows and (not tx.is_own or release_expired(tx, statements.RELEASE_EXPIRED)):
-        rows = tx.rows(statements.RECEIVE_LAPSED, **binds)
+    rows = tx.rows(statements.RECEIVE, **binds) or _receive_expired(tx, binds)
     return [
         ReceivedMessage(id, f"{id}:{receipt}", attempt, expired, payload_type.encode(), payload_data.encode())
         for id, receipt, payload_type, payload_data, attempt, expired in rows
@@ -142,6 +140,18 @@ def delete(tx: Transaction, id: int) -> bool:
 def purge(tx: Transaction) -> int:
     """Remove all messages. Returns their number."""
     return tx.change(statements.PURGE)
+
+
+def _receive_expired(tx: Transaction, binds: Mapping[str, int]) -> Sequence[Row]:
+    """Receive again, including the messages whose delay or visibility timeout is over."""
+    if not tx.is_own:  # RELEASE_EXPIRED would lock all of them until the caller commits
+        return tx.rows(statements.RECEIVE_LAPSED, **binds)
+    while True:
+        [(changed, was_outdated, has_messages)] = tx.rows(statements.RELEASE_EXPIRED)
+        if changed < statements.MAX_RELEASED:
+            rows = tx.rows(statements.RECEIVE_LAPSED, **binds) if has_messages else []
+            if rows or not was_outdated:
+                return rows
 
 
 def _raise_if_stale(tx: Transaction, id: int, operation: str) -> None:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from qstore.postgresql.expiry import MAX_RELEASED
-from qstore.sql import LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, Statement
+from qstore.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, Statement
 
 __all__ = [
     "ACK",
@@ -15,6 +14,7 @@ __all__ = [
     "EXISTS",
     "HIDE",
     "LOCK",
+    "MAX_RELEASED",
     "PURGE",
     "RECEIVE",
     "RECEIVE_LAPSED",
@@ -26,6 +26,9 @@ __all__ = [
     "UNDO_RECEIVE",
     "UNLOCK",
 ]
+
+MAX_RELEASED = 1000
+"""The maximum number of messages that one statement makes available again."""
 
 SEND = Statement(f"""
     INSERT INTO {{messages}} (payload_type, payload_data, enqueued_at, visible_at, ready)
@@ -100,18 +103,30 @@ RECEIVE_LAPSED = Statement(f"""
 # Makes messages ready whose visibility timeout has expired, at most 1,000 per call. `seen`: whether a message is
 # available. Another receiver can have made the expired ones ready after RECEIVE had found none. If it is doing so now,
 # the advisory lock lets this one wait. Otherwise, this one would skip the locked messages and return none.
+#
+# `is_outdated`: a message has become ready since the snapshot. The statement stops at this message and changes nothing.
+# MAKE_AVAILABLE in `transport/postgresql_statements.py` explains why.
 RELEASE_EXPIRED = Statement(f"""
     WITH t AS MATERIALIZED (SELECT {SERVER_MILLISECONDS} AS now),
     l AS MATERIALIZED (
-      SELECT pg_advisory_xact_lock(hashtextextended('expired', CAST(CAST('{{messages}}' AS regclass) AS bigint)))
+      SELECT pg_advisory_xact_lock(hashtextextended('expired', CAST(CAST('{{messages}}' AS regclass) AS bigint))),
+             {COMMIT_WITHOUT_SYNC}
         FROM (SELECT w.visible_at FROM {{messages}} AS w WHERE NOT w.ready ORDER BY w.visible_at LIMIT 1) AS w
        WHERE w.visible_at <= (SELECT now FROM t) AND {LIMIT_LOCK_WAIT}),
     p AS MATERIALIZED (
-      SELECT w.id FROM {{messages}} AS w
-       WHERE NOT w.ready AND w.visible_at <= (SELECT now FROM t) AND (SELECT count(*) FROM l) > 0
-       ORDER BY w.visible_at LIMIT (SELECT {MAX_RELEASED}) FOR UPDATE SKIP LOCKED),
-    u AS (UPDATE {{messages}} AS m SET ready = true WHERE m.id = ANY (ARRAY(SELECT id FROM p)) RETURNING 1)
-    SELECT (SELECT count(*) FROM u) AS changed,
+      SELECT m.id, m.ready FROM (
+        SELECT w.id FROM {{messages}} AS w
+         WHERE NOT w.ready AND w.visible_at <= (SELECT now FROM t) AND (SELECT count(*) FROM l) > 0
+         ORDER BY w.visible_at LIMIT (SELECT 10000)) AS w
+       CROSS JOIN LATERAL (
+        SELECT m.id, m.ready FROM {{messages}} AS m WHERE m.id = w.id AND m.visible_at <= (SELECT now FROM t)
+           FOR UPDATE SKIP LOCKED) AS m
+       LIMIT (SELECT {MAX_RELEASED})),
+    o AS MATERIALIZED (SELECT EXISTS (SELECT FROM p WHERE ready) AS is_outdated),
+    u AS (
+      UPDATE {{messages}} AS m SET ready = true
+       WHERE m.id = ANY (CASE WHEN NOT (SELECT is_outdated FROM o) THEN ARRAY(SELECT id FROM p) END) RETURNING 1)
+    SELECT (SELECT count(*) FROM u) AS changed, (SELECT is_outdated FROM o),
            (SELECT count(*) FROM l) > 0
              OR (SELECT a.id FROM {{messages}} AS a
                   WHERE a.ready AND CASE WHEN a.visible_at <= (SELECT now FROM t) THEN 1 ELSE 0 END <> 0

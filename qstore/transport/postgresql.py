@@ -83,14 +83,16 @@ def claim_many(
     is_one = max_groups == 1
     statement = statements.CLAIMS[min_priority] if is_one else statements.claim_statement(max_groups, min_priority)
     binds = {"worker_id": worker_id, "visibility": visibility, "anyway": False}
+    has_made_available = False
     for _ in range(MAX_REPEATS):
         rows = tx.rows(statement, **binds)
         *_, is_outdated, is_due = rows[0]
         if rows[0][0] is not None:
             return [_lease(row, worker_id, adapter) for row in rows]
-        if is_due and not binds["anyway"]:
+        if is_due and not has_made_available:
             # In a caller's transaction, these groups stay locked until the caller commits.
-            tx.change(statements.MAKE_AVAILABLE, max_groups=1000 if tx.is_own else 10)
+            [(was_outdated,)] = tx.rows(statements.MAKE_AVAILABLE, max_groups=1000 if tx.is_own else 10)
+            has_made_available = not was_outdated
             binds["anyway"] = True
         elif not is_outdated:
             break

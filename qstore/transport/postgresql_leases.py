@@ -7,7 +7,7 @@ from struct import unpack
 
 from qstore.database.transaction import Transaction
 from qstore.errors import StoreBusy
-from qstore.postgresql.expiry import is_snapshot_isolated
+from qstore.postgresql.isolation import is_snapshot_isolated
 from qstore.sql import LIMIT_LOCK_WAIT, Statement
 from qstore.transport.interface import overtaken_error, stale_error
 from qstore.transport.records import EventT, Lease

@@ -11,7 +11,7 @@ expects that nearly all rows match, and for `seq = seq + 0` that few do.
 
 from functools import cache
 
-from qstore.sql import LIMIT_LOCK_WAIT, SERVER_LOCK_TIMEOUT, SERVER_NOW, Statement
+from qstore.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, SERVER_LOCK_TIMEOUT, SERVER_NOW, Statement
 from qstore.transport.postgresql_leases import HAS_LEASE, HAVE_LEASES, HAVE_SAME_LEASE
 
 __all__ = [
@@ -113,10 +113,16 @@ _FREE = f"""{{groups}} AS g CROSS JOIN LATERAL (
 
 _COLUMNS = "g.ctid AS row, g.last_claimed_at, g.head, m.seq, m.locked_by"
 
+# The groups that MAKE_AVAILABLE changes.
+_DELAY_IS_OVER = """SELECT ctid AS row, group_id FROM {groups}
+        WHERE parked_until > 0 AND parked_until < (SELECT now FROM t) ORDER BY parked_until"""
+_IN_FUTURE = """SELECT ctid AS row, group_id FROM {groups}
+        WHERE parked_until <= 0 AND last_claimed_at > (SELECT now FROM t) ORDER BY last_claimed_at DESC, head DESC"""
+
 
 def _next_groups(max_groups: int, min_priority: int) -> str:
     """Return the query that finds and locks the next free groups with a message. Its result can be out of date."""
-    is_ready = "(CAST(:anyway AS boolean) OR NOT EXISTS (SELECT FROM due) AND NOT EXISTS (SELECT FROM future))"
+    is_ready = "(CAST(:anyway AS boolean) OR NOT EXISTS (SELECT FROM due))"
     if min_priority == 0:
         return f"""SELECT {_COLUMNS} FROM {_FREE} AND {is_ready}
        ORDER BY g.last_claimed_at, g.head LIMIT {max_groups} FOR NO KEY UPDATE OF g SKIP LOCKED"""
@@ -158,12 +164,7 @@ def claim_statement(max_groups: int, min_priority: int) -> Statement:
      ORDER BY g.last_claimed_at, g.last"""
     return Statement(f"""
     WITH t AS MATERIALIZED (SELECT {SERVER_NOW} AS now),
-    due AS MATERIALIZED (
-      SELECT 1 FROM {{groups}} WHERE parked_until > 0 AND parked_until < (SELECT now FROM t)
-       ORDER BY parked_until LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED),
-    future AS MATERIALIZED (
-      SELECT 1 FROM {{groups}} WHERE parked_until <= 0 AND last_claimed_at > (SELECT now FROM t)
-       ORDER BY last_claimed_at DESC, head DESC LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED),
+    due AS MATERIALIZED (({_DELAY_IS_OVER} LIMIT 1) UNION ALL ({_IN_FUTURE} LIMIT 1)),
     c AS MATERIALIZED ({_next_groups(max_groups, min_priority)}),
     g AS (
       UPDATE {{groups}} AS g SET last_claimed_at = t.now, head = c.seq, holder = CAST(:worker_id AS text),
@@ -178,9 +179,7 @@ def claim_statement(max_groups: int, min_priority: int) -> Statement:
        WHERE seq = {heads}
       RETURNING seq, group_id, event, float8send(lock_expiry) AS lock_expiry)
     SELECT m.seq, m.group_id, m.event, m.lock_expiry, g.tried_seq, g.attempts, g.last_worker,
-           EXISTS (SELECT FROM c) AS is_outdated,
-           EXISTS (SELECT FROM due) OR EXISTS (SELECT FROM future) OR m.seq IS NULL AND (SELECT parked_until
-             FROM {{groups}} WHERE parked_until > 0 ORDER BY parked_until LIMIT 1) < t.now AS is_due
+           EXISTS (SELECT FROM c) AS is_outdated, EXISTS (SELECT FROM due) AS is_due
       FROM t LEFT JOIN ({joined}
 """)
 
@@ -190,16 +189,26 @@ CLAIMS = [claim_statement(1, min_priority) for min_priority in range(5)]
 
 # Makes groups available whose delay is over. Waits for another worker that does the same. If a last_claimed_at is in
 # the future, because a clock was ahead, it is set to the current time. Otherwise the group would wait until then.
+#
+# `is_outdated`: a group has become available since the snapshot. The statement stops at this group and changes nothing.
+# PostgreSQL also locks a changed row that no longer matches. If the statement went on, it would lock all groups that
+# the other worker has made available, and claims would skip them.
 MAKE_AVAILABLE = Statement(f"""
     WITH t AS MATERIALIZED (SELECT {SERVER_NOW} AS now, CASE WHEN CAST(:is_own AS boolean) THEN pg_advisory_xact_lock(
-      hashtextextended('', CAST(CAST('{{groups}}' AS regclass) AS bigint))) END WHERE {LIMIT_LOCK_WAIT})
-    UPDATE {{groups}} AS g SET parked_until = 0, last_claimed_at = least(g.last_claimed_at, (SELECT now FROM t))
-     WHERE g.group_id = ANY (ARRAY(
-      SELECT group_id FROM {{groups}} WHERE parked_until > 0 AND parked_until < (SELECT now FROM t)
-       ORDER BY parked_until LIMIT (SELECT CAST(:max_groups AS bigint)) FOR NO KEY UPDATE SKIP LOCKED)
-        || ARRAY(SELECT group_id FROM {{groups}} WHERE parked_until <= 0 AND last_claimed_at > (SELECT now FROM t)
-       ORDER BY last_claimed_at DESC, head DESC LIMIT (SELECT CAST(:max_groups AS bigint))
-         FOR NO KEY UPDATE SKIP LOCKED))
+      hashtextextended('', CAST(CAST('{{groups}}' AS regclass) AS bigint))) END,
+      {COMMIT_WITHOUT_SYNC} WHERE {LIMIT_LOCK_WAIT}),
+    l AS MATERIALIZED (
+      SELECT d.group_id, g.row <> d.row AS is_changed
+        FROM (({_DELAY_IS_OVER} LIMIT (SELECT 10000)) UNION ALL ({_IN_FUTURE} LIMIT (SELECT 10000))) AS d
+       CROSS JOIN LATERAL (
+        SELECT g.ctid AS row FROM {{groups}} AS g WHERE g.group_id = d.group_id AND (g.ctid = d.row OR {IS_FREE})
+           FOR NO KEY UPDATE SKIP LOCKED) AS g
+       LIMIT (SELECT CAST(:max_groups AS bigint))),
+    o AS MATERIALIZED (SELECT EXISTS (SELECT FROM l WHERE is_changed) AS is_outdated),
+    u AS (
+      UPDATE {{groups}} SET parked_until = 0, last_claimed_at = least(last_claimed_at, (SELECT now FROM t))
+       WHERE group_id = ANY (CASE WHEN NOT (SELECT is_outdated FROM o) THEN ARRAY(SELECT group_id FROM l) END))
+    SELECT is_outdated FROM o
 """)
 
 

@@ -15,14 +15,10 @@ from typing import Any, NamedTuple
 import pytest
 from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.orm import Session
 
 from qstore import AsyncLocalQueueRepository, LocalKvRepository, LocalQueueRepository, StaleReceipt
-from qstore.database.transaction import StoreContext
 from qstore.localkv import postgresql as kv_statements
 from qstore.localqueue import postgresql_statements as queue_statements
-from qstore.postgresql.expiry import release_expired
-from qstore.postgresql.transaction import PostgreSQLTransaction
 from qstore.sql import Statement
 from tests import postgres
 from tests.awaiting import EventLoop
@@ -266,17 +262,3 @@ def test_receive_finds_messages_if_the_expired_one_is_acked_between_its_statemen
     received = queue.receive(10)
     others.dispose()
     assert [message.payload for message in received] == ["b", "c"]
-
-
-def test_receive_finds_expired_messages_that_another_receiver_is_making_available(engine: Engine, url: URL) -> None:
-    queue = LocalQueueRepository(engine, naming=MOUNTED)
-    queue.send_many(["a", "b"])
-    queue.receive(2, visibility_timeout=0)
-    with ThreadPoolExecutor(1) as threads, Session(engine) as other, postgres.connect(url) as server:
-        transaction = PostgreSQLTransaction(other.connection(), StoreContext(MOUNTED, "localqueue", None), is_own=False)
-        assert release_expired(transaction, queue_statements.RELEASE_EXPIRED)
-        receiving = threads.submit(queue.receive, 2)
-        while not receiving.done() and not server.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchone():
-            time.sleep(0.005)
-        other.commit()
-        assert [message.payload for message in receiving.result(60)] == ["a", "b"]

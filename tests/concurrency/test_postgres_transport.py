@@ -15,8 +15,6 @@ from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy.orm import Session
 
 from qstore import StaleLease, StoreBusy, TransportRepository
-from qstore.database.transaction import StoreContext
-from qstore.postgresql.transaction import PostgreSQLTransaction
 from qstore.transport import postgresql_statements as statements
 from qstore.transport.postgresql_tidy import tidy
 from tests import postgres
@@ -223,22 +221,6 @@ def test_acks_sometimes_vacuum_the_groups(url: URL, monkeypatch: pytest.MonkeyPa
             assert time.monotonic() < deadline
             time.sleep(0.05)
     assert "permission denied to vacuum" not in postgres.logged()
-
-
-def test_claim_finds_delayed_messages_that_another_worker_is_making_available(url: URL, engine: Engine) -> None:
-    transport = TransportRepository(engine, event_type=str, naming=MOUNTED)
-    transport.publish_many([("a", "1"), ("b", "2")])
-    for lease in transport.claim_many("worker", 2):
-        transport.nack(lease, 0.001)
-    time.sleep(0.01)
-    with ThreadPoolExecutor(1) as threads, Session(engine) as other, postgres.connect(url) as server:
-        transaction = PostgreSQLTransaction(other.connection(), StoreContext(MOUNTED, "transport", None), is_own=True)
-        assert transaction.change(statements.MAKE_AVAILABLE, max_groups=1000) == 2
-        claiming = threads.submit(transport.claim, "worker")
-        while not claiming.done() and not server.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchone():
-            time.sleep(0.005)
-        other.commit()
-        assert claiming.result(60) is not None
 
 
 def test_simultaneous_claims_find_a_message_each_while_delays_end(engine: Engine) -> None:
