@@ -28,7 +28,7 @@ from qstore.database.watcher import Wait
 from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
 from qstore.naming import Naming, default_naming
 from qstore.postgresql.database import PostgreSQLDatabase
-from qstore.postgresql.engine import uses_autocommit
+from qstore.postgresql.engine import commits_each_statement
 from qstore.postgresql.notifier import notify_listeners
 from qstore.postgresql.opened_database import OpenedPostgreSQLDatabase
 from qstore.postgresql.transaction import PostgreSQLTransaction, server_error
@@ -207,9 +207,10 @@ class CallerTransactionDatabase(Database):
 
         So after an SQL error, the caller has to roll back. Refusals such as StaleLease are not SQL errors.
         """
-        is_autocommit = uses_autocommit(connection)
+        is_autocommit = commits_each_statement(connection)
         try:
-            result = operation(PostgreSQLTransaction(connection, context, is_own=is_autocommit), *args)
+            transaction = PostgreSQLTransaction(connection, context, is_own=is_autocommit, is_callers_connection=True)
+            result = operation(transaction, *args)
             if notifies and not isinstance(connection.get_transaction(), TwoPhaseTransaction):  # it allows no NOTIFY
                 notify_listeners(connection.engine, connection.exec_driver_sql, commits=is_autocommit)
             return result

@@ -15,6 +15,7 @@ __all__ = [
     "COMMIT_WITHOUT_SYNC",
     "LIMIT_LOCK_WAIT",
     "LOCK_TIMEOUT",
+    "NO_LIMIT",
     "READ_SCHEMA_VERSION",
     "SCHEMA_VERSION",
     "SERVER_LOCK_TIMEOUT",
@@ -42,11 +43,15 @@ LOCK_TIMEOUT = 5.0
 SERVER_LOCK_TIMEOUT = f"{LOCK_TIMEOUT * 1000:.0f}ms"
 """The same as a value of PostgreSQL's `lock_timeout`."""
 
-COMMIT_WITHOUT_SYNC = "CASE WHEN CAST(:is_own AS boolean) THEN set_config('synchronous_commit', 'off', true) END"
+NO_LIMIT = "LIMIT (SELECT CAST(NULL AS bigint))"
+"""Limits nothing. PostgreSQL's planner then prefers an index that has the rows in order, so a reader can stop early."""
+
+COMMIT_WITHOUT_SYNC = """CASE WHEN NOT CAST(:is_callers_connection AS boolean)
+      THEN set_config('synchronous_commit', 'off', true) END"""
 """An expression, in SQL for PostgreSQL. The statement releases its locks without waiting for the disk.
 
 A crash of the server can undo the statement, so use it only for changes that the next call would make again. It has no
-effect on later statements, or in a caller's transaction.
+effect on later statements, or on a caller's connection.
 """
 
 LIMIT_LOCK_WAIT = f"""(SELECT CASE WHEN current_setting('lock_timeout') = '0' AND CAST(:is_own AS boolean)

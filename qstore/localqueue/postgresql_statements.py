@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from qstore.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, Statement
+from qstore.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, NO_LIMIT, SERVER_MILLISECONDS, Statement
 
 __all__ = [
     "ACK",
@@ -117,7 +117,7 @@ RELEASE_EXPIRED = Statement(f"""
       SELECT m.id, m.ready FROM (
         SELECT w.id FROM {{messages}} AS w
          WHERE NOT w.ready AND w.visible_at <= (SELECT now FROM t) AND (SELECT count(*) FROM l) > 0
-         ORDER BY w.visible_at LIMIT (SELECT 10000)) AS w
+         ORDER BY w.visible_at {NO_LIMIT}) AS w
        CROSS JOIN LATERAL (
         SELECT m.id, m.ready FROM {{messages}} AS m WHERE m.id = w.id AND m.visible_at <= (SELECT now FROM t)
            FOR UPDATE SKIP LOCKED) AS m

@@ -24,7 +24,7 @@ from qstore.formats import FORMATS, Format
 from qstore.formats.format import DEAD_LETTERS
 from qstore.inspection import inspect_store
 from qstore.naming import Naming
-from qstore.postgresql.engine import uses_autocommit
+from qstore.postgresql.engine import commits_each_statement
 from qstore.validation import check_choice
 
 __all__ = [
@@ -95,7 +95,7 @@ def run_revisions(context: MigrationContext, naming: Naming, revisions: Sequence
 @contextmanager
 def _transaction(connection: Connection | None) -> Iterator[None]:
     """Begin and commit a transaction on PostgreSQL if the migration runs in Alembic's `autocommit_block`."""
-    if connection is None or connection.dialect.name != "postgresql" or not uses_autocommit(connection):
+    if connection is None or connection.dialect.name != "postgresql" or not commits_each_statement(connection):
         yield
         return
     connection.exec_driver_sql("BEGIN")

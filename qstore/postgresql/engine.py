@@ -30,6 +30,7 @@ __all__ = [
     "EXTRAS",
     "autocommit",
     "check_encoding",
+    "commits_each_statement",
     "connected",
     "create",
     "create_async",
@@ -195,13 +196,26 @@ def autocommit(connection: Connection) -> Iterator[None]:
         driver.commit()  # an event listener may have begun a transaction
         driver.autocommit = True
     try:
-        connection.begin()
-        if not uses_autocommit(connection):  # a listener for "begin" has run BEGIN
-            connection.exec_driver_sql("COMMIT")
+        _end_manual_transactions(connection)
         yield
     finally:
         if not was_autocommit and not connection.invalidated:
             driver.autocommit = False
+
+
+def _end_manual_transactions(connection: Connection) -> None:
+    """End a transaction that the application has begun with the statement BEGIN. Nothing else would commit it."""
+    try:
+        if not connection.in_transaction():  # otherwise, a listener for "engine_connect" has run a statement
+            if not commits_each_statement(connection):  # the driver has ignored the pool's rollback
+                with connection.begin():
+                    connection.exec_driver_sql("ROLLBACK")
+            connection.begin()
+        if not commits_each_statement(connection):  # a listener for "begin" has run BEGIN
+            connection.exec_driver_sql("COMMIT")
+    except BaseException:
+        connection.invalidate()
+        raise
 
 
 def _unreadable(engine: Engine, error: TypeError) -> BackendUnsupported:
@@ -228,6 +242,12 @@ def _encoding_error(engine: Engine, encoding: str) -> BackendUnsupported:
 
 
 def uses_autocommit(connection: Connection) -> bool:
+    """Whether a connection is in AUTOCOMMIT. Some drivers then ignore `commit()` and `rollback()`."""
+    driver: Any = connection.connection.dbapi_connection
+    return bool(driver.autocommit)
+
+
+def commits_each_statement(connection: Connection) -> bool:
     """Whether each statement is a transaction: the connection is in AUTOCOMMIT, and nobody has run BEGIN on it."""
     pooled: Any = connection.connection
     if not pooled.dbapi_connection.autocommit:

@@ -22,12 +22,19 @@ __all__ = ["PostgreSQLTransaction", "server_error"]
 class PostgreSQLTransaction(ConnectionTransaction):
     """A transaction on PostgreSQL. With `is_own`, the connection commits each statement."""
 
-    __slots__ = ("_sql",)
+    __slots__ = ("_is_callers_connection", "_sql")
 
     def __init__(
-        self, connection: Connection, context: StoreContext, sql: ServerSQLTexts | None = None, *, is_own: bool
+        self,
+        connection: Connection,
+        context: StoreContext,
+        sql: ServerSQLTexts | None = None,
+        *,
+        is_own: bool,
+        is_callers_connection: bool = False,
     ) -> None:
         super().__init__(connection, context, is_own=is_own)
+        self._is_callers_connection = is_callers_connection
         self._sql = server_sql_texts(context.names, connection.dialect) if sql is None else sql
 
     @property
@@ -64,6 +71,7 @@ class PostgreSQLTransaction(ConnectionTransaction):
     def _execute(self, statement: Statement, binds: dict[str, Any]) -> Any:
         sql, order = self._sql[statement]
         binds["is_own"] = self.is_own
+        binds["is_callers_connection"] = self._is_callers_connection
         return self.execute(sql, binds if order is None else tuple(binds[name] for name in order))
 
 

@@ -91,8 +91,11 @@ def claim_many(
             return [_lease(row, worker_id, adapter) for row in rows]
         if is_due and not has_made_available:
             # In a caller's transaction, these groups stay locked until the caller commits.
-            [(was_outdated,)] = tx.rows(statements.MAKE_AVAILABLE, max_groups=1000 if tx.is_own else 10)
-            has_made_available = not was_outdated
+            limit = 1000 if tx.is_own else max(max_groups, 10)
+            # The first run is for all priorities. It may reach its limit before it finds a group for this claim.
+            floor = min_priority if binds["anyway"] else 0
+            [(was_outdated,)] = tx.rows(statements.MAKE_AVAILABLE, max_groups=limit, min_priority=floor)
+            has_made_available = not was_outdated and floor == min_priority
             binds["anyway"] = True
         elif not is_outdated:
             break

@@ -11,7 +11,7 @@ expects that nearly all rows match, and for `seq = seq + 0` that few do.
 
 from functools import cache
 
-from qstore.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, SERVER_LOCK_TIMEOUT, SERVER_NOW, Statement
+from qstore.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, NO_LIMIT, SERVER_LOCK_TIMEOUT, SERVER_NOW, Statement
 from qstore.transport.postgresql_leases import HAS_LEASE, HAVE_LEASES, HAVE_SAME_LEASE
 
 __all__ = [
@@ -114,9 +114,9 @@ _FREE = f"""{{groups}} AS g CROSS JOIN LATERAL (
 _COLUMNS = "g.ctid AS row, g.last_claimed_at, g.head, m.seq, m.locked_by"
 
 # The groups that MAKE_AVAILABLE changes.
-_DELAY_IS_OVER = """SELECT ctid AS row, group_id FROM {groups}
+_DELAY_IS_OVER = """SELECT ctid AS row, group_id, priority FROM {groups}
         WHERE parked_until > 0 AND parked_until < (SELECT now FROM t) ORDER BY parked_until"""
-_IN_FUTURE = """SELECT ctid AS row, group_id FROM {groups}
+_IN_FUTURE = """SELECT ctid AS row, group_id, priority FROM {groups}
         WHERE parked_until <= 0 AND last_claimed_at > (SELECT now FROM t) ORDER BY last_claimed_at DESC, head DESC"""
 
 
@@ -199,10 +199,10 @@ MAKE_AVAILABLE = Statement(f"""
       {COMMIT_WITHOUT_SYNC} WHERE {LIMIT_LOCK_WAIT}),
     l AS MATERIALIZED (
       SELECT d.group_id, g.row <> d.row AS is_changed
-        FROM (({_DELAY_IS_OVER} LIMIT (SELECT 10000)) UNION ALL ({_IN_FUTURE} LIMIT (SELECT 10000))) AS d
+        FROM (({_DELAY_IS_OVER} {NO_LIMIT}) UNION ALL ({_IN_FUTURE} {NO_LIMIT})) AS d
        CROSS JOIN LATERAL (
         SELECT g.ctid AS row FROM {{groups}} AS g WHERE g.group_id = d.group_id AND (g.ctid = d.row OR {IS_FREE})
-           FOR NO KEY UPDATE SKIP LOCKED) AS g
+           AND d.priority >= CAST(:min_priority AS integer) FOR NO KEY UPDATE SKIP LOCKED) AS g
        LIMIT (SELECT CAST(:max_groups AS bigint))),
     o AS MATERIALIZED (SELECT EXISTS (SELECT FROM l WHERE is_changed) AS is_outdated),
     u AS (

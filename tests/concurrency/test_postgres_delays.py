@@ -37,7 +37,7 @@ class Transport:
 
     def make_available(self, session: Session) -> None:
         """Do what a worker does when delays have ended. The session keeps the locks, as a slow commit would."""
-        transaction(session, "transport").change(MAKE_AVAILABLE, max_groups=1000)
+        transaction(session, "transport").change(MAKE_AVAILABLE, max_groups=1000, min_priority=0)
 
 
 class Queue:
@@ -215,3 +215,38 @@ def test_four_simultaneous_workers_find_a_message_each(
         for ids in (*taken, store.take(10)):
             for id in ids:
                 assert store.repository.delete(id)
+
+
+@pytest.mark.parametrize("in_session", [False, True])
+def test_claim_with_a_priority_floor_finds_a_message_behind_many_ended_delays(
+    engine: Engine, server_clock: ManualClock, in_session: bool
+) -> None:
+    transport = Transport(engine).repository
+    transport.publish_many([(f"group {number}", "event") for number in range(1001)])
+    with Session(engine) as session, session.begin():
+        while leases := transport.within(session).claim_many("w", 100):
+            for lease in leases:
+                transport.within(session).nack(lease, 1)
+    transport.publish("urgent", "event", priority=4)
+    transport.nack(transport.claim("w"), 2)
+    server_clock.advance(3)
+    with Session(engine) as session:
+        assert (transport.within(session) if in_session else transport).claim("w", min_priority=4) is not None
+
+
+def test_session_can_claim_a_large_batch_after_delays(engine: Engine, server_clock: ManualClock) -> None:
+    store = Transport(engine)
+    store.add_delayed([1] * 30)
+    server_clock.advance(2)
+    with Session(engine) as session:
+        assert len(store.repository.within(session).claim_many("w", 30)) == 30
+
+
+def test_receive_finds_a_delayed_message_behind_many_locked_ones(engine: Engine, server_clock: ManualClock) -> None:
+    store = Queue(engine)
+    store.repository.send_many(["payload"] * 12_000, delay=1)
+    with Session(engine) as session:
+        store.repository.within(session).purge()
+        sent = store.repository.send("payload", delay=2)
+        server_clock.advance(3)
+        assert store.take(1) == [sent]

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 from sqlalchemy import URL, Connection, Engine, create_engine, event
+from sqlalchemy.exc import DataError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import AsyncLocalQueueRepository, LocalQueueRepository, TransportRepository
@@ -97,3 +98,59 @@ def test_claim_does_not_change_the_settings_of_the_transaction(
     transport(engine).nack(lease, 1)
     server_clock.advance(2)
     run_with_autocommit(driver_url, claim)
+
+
+@pytest.fixture(params=["psycopg", "psycopg2"])
+def host(request: pytest.FixtureRequest, url: URL) -> Iterator[Engine]:
+    """An application's engine with one connection."""
+    pytest.importorskip(request.param)
+    engine = create_engine(url.set(drivername=f"postgresql+{request.param}"), pool_size=1, max_overflow=0)
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+def psycopg2_host(url: URL) -> Iterator[Engine]:
+    """An application's engine in AUTOCOMMIT, whose driver ignores `commit()` and `rollback()`."""
+    pytest.importorskip("psycopg2")
+    engine = create_engine(url.set(drivername="postgresql+psycopg2"), isolation_level="AUTOCOMMIT")
+    yield engine
+    engine.dispose()
+
+
+def test_listener_for_engine_connect_may_run_a_statement(engine: Engine, host: Engine) -> None:
+    event.listen(host, "engine_connect", lambda connection: connection.exec_driver_sql("SET application_name = 'a'"))
+    transport(host).publish("group", "event")
+    assert transport(engine).claim("w") is not None
+
+
+def test_error_of_a_listener_after_begin_does_not_affect_later_calls(engine: Engine, host: Engine) -> None:
+    messages = transport(host)
+    event.listen(host, "begin", lambda connection: connection.exec_driver_sql("BEGIN; SELECT 1 / 0"), once=True)
+    with pytest.raises(DataError, match="division by zero"):
+        messages.publish("failed", "event")
+    with host.connect() as connection:
+        transport(connection).publish("rolled back", "event")
+    messages.publish("committed", "event")
+    assert [lease.group_id for lease in transport(engine).claim_many("w", 3)] == ["committed"]
+
+
+def test_transaction_that_was_left_open_in_the_pool_is_not_committed(engine: Engine, psycopg2_host: Engine) -> None:
+    with psycopg2_host.connect() as connection:
+        connection.exec_driver_sql("BEGIN")
+        transport(connection).publish("left open", "event")
+    transport(psycopg2_host).publish("committed", "event")
+    assert [lease.group_id for lease in transport(engine).claim_many("w", 2)] == ["committed"]
+
+
+def test_transaction_that_the_driver_begins_later_stays_durable(psycopg2_host: Engine) -> None:
+    """In a `with` block of its connection, psycopg2 runs BEGIN right before the first statement."""
+    queue = LocalQueueRepository(psycopg2_host, naming=MOUNTED)
+    queue.send("payload")
+    queue.receive(visibility_timeout=0)
+    with psycopg2_host.connect() as connection:
+        connection.exec_driver_sql("SET synchronous_commit = on")
+        driver: Any = connection.connection.driver_connection
+        with driver:
+            assert queue.within(connection).receive()
+            assert connection.exec_driver_sql("SHOW synchronous_commit").scalar() == "on"

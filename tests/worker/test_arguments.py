@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, event
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
@@ -106,10 +106,13 @@ def test_session_must_be_on_the_database_of_the_queue(host: Shop, tmp_path: Path
         refused("session: expected sessions on", queue, session_handler, session=sessionmaker(host.engine))
 
 
-def test_handler_does_not_run_in_a_session_without_transactions(tmp_path: Path) -> None:
-    """Its changes would be committed, even if it fails."""
+@pytest.mark.parametrize("runs_begin", [False, True])
+def test_handler_does_not_run_in_a_session_without_transactions(tmp_path: Path, runs_begin: bool) -> None:
+    """Its changes would be committed, even if it fails. After a BEGIN, some drivers would ignore the commit."""
     with shop_on("postgresql", tmp_path, "transport") as shop:
         shop.engine = shop.engine.execution_options(isolation_level="AUTOCOMMIT")
+        if runs_begin:
+            event.listen(shop.engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
         shop.send("a")
         shop.worker(lambda session, _: session.add(Effect(message=1)), max_attempts=1).drain()
         [(_, reason)] = shop.dead_letters()
