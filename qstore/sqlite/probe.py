@@ -1,4 +1,4 @@
-"""Look at a SQLite file before qstore opens it, without changing the file or leaving a file beside it."""
+"""Look at a SQLite file before qstore opens it, without changing the file or its write-ahead log."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ import sqlite3
 import stat
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
-from tempfile import TemporaryDirectory
+from contextlib import closing
 from typing import TypeVar
 
 from sqlalchemy import URL, Connection, StaticPool, create_engine
@@ -39,12 +38,8 @@ FLOOR = (3, 35, 0)
 TURSO, ASYNC_TURSO = "sqlite+qstore_turso", "sqlite+qstore_aioturso"
 """The names under which SQLAlchemy knows qstore's dialects for turso."""
 
-_TRY_NEXT_MODE = (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PROTOCOL)
-"""SQLite's results if a file can perhaps be opened in another mode.
-
-SQLITE_PROTOCOL comes after ten seconds, if the write-ahead log does not begin as it should (after a disk error) and the
-process may not write to its index. A process that may write to the index ignores such a log.
-"""
+_TRY_NEXT_MODE = (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
+"""SQLite's results if a file can perhaps be opened in another mode."""
 
 _SMALLEST_PAGE = 512
 
@@ -94,35 +89,28 @@ def probe(path: str, inspect: Callable[[Connection], T], *, patience: float = PA
 
 
 def _probe(path: str, inspect: Callable[[Connection], T]) -> T:
-    """Open the file in the mode that changes nothing.
+    """Open the file in the mode that changes neither it nor its write-ahead log.
 
-    If the file has a write-ahead log, a writable connection would write it back into the file when it is closed. If the
-    file has none, a read-only connection would leave an empty one. If the log has no index (a copy of the two files),
-    any connection would leave an index, so SQLite opens hard links to both in another directory.
+    If the file has a log, a writable connection would write it back into the file when it is closed. If the file has
+    none, a read-only connection would leave an empty one.
+
+    SQLite may rebuild the log's index (`-shm`). Do not prevent this with `readonly_shm` or a hard link: all connections
+    of a process use the index that the first one has opened. Other threads could then not write, or would lose commits.
     """
-    has_log = log_waits(path)
-    if has_log and not os.path.exists(path + "-shm"):
-        with suppress(OSError), TemporaryDirectory(prefix=".qstore-", dir=os.path.dirname(path)) as directory:
-            linked = os.path.join(directory, "store")
-            os.link(path, linked)
-            os.link(path + "-wal", linked + "-wal")
-            with translating_errors(path):
-                return retry_while_busy(lambda: _inspect(linked, path, "mode=ro", inspect))
-    modes = ("mode=ro&readonly_shm=1", "mode=ro", "mode=rw") if has_log else ("mode=rw", "mode=ro")
+    first, second = ("mode=ro", "mode=rw") if log_waits(path) else ("mode=rw", "mode=ro")
     with translating_errors(path):
-        for mode in modes[:-1]:
-            try:
-                return retry_while_busy(lambda mode=mode: _inspect(path, path, mode, inspect))  # type: ignore[misc]  # mypy has no type for a lambda's default
-            except sqlite3.OperationalError as error:
-                if primary_code(error) not in _TRY_NEXT_MODE:
-                    raise
-        return retry_while_busy(lambda: _inspect(path, path, modes[-1], inspect))
+        try:
+            return retry_while_busy(lambda: _inspect(path, first, inspect))
+        except sqlite3.OperationalError as error:
+            if primary_code(error) not in _TRY_NEXT_MODE:
+                raise
+        return retry_while_busy(lambda: _inspect(path, second, inspect))
 
 
-def _inspect(file: str, target: str, mode: str, inspect: Callable[[Connection], T]) -> T:
-    driver = sqlite3.connect(uri(file, mode), uri=True, timeout=BUSY_TIMEOUT, isolation_level=None)
-    engine = create_engine(URL.create("sqlite", database=target), creator=lambda: driver, poolclass=StaticPool)
-    with closing(driver), translating_probe_errors(target), engine.connect() as connection:
+def _inspect(path: str, mode: str, inspect: Callable[[Connection], T]) -> T:
+    driver = sqlite3.connect(uri(path, mode), uri=True, timeout=BUSY_TIMEOUT, isolation_level=None)
+    engine = create_engine(URL.create("sqlite", database=path), creator=lambda: driver, poolclass=StaticPool)
+    with closing(driver), translating_probe_errors(path), engine.connect() as connection:
         try:
             driver.execute("BEGIN")  # one snapshot for all queries
             return inspect(connection)

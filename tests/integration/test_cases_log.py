@@ -217,12 +217,8 @@ def test_a_checkpoint_on_a_read_only_engine_returns_no_wrong_result(tmp_path: Pa
             assert done.busy or path.with_name(path.name + "-wal").stat().st_size == 0
 
 
-@pytest.mark.slow
 def test_a_store_with_a_damaged_wal_header_can_be_opened(tmp_path: Path) -> None:
-    """A failing disk can leave such a file with its index. SQLite treats the log as empty.
-
-    This test takes ten seconds, because SQLite retries for so long if it cannot write to the index.
-    """
+    """A failing disk can leave such a file with its index. SQLite treats the log as empty."""
     log, index = (tmp_path / f"localkv.sqlite-{kind}" for kind in ("wal", "shm"))
     with LocalKvRepository.open(tmp_path) as kv:
         kv.put("a", b"1")

@@ -22,11 +22,13 @@ def bytes_of(directory: Path) -> dict[str, bytes | None]:
 
 
 @contextmanager
-def unchanged(directory: Path) -> Iterator[None]:
-    """Fail if a file below the directory is created, deleted or changed."""
+def unchanged(directory: Path, *, except_for: str = "") -> Iterator[None]:
+    """Fail if a file below the directory is created, deleted or changed. `except_for`: the name of one file."""
     before = bytes_of(directory)
     yield
     after = bytes_of(directory)
+    before.pop(except_for, None)
+    after.pop(except_for, None)
     assert list(after) == list(before)
     assert [name for name in before if after[name] != before[name]] == []
 

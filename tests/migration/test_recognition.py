@@ -62,9 +62,10 @@ def test_foreign_database_is_refused_and_not_changed(tmp_path: Path, name: str, 
 def test_foreign_database_with_the_wal_of_a_crashed_process_is_refused_and_not_changed(
     tmp_path: Path, name: str, state: str, way: str
 ) -> None:
+    """The first reader after a crash rebuilds the index of the WAL, which contains no data."""
     foreign = FOREIGN[name]
     path = in_state(tmp_path / f"{foreign.store}.sqlite", foreign, state)
-    with unchanged(tmp_path), pytest.raises(FormatError) as refused:
+    with unchanged(tmp_path, except_for=f"{path.name}-shm"), pytest.raises(FormatError) as refused:
         WAYS[way](path, foreign.store)
     assert foreign.found in refused.value.found
 

@@ -32,7 +32,7 @@ def test_command_refuses_a_foreign_database_with_the_file_name_of_a_store(
 ) -> None:
     foreign = FOREIGN[name]
     path = in_state(tmp_path / f"{foreign.store}.sqlite", foreign, state)
-    with unchanged(tmp_path):
+    with unchanged(tmp_path, except_for=f"{path.name}-shm" if state == "crashed" else ""):
         done = alembic("-x", f"url={path}", *command.split(), cwd=tmp_path)
     said = refusal(done)
     assert str(path) in said
@@ -43,7 +43,7 @@ def test_command_refuses_a_foreign_database_with_the_file_name_of_a_store(
 @pytest.mark.parametrize("command", ["upgrade heads", "upgrade localkv@head", "stamp heads", "downgrade base"])
 def test_command_refuses_a_foreign_database_of_any_name(tmp_path: Path, state: str, command: str) -> None:
     path = in_state(tmp_path / "app.db", FOREIGN["another application's tables"], state)
-    with unchanged(tmp_path):
+    with unchanged(tmp_path, except_for="app.db-shm" if state == "crashed" else ""):
         done = alembic("-x", f"url={path}", *command.split(), cwd=tmp_path)
     refusal(done)
 
