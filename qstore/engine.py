@@ -101,7 +101,7 @@ def log_size(engine: Engine) -> int:
     _check_engine(engine)
     path = opened_path(engine) or engine.url.database or ""
     try:
-        return os.stat(path + "-wal").st_size
+        return os.stat(os.path.realpath(path) + "-wal").st_size
     except FileNotFoundError:
         return 0
 

@@ -61,7 +61,7 @@ CORRECTED = ((3, 44, 6), (3, 50, 7), (3, 51, 3))
 
 def checks(engine: Engine, *, own: bool) -> Iterator[tuple[str, Check]]:
     """Yield the checks, each with the kind of its findings. `own`: the caller created the engine, and not qstore."""
-    path = engine.url.database or ""
+    path = os.path.realpath(engine.url.database) if engine.url.database else ""
     yield "old SQLite", lambda _: _version()
     yield "write lock", lambda connection: _held_write_lock(path, connection)
     yield "not in WAL", _journal
@@ -118,7 +118,7 @@ def _held_write_lock(path: str, connection: Connection) -> Iterator[str]:
 
 def writers(path: str) -> Iterator[str]:
     """Name the processes that hold the write lock now. This does not open the file."""
-    yield from _describe_writers(_writers(path))
+    yield from _describe_writers(_writers(os.path.realpath(path)))
 
 
 def _describe_writers(processes: set[int]) -> Iterator[str]:

@@ -121,7 +121,7 @@ def _inspect(path: str, mode: str, inspect: Callable[[Connection], T]) -> T:
 def log_waits(path: str) -> bool:
     """Whether there is a write-ahead log beside the file that is not empty. Does not open it."""
     try:
-        return os.stat(path + "-wal").st_size > 0
+        return os.stat(os.path.realpath(path) + "-wal").st_size > 0
     except FileNotFoundError:
         return False
 

@@ -44,7 +44,7 @@ class WriteLock:
 
     def __init__(self, path: str, *, fair: bool = True) -> None:
         self._store = path
-        self._path = f"{path}-waiting"
+        self._path = f"{os.path.realpath(path)}-waiting"
         self._fair = fair and fcntl is not None
         self._files: dict[str, int] = {}
         self._slice_ends = 0.0

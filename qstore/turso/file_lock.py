@@ -95,14 +95,15 @@ def sqlite_open_lock(path: str, patience: float = PATIENCE) -> Iterator[None]:
 
     FormatError if a process has the file open with turso.
     """
-    has_lock_file = os.path.exists(path + ".lock")
-    if fcntl is None or not (has_lock_file or os.path.exists(path + "-tshm")):
+    real_path = os.path.realpath(path)
+    has_lock_file = os.path.exists(real_path + ".lock")
+    if fcntl is None or not (has_lock_file or os.path.exists(real_path + "-tshm")):
         yield
         return
     file = -1
     if has_lock_file:
         with suppress(OSError):  # this user may lack the permission to read it
-            file = os.open(path + ".lock", os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
+            file = os.open(real_path + ".lock", os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
     try:
         began = time.monotonic()
         while (file >= 0 and not _try_lock(file, fcntl.LOCK_EX)) or is_open_in_turso(path):
@@ -126,7 +127,7 @@ def is_open_in_turso(path: str) -> bool:
     """Whether a process has the file open with turso, with or without qstore. turso itself locks the file `-tshm`."""
     query = getattr(fcntl, "F_OFD_GETLK", None)
     try:
-        file = os.open(path + "-tshm", os.O_RDONLY | os.O_CLOEXEC)
+        file = os.open(os.path.realpath(path) + "-tshm", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
         return False
     try:

@@ -120,3 +120,10 @@ def test_symbolic_link_in_place_of_the_file_is_not_followed(
     with lock_held(path), pytest.raises(sqlite3.OperationalError, match="locked"):
         WriteLock(str(path)).begin(connection.execute, timeout=0.02)
     assert not (tmp_path / "elsewhere").exists()
+
+
+def test_writer_that_uses_a_symbolic_link_waits_in_the_same_queue(path: Path, connection: sqlite3.Connection) -> None:
+    link = path.with_name("link.sqlite")
+    link.symlink_to(path)
+    other_process_waits(path)
+    assert not WriteLock(str(link)).try_begin(connection.execute)

@@ -225,3 +225,14 @@ def test_a_directory_that_has_become_read_only_is_named_in_the_error(
     with pytest.raises(FormatError, match="Read-only file system") as caught:
         LocalKvRepository.open(tmp_path, backend="turso")
     assert "writable directory" in str(caught.value)
+
+
+def test_a_symbolic_link_does_not_hide_that_a_file_is_open_in_turso(tmp_path: Path) -> None:
+    link = tmp_path / "link.sqlite"
+    link.symlink_to(tmp_path / "localkv.sqlite")
+    with LocalKvRepository.open(tmp_path, backend="turso") as kv:
+        kv.put("a", b"1")
+        with pytest.raises(FormatError, match="open with turso"):
+            LocalKvRepository.open(link).close()
+        with LocalKvRepository.open(link, backend="turso") as linked:
+            assert linked.get("a") == b"1"
