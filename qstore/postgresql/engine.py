@@ -248,7 +248,7 @@ def uses_autocommit(connection: Connection) -> bool:
 
 
 def commits_each_statement(connection: Connection) -> bool:
-    """Whether each statement is a transaction: the connection is in AUTOCOMMIT, and nobody has run BEGIN on it."""
+    """Whether each statement is a transaction: the connection is in AUTOCOMMIT, and no BEGIN has run on it."""
     pooled: Any = connection.connection
     if not pooled.dbapi_connection.autocommit:
         return False
