@@ -15,6 +15,7 @@ from sqlalchemy import Engine
 
 from qstore.database.errors import BUSY_TIMEOUT, file_replaced_error, translating_errors, translating_probe_errors
 from qstore.errors import BackendUnsupported, FormatError
+from qstore.sqlite.fork import Identity, leave_file_to_parent, used_by_parent
 from qstore.sqlite.probe import log_waits, refuse_other_files, retry_while_busy, uri
 from qstore.turso.file_lock import sqlite_open_lock
 from qstore.validation import check_choice
@@ -42,12 +43,6 @@ CLOCK_TICK = 0.1
 LAST_CHANGE = "st_ctime_ns" if os.name == "posix" else "st_mtime_ns"
 """When a directory was changed. Programs that restore a backup can set `st_mtime`. On Windows, `st_ctime` is the time
 of its creation."""
-
-Identity = tuple[int, int]
-"""Inode and device."""
-
-_used_by_parent: set[Identity] = set()
-"""Files on which the parent of this process had a connection in use when it forked."""
 
 
 class FileConnection(sqlite3.Connection):
@@ -162,7 +157,7 @@ class StoreFile:
             with suppress(FileNotFoundError):
                 is_empty = os.stat(self.path).st_size == 0
         # The first connection checks the path itself, and raises an error that names the problem.
-        file, log = _identities(self.path) if self._identity or _used_by_parent else (None, None)
+        file, log = _identities(self.path) if self._identity or used_by_parent else (None, None)
         if is_empty or self._identity not in (None, file):
             self._is_lost = True  # forever: a new file may get the old file's number
         if connection is not None and log != connection.log:
@@ -170,7 +165,7 @@ class StoreFile:
             keep_forever(connection)  # closing it would write the orphaned log into the file
         if self._is_lost:
             raise file_replaced_error(self.path)
-        if file in _used_by_parent:
+        if file in used_by_parent:
             raise BackendUnsupported(
                 f"{self.path}: the parent process had a connection to the file in use when it forked (in a transaction"
                 " of yours, or in another thread), so this process cannot use SQLite on the file. Fork while no"
@@ -207,8 +202,12 @@ class StoreFile:
         delete the log that the parent writes to.
         """
         for connection in self._connections:
-            if self._leave_to_parent(connection) and self._identity is not None:
-                _used_by_parent.add(self._identity)
+            if not self._leave_to_parent(connection):
+                continue
+            if self._identity is None:  # another thread was opening the first connection
+                leave_file_to_parent(self.path)
+            else:
+                used_by_parent.add(self._identity)
         self._connections = WeakSet()
         self._checked = None
         self.next_check = 0.0

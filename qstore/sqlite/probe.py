@@ -15,6 +15,7 @@ from sqlalchemy.exc import DBAPIError
 
 from qstore.database.errors import BUSY_TIMEOUT, primary_code, translating_errors, translating_probe_errors
 from qstore.errors import FormatError
+from qstore.sqlite.fork import short_connection
 from qstore.turso.file_lock import PATIENCE, sqlite_open_lock, uri
 
 __all__ = [
@@ -84,7 +85,7 @@ def probe(path: str, inspect: Callable[[Connection], T], *, patience: float = PA
     refuse_other_files(path)
     if not os.path.exists(path):
         return None
-    with sqlite_open_lock(path, patience=patience):
+    with sqlite_open_lock(path, patience=patience), short_connection(path):
         return _probe(path, inspect)
 
 

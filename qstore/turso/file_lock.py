@@ -120,6 +120,8 @@ def sqlite_open_lock(path: str, patience: float = PATIENCE) -> Iterator[None]:
         yield
     finally:
         if file >= 0:
+            with suppress(OSError):
+                fcntl.flock(file, fcntl.LOCK_UN)  # after a fork, the child's descriptor would keep the lock
             os.close(file)
 
 
