@@ -45,6 +45,8 @@ def write_file(file: IO[bytes], source: Source, track: Track) -> dict[str, int]:
 @contextmanager
 def read_file(path: str | os.PathLike[str]) -> Iterator[tuple[dict[str, Summary], Iterator[Line]]]:
     """Open an exported file as a source. InvalidInput, also while it is read, if it is damaged or incomplete."""
+    if _is_database_in_use(path):
+        raise InvalidInput("file", f"expected a file that export has written, found a SQLite database: {path}")
     with open(path, "rb") as file:
         try:
             stores = Header.model_validate_json(file.readline()).stores
@@ -109,10 +111,13 @@ def _check_name(path: str, *, overwrite: bool) -> None:
         return
     if not overwrite:
         raise InvalidInput("file", f"{path} exists. To replace an earlier export, pass overwrite=True")
-    # A process that closes any descriptor of a SQLite file loses its locks on it. So do not open a database that is in
-    # use: it has a file `-wal` beside it.
-    if os.path.isfile(path) and not os.path.exists(f"{path}-wal"):
+    if os.path.isfile(path) and not _is_database_in_use(path):
         with open(path, "rb") as file:
             if file.read(16) == b'{"qstore_export"':
                 return
     raise InvalidInput("file", f"expected a new file or an earlier export, found another file at {path}")
+
+
+def _is_database_in_use(path: str | os.PathLike[str]) -> bool:
+    """Whether the file has a write-ahead log. A process that opens and closes such a file loses SQLite's locks."""
+    return os.path.exists(f"{os.path.realpath(path)}-wal")

@@ -200,3 +200,16 @@ def test_import_never_reuses_ids_if_a_migration_has_rebuilt_the_source(target: s
     import_(tmp_path / "file", there)
     with opened(there) as stores:
         assert stores.transport.publish("c", Event(kind="k")) == 3
+
+
+@pytest.mark.parametrize("name", ["localqueue.sqlite", "link"])
+def test_database_in_use_is_refused_without_opening_it(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If this process opened and closed it, SQLite's locks on it would be lost."""
+    (tmp_path / "link").symlink_to("localqueue.sqlite")
+    with LocalQueueRepository.open(tmp_path) as queue, monkeypatch.context() as patch:
+        queue.send("m")
+        patch.setattr("qstore.transfer.jsonl.open", lambda *_: pytest.fail("the file was opened"), raising=False)
+        with pytest.raises(InvalidInput, match="found a SQLite database"):
+            import_(tmp_path / name, f"{tmp_path / 'target'}/")
