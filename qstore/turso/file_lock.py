@@ -93,7 +93,7 @@ def _os_errors_as_format_error(path: str, sentence: str) -> Iterator[None]:
 def sqlite_open_lock(path: str, patience: float = PATIENCE) -> Iterator[None]:
     """Keep turso from opening a file. Inside, open it with SQLite and run the first statement.
 
-    FormatError if a process has the file open with turso.
+    FormatError if a process has the file open with turso. StoreBusy if the lock file stays locked for another reason.
     """
     real_path = os.path.realpath(path)
     has_lock_file = os.path.exists(real_path + ".lock")
@@ -108,13 +108,19 @@ def sqlite_open_lock(path: str, patience: float = PATIENCE) -> Iterator[None]:
         began = time.monotonic()
         while (file >= 0 and not _try_lock(file, fcntl.LOCK_EX)) or is_open_in_turso(path):
             # A process has the file open with turso, or is opening it with SQLite or turso.
-            if time.monotonic() > began + (patience if is_open_in_turso(path) else BUSY_TIMEOUT):
+            waited = time.monotonic() - began
+            if waited > patience and is_open_in_turso(path):
                 raise FormatError(
                     "a process has the file open with turso, so it cannot be opened with SQLite at the same time. Close"
                     " it in turso first, or open it with turso here, too: backend='turso', or the URL sqlite+turso:///",
                     found=IN_USE,
                     supported="a file that is open only with SQLite",
                     target=path,
+                )
+            if waited > BUSY_TIMEOUT:
+                raise StoreBusy(
+                    f"{path}: {real_path}.lock was locked for {BUSY_TIMEOUT:.0f} seconds. Repeat the call. If your"
+                    " application locks this file, give it another name, because qstore uses this one"
                 )
             time.sleep(RETRY_INTERVAL)
         yield
@@ -229,4 +235,5 @@ def _refuse_journal(path: str) -> None:
 
 def uri(path: str, mode: str) -> str:
     """Return the SQLite URI of a path. Special characters are escaped."""
-    return f"file:{quote(path)}?{mode}"
+    host = "//" if path.startswith("/") else ""  # an empty one: otherwise, a path like //a/b would name the host a
+    return f"file:{host}{quote(path)}?{mode}"

@@ -18,7 +18,15 @@ from typing import Any
 
 import pytest
 
-from qstore import FormatError, LocalKvRepository, LocalQueueRepository, TransportRepository, migrate, open_engine
+from qstore import (
+    FormatError,
+    LocalKvRepository,
+    LocalQueueRepository,
+    StoreBusy,
+    TransportRepository,
+    migrate,
+    open_engine,
+)
 from tests.concurrency.harness.shim import preloaded
 from tests.concurrency.processes import children
 from tests.concurrency.turso_workers import (
@@ -256,3 +264,14 @@ def test_sqlite_waits_for_a_process_that_is_opening_the_file_with_turso(tmp_path
             opening.result(0.3)
         fcntl.flock(guard, fcntl.LOCK_UN)
         opening.result(30)
+
+
+def test_error_names_the_lock_file_if_an_application_has_locked_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("qstore.turso.file_lock.BUSY_TIMEOUT", 0.01)
+    path = tmp_path / "transport.sqlite"
+    with open(f"{path}.lock", "wb") as lock_file:
+        fcntl.flock(lock_file, fcntl.LOCK_EX)
+        with pytest.raises(StoreBusy, match=r"transport\.sqlite\.lock.*another name"):
+            TransportRepository.open(path)

@@ -174,3 +174,9 @@ def test_a_relative_path_does_not_change_with_the_working_directory(
     assert _files(tmp_path / "second" / "data") == []
     with plain(tmp_path / "first" / "data" / "localkv.sqlite") as look:
         assert look.execute("SELECT key FROM kv").fetchall() == [("a",), ("b",)]
+
+
+def test_a_path_can_begin_with_two_slashes(tmp_path: Path) -> None:
+    """This happens if an absolute path is appended to `sqlite:////`."""
+    LocalKvRepository.open(f"/{tmp_path}/a.db").close()
+    assert _files(tmp_path) == ["a.db"]
