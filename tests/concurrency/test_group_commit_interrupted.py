@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import signal
 import sys
 import threading
 import time
+import warnings
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
@@ -33,6 +35,19 @@ class Interrupted(Exception):
     """Raised by a signal handler, or in a thread by a time limit."""
 
 
+@pytest.fixture
+def connections_may_be_collected() -> Iterator[None]:
+    """Accept that the garbage collector closes a connection, which Python 3.13 reports.
+
+    If the exception comes right after a caller has taken an idle connection, no `finally` block can give it back.
+    """
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "unclosed database in <qstore", ResourceWarning)
+        yield
+        gc.collect()
+
+
+@pytest.mark.usefixtures("connections_may_be_collected")
 def test_exceptions_from_signal_handlers_reach_the_main_thread_and_no_write_is_lost(kv: Store) -> None:
     """The main thread and others write while signals arrive at random points of the main thread."""
     repository = LocalKvRepository(kv.engine)
@@ -92,7 +107,7 @@ def new_threads_may_be_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(sys, "unraisablehook", report_others)
 
 
-@pytest.mark.usefixtures("new_threads_may_be_interrupted")
+@pytest.mark.usefixtures("connections_may_be_collected", "new_threads_may_be_interrupted")
 def test_exceptions_raised_in_worker_threads_stop_no_other_thread(kv: Store) -> None:
     """Task queues enforce their time limits in this way."""
     repository = LocalKvRepository(kv.engine)
