@@ -18,7 +18,7 @@ from qstore.database.watcher import Watcher
 from qstore.errors import QstoreError
 from qstore.sqlite.engine import engine_on
 from qstore.sqlite.file import StoreFile
-from qstore.sqlite.group_commit import GroupCommit, SQLiteTransaction, after_error
+from qstore.sqlite.group_commit import GroupCommit, SQLiteTransaction
 from qstore.sqlite.pending_write import PendingWrite
 from qstore.sqlite.probe import retry_while_busy
 from qstore.sqlite.watcher import FileWatcher
@@ -68,7 +68,8 @@ class SQLiteDatabase(EngineDatabase):
                         raise
                     result = retry_while_busy(lambda: operation(transaction, *args))
             except BaseException:
-                cursor = after_error(cursor)
+                failed, cursor = cursor, cursor.connection.cursor()  # as in `GroupCommit._write_now`
+                failed.close()
                 raise
             finally:
                 if len(idle) < writer.max_idle:

@@ -33,7 +33,7 @@ from qstore.sqlite.file import StoreFile
 from qstore.sqlite.pending_write import PendingWrite, finish_writes
 from qstore.sqlite.write_lock import WriteLock
 
-__all__ = ["GroupCommit", "SQLiteTransaction", "after_error"]
+__all__ = ["GroupCommit", "SQLiteTransaction"]
 
 MAX_IDLE = 8
 """Connections that stay open while no operation uses them."""
@@ -186,7 +186,10 @@ class GroupCommit:
             return has_begun
         except BaseException:
             cursor.connection.rollback()
-            cursor = after_error(cursor)
+            # An unfinished statement would keep its snapshot. Replace the cursor before closing it: otherwise, another
+            # exception could put a closed cursor into the pool.
+            failed, cursor = cursor, cursor.connection.cursor()
+            failed.close()
             raise
         finally:
             self._current_thread.is_writing = False
@@ -284,10 +287,3 @@ def _close_all(idle: deque[sqlite3.Cursor]) -> None:
     with suppress(IndexError):
         while True:
             idle.pop().connection.close()
-
-
-def after_error(cursor: sqlite3.Cursor) -> sqlite3.Cursor:
-    """Replace a cursor whose statement may be unfinished: it would keep its snapshot of the database."""
-    replacement = cursor.connection.cursor()
-    cursor.close()
-    return replacement

@@ -14,7 +14,7 @@ from typing_extensions import override
 from qstore.database.engine_watcher import EngineWatcher
 from qstore.database.transaction import StoreContext
 from qstore.database.watcher import Available, CountAvailable, Watcher
-from qstore.sqlite.group_commit import GroupCommit, SQLiteTransaction, after_error
+from qstore.sqlite.group_commit import GroupCommit, SQLiteTransaction
 
 __all__ = ["FileWatcher", "HostEngineWatcher"]
 
@@ -69,7 +69,8 @@ class FileWatcher(DataVersionWatcher):
         try:
             yield
         except sqlite3.Error:
-            self._cursor = after_error(self._cursor)
+            failed, self._cursor = self._cursor, self._cursor.connection.cursor()  # as in `GroupCommit._write_now`
+            failed.close()
             raise
         finally:
             self._writer.release(self._cursor)

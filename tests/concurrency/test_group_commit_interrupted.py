@@ -137,6 +137,23 @@ def test_exceptions_raised_in_worker_threads_stop_no_other_thread(kv: Store) -> 
     assert repository.put("after", b"v")
 
 
+@pytest.mark.parametrize("method", ["read", "write"])
+def test_exception_during_the_cleanup_after_an_error_does_not_affect_later_calls(kv: Store, method: str) -> None:
+    repository = LocalKvRepository(kv.engine)
+
+    def interrupt_after_close(_frame: object, event: str, function: Any) -> None:
+        if event == "c_return" and function.__qualname__ == "Cursor.close":
+            raise Interrupted
+
+    sys.setprofile(interrupt_after_close)
+    try:
+        with pytest.raises(Interrupted):
+            getattr(repository._database, method)(lambda _: 1 / 0)
+    finally:
+        sys.setprofile(None)
+    assert repository.put("after", b"v")
+
+
 @pytest.mark.parametrize("callers", [12, 300])  # Python allocates memory for a count above 256
 def test_all_callers_are_woken_if_there_is_no_memory_after_the_commit(
     kv: Store, monkeypatch: pytest.MonkeyPatch, callers: int
