@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import gc
 import signal
+import sqlite3
 import sys
 import threading
 import time
@@ -140,17 +141,16 @@ def test_exceptions_raised_in_worker_threads_stop_no_other_thread(kv: Store) -> 
 @pytest.mark.parametrize("method", ["read", "write"])
 def test_exception_during_the_cleanup_after_an_error_does_not_affect_later_calls(kv: Store, method: str) -> None:
     repository = LocalKvRepository(kv.engine)
+    database: Any = repository._database
 
-    def interrupt_after_close(_frame: object, event: str, function: Any) -> None:
-        if event == "c_return" and function.__qualname__ == "Cursor.close":
+    class InterruptedCursor(sqlite3.Cursor):
+        def close(self) -> None:
+            super().close()
             raise Interrupted
 
-    sys.setprofile(interrupt_after_close)
-    try:
-        with pytest.raises(Interrupted):
-            getattr(repository._database, method)(lambda _: 1 / 0)
-    finally:
-        sys.setprofile(None)
+    database.writer.release(database.writer.acquire().connection.cursor(InterruptedCursor))
+    with pytest.raises(Interrupted):
+        getattr(database, method)(lambda _: 1 / 0)
     assert repository.put("after", b"v")
 
 
