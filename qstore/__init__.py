@@ -27,7 +27,7 @@ from qstore.validation import Seconds
 from qstore.worker import AsyncWorker, Reject, Retry, Worker, WorkerEvent
 from qstore.write_session import async_write_session, write_session
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 __all__ = [
     "NATIVE",

@@ -5,9 +5,11 @@ with the reason in one line on stderr.
 """
 
 import sys
+from typing import Annotated
 
 import typer
 
+from qstore import __version__
 from qstore.cli import demo, inspect, keys, messages, migrate, operators, transfer, work
 from qstore.database.errors import ERRORS, in_one_line
 from qstore.errors import QstoreError
@@ -17,8 +19,18 @@ __all__ = ["app", "run"]
 app = typer.Typer(no_args_is_help=True, pretty_exceptions_enable=False, rich_markup_mode=None)
 
 
+def _print_version(wanted: bool) -> None:
+    if wanted:
+        typer.echo(f"qstore {__version__}")
+        raise typer.Exit
+
+
 @app.callback()
-def commands() -> None:
+def commands(
+    _version: Annotated[
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
+    ] = False,
+) -> None:
     """Inspect, use and copy durable queues and key-value stores.
 
     PLACE is a file, a data directory (with transport.sqlite, localkv.sqlite and localqueue.sqlite) or a URL
