@@ -5,15 +5,16 @@ from __future__ import annotations
 import json
 import os
 from base64 import b64decode, b64encode
-from collections.abc import Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager, suppress
 from shutil import copymode
-from typing import IO, Annotated, Any, Literal
+from typing import IO, Annotated, Any, TypeVar
 from uuid import uuid4
 
-from pydantic import BaseModel, Field, ValidationError
+from pydantic import BaseModel, Field, PositiveInt, ValidationError
 
 from qstore.errors import InvalidInput
+from qstore.transfer import first_layout
 from qstore.transfer.rows import Line, Source, Summary, Track
 from qstore.transfer.tables import TABLES
 
@@ -23,11 +24,23 @@ __all__ = ["new_file", "read_file", "write_file"]
 _COLUMNS = {(store, table.name): set(table.fields) for store, tables in TABLES.items() for table in tables}
 
 
-class Header(BaseModel):
-    """The first line of a file."""
+LAYOUT = 1
+"""The number in the first line. Raise it when the lines that `write_file` writes change."""
 
-    qstore_export: Literal[1] = 1
-    stores: dict[Annotated[str, Field(pattern=f"^({'|'.join(TABLES)})$")], Summary] = Field(min_length=1)
+_Store = Annotated[str, Field(pattern=f"^({'|'.join(TABLES)})$")]
+_L = TypeVar("_L", bound=Line | first_layout.Highest)
+
+
+class _Numbered(BaseModel):
+    """What the first line has in every layout."""
+
+    qstore_export: PositiveInt = LAYOUT
+
+
+class Header(_Numbered):
+    """The first line of a file. The first layout has the same number, and a list of the stores."""
+
+    stores: Annotated[dict[_Store, Summary] | list[_Store], Field(min_length=1)]
 
 
 def write_file(file: IO[bytes], source: Source, track: Track) -> dict[str, int]:
@@ -48,26 +61,57 @@ def read_file(path: str | os.PathLike[str]) -> Iterator[tuple[dict[str, Summary]
     if _is_database_in_use(path):
         raise InvalidInput("file", f"expected a file that export has written, found a SQLite database: {path}")
     with open(path, "rb") as file:
-        try:
-            stores = Header.model_validate_json(file.readline()).stores
-        except ValidationError as error:
-            raise InvalidInput("file", f"expected a file that export has written, found another one: {path}") from error
-        yield stores, _lines(file, sum(summary.rows for summary in stores.values()))
+        stores = _header(file).stores
+        yield _read_first_layout(file, stores) if isinstance(stores, list) else (stores, _counted(file, stores))
 
 
-def _lines(file: IO[bytes], expected: int) -> Iterator[Line]:
-    number = 1
+def _header(file: IO[bytes]) -> Header:
+    text = file.readline()
+    try:
+        if (layout := _Numbered.model_validate_json(text).qstore_export) > LAYOUT:
+            raise InvalidInput(
+                "file",
+                f"expected an export with the layout {LAYOUT}, found the layout {layout} in {file.name}. A newer"
+                " version of qstore has written it: upgrade qstore",
+            )
+        return Header.model_validate_json(text)
+    except ValidationError as error:
+        reason = f"expected a file that export has written, found another one: {file.name}"
+        raise InvalidInput("file", reason) from error
+
+
+def _counted(file: IO[bytes], stores: dict[str, Summary]) -> Iterator[Line]:
+    expected, found = 1 + sum(summary.rows for summary in stores.values()), 1
+    for line in _lines(file, stores, lambda fields: Line(**fields)):
+        found += 1
+        yield line
+    if found != expected:
+        raise InvalidInput("file", f"expected {expected:,} lines in {file.name}, found {found:,}")
+
+
+def _read_first_layout(file: IO[bytes], names: list[str]) -> tuple[dict[str, Summary], Iterator[Line]]:
+    start = file.tell()
+    stores, groups = first_layout.summarize(names, _lines(file, names, first_layout.parse))
+    if missing := [name for name in names if name not in stores]:
+        raise InvalidInput(
+            "file", f"expected the messages of the {missing[0]} in {file.name}, found its end: export the stores again"
+        )
+    file.seek(start)
+    return stores, first_layout.rows_of(_lines(file, names, first_layout.parse), groups)
+
+
+def _lines(file: IO[bytes], stores: Container[str], parse: Callable[[dict[str, Any]], _L]) -> Iterator[_L]:
     for number, text in enumerate(file, 2):
         try:
-            line = Line(**json.loads(text, object_hook=_decode))
-            complete = set(line.row) == _COLUMNS[line.store, line.table]
-        except (ValueError, TypeError, LookupError, RecursionError):
+            line = parse(json.loads(text, object_hook=_decode))
+            complete = line.store in stores and (
+                not isinstance(line, Line) or line.row.keys() == _COLUMNS[line.store, line.table]
+            )
+        except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
             complete = False
         if not complete:
             raise InvalidInput("file", f"line {number:,} of {file.name} is incomplete or damaged")
         yield line
-    if number != expected + 1:
-        raise InvalidInput("file", f"expected {expected + 1:,} lines in {file.name}, found {number:,}")
 
 
 def _encode(value: bytes) -> dict[str, str]:

@@ -65,7 +65,7 @@ def test_file_that_was_cut_anywhere_is_refused_and_no_row_is_imported(file: Path
         "{}",
         "not JSON",
         '{"qstore_export": 1, "stores": {}}',
-        '{"qstore_export": 2, "stores": {"localkv": {"rows": 0, "last_id": 0}}}',
+        '{"qstore_export": 0, "stores": {"localkv": {"rows": 0, "last_id": 0}}}',
         '{"qstore_export": 1, "stores": {"kafka": {"rows": 0, "last_id": 0}}}',
         '{"qstore_export": 1, "stores": {"localkv": {"rows": -1, "last_id": 0}}}',
     ],
