@@ -9,19 +9,21 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, TypeVar, get_origin
 
 import typer
 from rich.console import Console
 from rich.table import Table
 from sqlalchemy import URL
 
+from qstore import migrate
 from qstore.database.urls import Target, of_file
-from qstore.discovery import display_target, mounted_in
+from qstore.discovery import REPOSITORIES, StoreLocation, display_target, mounted_in
 from qstore.engine import open_application
 from qstore.errors import FormatError, StoreBusy
 from qstore.explore.durations import format_duration
 from qstore.explore.explanation import escape
+from qstore.formats import FORMATS
 from qstore.naming import Naming
 
 __all__ = [
@@ -75,6 +77,9 @@ def open_repository(
         if naming is not None:
             engine = open_application(place)
             closing.callback(engine.dispose)
+            if create is not None:
+                [store] = [name for name, each in REPOSITORIES.items() if each is (get_origin(kind) or kind)]
+                _require_mounted(StoreLocation(engine, naming, store), place, create=create)
             repository: Any = kind(engine, naming=naming)
         else:
             try:
@@ -90,6 +95,20 @@ def open_repository(
                 ) from error
         closing.callback(repository.close)
         yield repository
+
+
+def _require_mounted(location: StoreLocation, place: str, *, create: bool) -> None:
+    """Create a missing store beside the other tables of a database, or raise a FormatError that names --create."""
+    if location.state().exists:
+        return
+    if not create:
+        raise FormatError(
+            "the store does not exist. Run your migrations, or pass --create to create it",
+            found=f"no {location.store} with the prefix {location.naming.prefix!r}",
+            supported=FORMATS[location.store].marker,
+            target=display_target(place),
+        )
+    migrate.upgrade(location.bind, naming=location.naming, stores=[location.store])
 
 
 @contextmanager
