@@ -117,7 +117,7 @@ MEMORY = Path("/dev/shm")
 """The tmpfs of Linux."""
 
 
-SLOW = {"applications", "benchmarks", "concurrency", "explore", "fuzz", "plans", "transfer"}
+SLOW = {"applications", "benchmarks", "concurrency", "explore", "fuzz", "plans", "releases", "transfer"}
 """Folders in which all tests are slow."""
 
 NEEDS_TEST_ALL = {

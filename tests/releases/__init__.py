@@ -1,0 +1,1 @@
+"""What a release stored or offered keeps working."""

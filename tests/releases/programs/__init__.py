@@ -1,0 +1,1 @@
+"""What programs can see of a version of qstore."""

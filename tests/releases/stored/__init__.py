@@ -1,0 +1,1 @@
+"""Stores that a release has written, and that the checkout opens."""

@@ -1,0 +1,38 @@
+"""What a release has stored opens, whole, with the checkout. `stored/cases.py` lists what must hold."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests import postgres
+from tests.releases.stored.ways import WAYS
+from tests.releases.versions import run_with
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[str]:
+    """The URL of the PostgreSQL server. The database of an application has the name of its directory."""
+    yield postgres.server().set(drivername="postgresql+psycopg").render_as_string(hide_password=False)
+    with postgres.connect(postgres.server()) as connection:
+        for directory in tmp_path.glob("db_*"):
+            connection.execute(f"DROP DATABASE IF EXISTS {directory.name} WITH (FORCE)".encode())
+
+
+@pytest.mark.parametrize("database", dict.fromkeys(way.database for way in WAYS))
+def test_stores_of_a_release_keep_their_rows_and_work(
+    release_site: Path, checkout_site: Path, database: str, server: str, tmp_path: Path
+) -> None:
+    if database == "turso":
+        pytest.importorskip("turso", reason="the extra test-all contains it")
+    run_with(release_site, "tests.releases.stored", "write", database, server, cwd=tmp_path)
+    run_with(checkout_site, "tests.releases.stored", "read", database, server, cwd=tmp_path)
+    results = json.loads((tmp_path / "results.json").read_text())
+    assert results
+    failures = [f"{case}\n{failure}" for case, failure in results.items() if failure is not None]
+    assert not failures, "\n".join(failures)
