@@ -52,6 +52,7 @@ nav:
       - workers.md
       - monitoring.md
       - operations.md
+      - upgrading.md
       - troubleshooting.md
   - Tools:
       - command-line.md

@@ -12,7 +12,7 @@ import pytest
 from qstore import __version__
 from tests.releases.versions import ROOT, unpack
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 def run(*command: str | Path, cwd: Path) -> str:

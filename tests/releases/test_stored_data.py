@@ -12,7 +12,7 @@ from tests import postgres
 from tests.releases.stored.ways import WAYS
 from tests.releases.versions import run_with
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 @pytest.fixture
