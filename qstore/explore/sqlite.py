@@ -14,6 +14,7 @@ from sqlalchemy.exc import DBAPIError
 from qstore.database.errors import in_one_line
 from qstore.engine import log_size
 from qstore.sqlite.file import CHECKPOINT
+from qstore.sqlite.host_transaction import is_in_transaction, savepoint_can_commit
 from qstore.sqlite.probe import FLOOR, on_turso
 
 __all__ = ["HINTS", "IN_MEMORY", "checks", "writers"]
@@ -25,7 +26,7 @@ IN_MEMORY = (
     " the data is lost when the process ends; use a file, for tests in a temporary directory"
 )
 
-HINTS = ("not in WAL", "SQLite bug")
+HINTS = ("not in WAL", "SQLite bug", "savepoints")
 """The kinds of findings with which the stores also work."""
 
 NETWORK = {
@@ -75,6 +76,7 @@ def checks(engine: Engine, *, own: bool) -> Iterator[tuple[str, Check]]:
     if own:
         yield "no busy timeout", _busy_timeout
         yield "deferred", lambda _: _deferred_begin(engine)
+        yield "savepoints", lambda _: _committing_savepoints(engine)
 
 
 def _version() -> Iterator[str]:
@@ -243,6 +245,20 @@ def _busy_timeout(connection: Connection) -> Iterator[str]:
             f"the engine's connections wait only {wait} ms for the write lock, so concurrent writes fail; use"
             ' create_engine(…, connect_args={"timeout": 5})'
         )
+
+
+def _committing_savepoints(engine: Engine) -> Iterator[str]:
+    with engine.connect() as connection:
+        if not savepoint_can_commit(connection):
+            return
+        with connection.begin():
+            if is_in_transaction(connection):  # a listener of the application has begun it
+                return
+    yield (
+        "if your first write of a transaction is in begin_nested(), Python's sqlite3 driver commits at the end of this"
+        " savepoint, and a later rollback undoes neither your rows nor the messages. If you use savepoints, add the"
+        " BEGIN recipe from SQLAlchemy's documentation of SQLite to the engine, or create it with qstore.open_engine"
+    )
 
 
 def _deferred_begin(engine: Engine) -> Iterator[str]:

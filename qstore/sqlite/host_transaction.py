@@ -21,7 +21,7 @@ from sqlalchemy.util import await_only
 
 from qstore.database.cancellation import raise_if_cancelled
 from qstore.database.errors import display_name, is_busy
-from qstore.errors import BackendUnsupported
+from qstore.errors import BackendUnsupported, StoreBusy
 from qstore.sqlite.write_lock import WriteLock
 
 __all__ = [
@@ -30,6 +30,7 @@ __all__ = [
     "busy_timeout",
     "is_in_transaction",
     "rolled_back_if_commit_fails",
+    "savepoint_can_commit",
     "take_write_lock",
     "write_in_savepoint",
 ]
@@ -62,8 +63,6 @@ def take_write_lock(connection: Connection) -> None:
             " this write would be lost. Nothing was written. Create the engine without this argument, or with"
             " isolation_level='AUTOCOMMIT'"
         )
-    if statement != TAKE_WRITE_LOCK and (transaction := connection.get_transaction()) is not None:
-        _begun.add(transaction)
     if is_async:
         _take_write_lock_async(connection, statement)
         return
@@ -86,7 +85,7 @@ _frequent_attempts = WriteLock("", fair=False)
 """Asks SQLite for the write lock every millisecond. It uses no file, because the processes form no queue."""
 
 _begun: WeakSet[Transaction] = WeakSet()
-"""Transactions that began with BEGIN IMMEDIATE. Savepoints work in them, whatever the settings of the driver are."""
+"""Transactions that `_begin_below_savepoints` has handled. The end of a savepoint does not commit them."""
 
 
 @contextmanager
@@ -96,8 +95,8 @@ def write_in_savepoint(connection: Connection) -> Iterator[None]:
     With AUTOCOMMIT there is no transaction to join. Then the block is a transaction.
     """
     driver: Any = connection.connection.driver_connection or _driver(connection)  # usually saves a call
-    if connection.in_nested_transaction():
-        _refuse_outermost_savepoint(connection)
+    if connection.in_nested_transaction() and driver.in_transaction and savepoint_can_commit(connection):
+        _begin_below_savepoints(connection)
     is_joined = driver.isolation_level is not None or driver.in_transaction
     take_write_lock(connection)
     execute = connection.exec_driver_sql
@@ -192,21 +191,87 @@ def _take_write_lock_async(connection: Connection, statement: str) -> None:
             queue.remove(connection)
 
 
-def _refuse_outermost_savepoint(connection: Connection) -> None:
-    """Refuse a savepoint that may have begun the transaction.
-
-    Its end would commit, and a rollback would undo nothing.
-    """
-    if "qstore_file" in connection.engine.get_execution_options() or connection.get_transaction() in _begun:
-        return
+def savepoint_can_commit(connection: Connection) -> bool:
+    """Whether the driver lets a savepoint begin the transaction. The end of this savepoint then commits."""
+    if "qstore_file" in connection.engine.get_execution_options():
+        return False
     driver = _driver(connection)
-    if driver.isolation_level is not None and _autocommit_setting(connection, driver) is not False:
-        raise BackendUnsupported(
-            f"{display_name(connection.engine)}: savepoints (begin_nested) do not work with the default settings of"
-            " Python's sqlite3 driver: the end of a savepoint can commit your transaction. Nothing was written. Add the"
-            " BEGIN recipe from SQLAlchemy's documentation of SQLite to your engine (section Serializable isolation /"
-            " Savepoints / Transactional DDL), or create the engine with qstore.open_engine"
+    return driver.isolation_level is not None and not isinstance(_autocommit_setting(connection, driver), bool)
+
+
+def _begin_below_savepoints(connection: Connection) -> None:
+    """Put a transaction below the open savepoints, so that their end does not commit and a rollback undoes the write.
+
+    This ends the savepoints and opens them again, which is possible only while nothing is written. After a write there
+    is either a transaction below them, or the driver commits the application's rows together with those of qstore.
+    """
+    transaction = connection.get_transaction()
+    if transaction is None or transaction in _begun or _has_written(connection):
+        return
+    names = _savepoint_names(connection)
+    take_write_lock(connection)  # waits for other writers, and fails if what the application has read is outdated
+    version = _data_version(connection)
+    connection.exec_driver_sql(f"RELEASE {names[0]}")
+    try:
+        take_write_lock(connection)
+    finally:
+        for name in names:
+            connection.exec_driver_sql(f"SAVEPOINT {name}")
+    _begun.add(transaction)
+    if _data_version(connection) != version:
+        raise StoreBusy(
+            f"{display_name(connection.engine)}: another connection has written since the savepoint began, so what it"
+            " has read may be outdated. Nothing was written. Roll back, and repeat the transaction"
         )
+
+
+def _savepoint_names(connection: Connection) -> list[str]:
+    """The names of the open savepoints, the outermost first. Neither SQLite nor SQLAlchemy has a public way to them."""
+    names: list[str] = []
+    nested: Any = connection.get_nested_transaction()
+    while nested is not None:
+        names.insert(0, nested._savepoint)
+        nested = nested._previous_nested
+    return names
+
+
+def _data_version(connection: Connection) -> object:
+    """A number that changes with each commit of another connection. Reading it takes the read lock."""
+    return connection.exec_driver_sql("PRAGMA data_version").scalar_one()
+
+
+def _has_written(connection: Connection) -> bool:
+    """Whether the transaction may have written. Python has no `sqlite3_txn_state`, but SQLite refuses a backup then."""
+    if not hasattr(_driver(connection), "backup"):
+        return True
+    if not _refuses_backup(connection):
+        return False
+    _data_version(connection)  # without the read lock, the cause can also be the commit of another connection
+    return _refuses_backup(connection)
+
+
+class _BackupStopped(Exception):
+    """Ends a backup after its first step, with the status of this step."""
+
+
+def _refuses_backup(connection: Connection) -> bool:
+    """Try to copy one page of each attached database."""
+
+    def stop(status: int, _remaining: int, _total: int) -> None:
+        raise _BackupStopped(status)
+
+    is_async = connection.dialect.is_async
+    module: Any = sqlite3 if is_async else connection.dialect.dbapi
+    with closing(module.connect(":memory:", check_same_thread=False)) as target:
+        for _, name, _ in connection.exec_driver_sql("PRAGMA database_list").all():
+            try:
+                backup = _driver(connection).backup(target, pages=1, progress=stop, name=name)
+                if is_async:
+                    await_only(backup)
+            except _BackupStopped as stopped:
+                if stopped.args == (sqlite3.SQLITE_BUSY,):
+                    return True
+    return False
 
 
 def _can_roll_back(connection: Connection) -> bool:

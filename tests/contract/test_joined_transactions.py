@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import Connection
 from sqlalchemy import event as listening
 
-from qstore import BackendUnsupported, QstoreError, StoreBusy
+from qstore import QstoreError, StoreBusy
 from tests.backends import STORES, ManualClock
 from tests.contract.contents import contents, unchanged
 from tests.contract.filled import MULTI_STATEMENT_WRITES, READS, WRITES, fill
@@ -114,8 +114,6 @@ def test_an_error_that_rolls_back_the_transaction_leaves_nothing_to_commit(
 
 
 def test_rollback_to_savepoint_undoes_operation_and_keeps_the_rest(host: Host, clock: ManualClock) -> None:
-    if host.kind == PLAIN:
-        pytest.skip("qstore refuses savepoints with this engine")
     filled = fill(host, clock)
     for write, (store, call) in WRITES.items():
         with unchanged(host, *STORES):
@@ -129,8 +127,6 @@ def test_rollback_to_savepoint_undoes_operation_and_keeps_the_rest(host: Host, c
 
 @pytest.mark.parametrize("first", ["write", "savepoint"])
 def test_rollback_undoes_operation_in_released_savepoint(host: Host, clock: ManualClock, first: str) -> None:
-    if host.kind == PLAIN:
-        pytest.skip("qstore refuses savepoints with this engine")
     fill(host, clock)
     with unchanged(host, *STORES):
         if first == "write":
@@ -142,19 +138,15 @@ def test_rollback_undoes_operation_in_released_savepoint(host: Host, clock: Manu
     assert host.orders() == []
 
 
-@pytest.mark.parametrize("first", ["the application's write", "the operation"])
-def test_operation_in_savepoint_is_refused_without_the_begin_recipe(host: Host, clock: ManualClock, first: str) -> None:
-    """With SQLAlchemy's defaults, releasing the savepoint would commit, and a later rollback would undo nothing."""
-    if host.kind != PLAIN:
-        pytest.skip("savepoints work with this engine")
-    fill(host, clock)
-    with unchanged(host, *STORES):
-        with host.nested():
-            if first == "the application's write":
-                host.order("nested")
-            with pytest.raises(BackendUnsupported, match="BEGIN recipe"):
-                host.joined("localqueue").send("a")
-        host.bind.rollback()
+def test_operation_shares_the_fate_of_a_row_that_begins_the_transaction_in_a_savepoint(host: Host) -> None:
+    """With SQLAlchemy's defaults, the driver commits both at the end of the savepoint."""
+    with host.nested():
+        host.order("nested")
+        host.joined("localkv").put("k", b"1")
+    host.bind.rollback()
+    value = host.joined("localkv").get("k")
+    host.bind.rollback()
+    assert (host.orders(), value) == ((["nested"], b"1") if host.kind == PLAIN else ([], None))
 
 
 def test_the_trap_is_real_releasing_a_savepoint_commits_with_sqlalchemys_defaults(host: Host) -> None:

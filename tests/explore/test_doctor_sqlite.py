@@ -45,21 +45,21 @@ def begin_immediate(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "change", "kind"),
+    ("arguments", "change", "expected"),
     [
-        ({}, lambda engine: None, None),
-        ({"connect_args": {"timeout": 0}}, lambda engine: None, "no busy timeout"),
-        ({}, begin_deferred, "deferred"),
-        ({}, begin_immediate, None),
+        ({}, lambda engine: None, ["savepoints"]),
+        ({"connect_args": {"timeout": 0}}, lambda engine: None, ["no busy timeout", "savepoints"]),
+        ({}, begin_deferred, ["deferred"]),
+        ({}, begin_immediate, []),
     ],
 )
 def test_doctor_checks_the_settings_of_an_applications_engine(
-    host: Path, arguments: dict[str, Any], change: Callable[[Engine], None], kind: str | None
+    host: Path, arguments: dict[str, Any], change: Callable[[Engine], None], expected: list[str]
 ) -> None:
     engine = create_engine(f"sqlite:///{host}", **arguments)
     change(engine)
     found = kinds(engine)
-    assert list(found) == ([] if kind is None else [kind]), found
+    assert list(found) == expected, found
     assert engine.pool.checkedout() == 0  # type: ignore[attr-defined]  # only a QueuePool has it
     engine.dispose()
 

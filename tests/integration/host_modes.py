@@ -61,17 +61,13 @@ class Mode:
     snapshots: bool = False
     commits_at_once: bool = False
     lock_at_begin: bool = False
-    savepoints: bool = True
-    """Whether savepoints work. With the default settings of Python's driver, the end of one can commit."""
 
 
 MODES: dict[str, Mode] = {
-    "legacy": Mode(host_engine, savepoints=False),
+    "legacy": Mode(host_engine),
     "recipe": Mode(recipe_engine, snapshots=True),
     "recipe, BEGIN IMMEDIATE": Mode(lambda path: recipe_engine(path, "BEGIN IMMEDIATE"), lock_at_begin=True),
-    "isolation_level=IMMEDIATE": Mode(
-        lambda path: host_engine(path, connect_args={"isolation_level": "IMMEDIATE"}), savepoints=False
-    ),
+    "isolation_level=IMMEDIATE": Mode(lambda path: host_engine(path, connect_args={"isolation_level": "IMMEDIATE"})),
     "AUTOCOMMIT": Mode(lambda path: host_engine(path, isolation_level="AUTOCOMMIT"), commits_at_once=True),
     "open_engine": Mode(open_engine),
 }

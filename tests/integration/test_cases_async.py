@@ -65,15 +65,15 @@ def test_the_trap_is_real_releasing_a_savepoint_commits_on_an_async_engine(tmp_p
 @pytest.mark.parametrize("before", ["", "SELECT 1", MESSAGES, "INSERT INTO host VALUES (1)"])
 @pytest.mark.parametrize("depth", [1, 3])
 @pytest.mark.parametrize("kind", [AsyncSession, AsyncConnection])
+@pytest.mark.parametrize("recipe", [False, True])
 def test_outer_rollback_undoes_what_nested_blocks_have_published(
-    kind: type[AsyncSession | AsyncConnection], depth: int, before: str, tmp_path: Path
+    kind: type[AsyncSession | AsyncConnection], depth: int, before: str, recipe: bool, tmp_path: Path
 ) -> None:
-    """Uses SQLAlchemy's BEGIN recipe. Without it, savepoints do not work on SQLite."""
-
     async def main() -> None:
         async with host(tmp_path) as engine:
-            add_begin_recipe(engine.sync_engine)
-            await engine.dispose()  # the recipe applies only to new connections
+            if recipe:
+                add_begin_recipe(engine.sync_engine)
+                await engine.dispose()  # the recipe applies only to new connections
             async with engine.begin() as connection:
                 await connection.exec_driver_sql("CREATE TABLE host (x)")
             async with AsyncSession(engine) if kind is AsyncSession else engine.connect() as bind:

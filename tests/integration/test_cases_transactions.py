@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
-from qstore import BackendUnsupported, Event, LocalKvRepository, StoreBusy, TransportRepository, open_engine
+from qstore import Event, LocalKvRepository, StoreBusy, TransportRepository, open_engine
 from tests.integration.situations import ENGINES, disposed, host_engine, new_store, plain
 
 
@@ -42,9 +41,7 @@ def test_the_applications_rollback_undoes_operations_in_a_nested_block(
             transport = TransportRepository(session)
             session.execute(text("SELECT * FROM messages")).all()
             if nested_by == "host":
-                # SQLAlchemy's defaults do not support savepoints on SQLite, so qstore refuses the operation there.
-                refused = pytest.raises(BackendUnsupported) if engine_kind is host_engine else nullcontext()
-                with session.begin_nested(), refused:
+                with session.begin_nested():
                     transport.publish("g", Event(kind="k"))
             else:
                 transport.publish("g", Event(kind="k"))

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from qstore import BackendUnsupported
 from tests.integration.host_modes import (
     BINDS,
     MODES,
@@ -117,12 +116,6 @@ ENDINGS: dict[str, tuple[Callable[[HostDatabase, str, Around], None], Outcome, O
 def test_the_operation_and_the_applications_row_are_committed_or_rolled_back_together(
     mode: str, bind: str, operation: str, ending: str, template: Template, tmp_path: Path
 ) -> None:
-    if "savepoint" in ending and not MODES[mode].savepoints:
-        with host_database(tmp_path, mode, bind, template) as host, host.bind.begin_nested():
-            host.order()
-            with pytest.raises(BackendUnsupported, match="BEGIN recipe"):
-                OPERATIONS[operation](host)
-        return
     end, in_transaction, at_once = ENDINGS[ending]
     operation_kept, row_kept = at_once if MODES[mode].commits_at_once else in_transaction
     found: dict[str, tuple[bool, list[str]]] = {}
@@ -139,7 +132,7 @@ def test_the_operation_and_the_applications_row_are_committed_or_rolled_back_tog
     }
 
 
-@pytest.mark.parametrize("mode", [name for name, mode in MODES.items() if mode.savepoints])
+@each_mode
 @each_bind
 @each_operation
 def test_a_transaction_can_continue_after_a_rollback_to_a_savepoint(

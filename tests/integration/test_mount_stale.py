@@ -72,7 +72,7 @@ def test_a_stale_ack_raises_an_error_that_rolls_back_the_applications_rows(
         assert host.orders() == ["effect"]
 
 
-@pytest.mark.parametrize("mode", [name for name in TRANSACTIONAL if MODES[name].savepoints])
+@each_transactional_mode
 @each_bind
 def test_a_stale_ack_in_a_savepoint_can_be_caught_and_other_rows_are_kept(
     mode: str, bind: str, template: Template, tmp_path: Path
