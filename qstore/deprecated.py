@@ -1,23 +1,139 @@
-"""The names of earlier releases that have a replacement. Each one works, and warns with a DeprecationWarning."""
+"""What earlier releases offered, and has a replacement. An old name works, and warns with a DeprecationWarning."""
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, fields
+from functools import wraps
 from importlib.resources import files
-from typing import Any
+from inspect import currentframe, iscoroutinefunction
+from typing import Any, TypeVar, cast
 
-from sqlalchemy import MetaData
+from sqlalchemy import MetaData, Table
 
+from qstore.formats import FORMATS
 from qstore.inspection import store_in_file
 from qstore.naming import Naming
+
+F = TypeVar("F", bound=Callable[..., Any])
+C = TypeVar("C", bound=type)
 
 _NO_FILTER = "remove it from env.py, because qstore's tables need no filter"
 
 
 def warn(old: str, advice: str) -> None:
-    """Warn at the line that has called the caller of this function."""
-    warnings.warn(f"{old} is deprecated: {advice}", DeprecationWarning, stacklevel=3)
+    """Warn at the line that has called into qstore. Python shows a DeprecationWarning depending on its module."""
+    frame, level = currentframe(), 1
+    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "qstore":
+        frame, level = frame.f_back, level + 1
+    warnings.warn(f"{old} is deprecated: {advice}", DeprecationWarning, stacklevel=level)
+
+
+def old_keywords(**new_names: str) -> Callable[[F], F]:
+    """Let a function also accept the old names of its parameters, given as `old="new"`. Its signature stays."""
+
+    def decorate(function: F) -> F:
+        def renamed(keywords: dict[str, Any]) -> dict[str, Any]:
+            for old, new in new_names.items():
+                if old in keywords:
+                    if new in keywords:
+                        raise TypeError(
+                            f"{function.__qualname__}() got {new}= and its old name {old}=: pass only {new}="
+                        )
+                    warn(f"{function.__name__}({old}=...)", f"use {new}=")
+                    keywords[new] = keywords.pop(old)
+            return keywords
+
+        def call(*arguments: Any, **keywords: Any) -> Any:
+            return function(*arguments, **renamed(keywords)) if keywords else function(*arguments)
+
+        async def call_async(*arguments: Any, **keywords: Any) -> Any:
+            return await (function(*arguments, **renamed(keywords)) if keywords else function(*arguments))
+
+        return cast(F, wraps(function)(call_async if iscoroutinefunction(function) else call))
+
+    return decorate
+
+
+def old_pickles(**added: object) -> Callable[[C], C]:
+    """Let a frozen dataclass with slots load the pickles from before it had these fields, with these values for them.
+
+    Such a pickle has the values of the fields in their order, without names. This is a decorator, because before Python
+    3.11.4 `dataclass` replaces a `__setstate__` that the class defines.
+    """
+
+    def decorate(cls: C) -> C:
+        names = [field.name for field in fields(cls)]
+        old_names = [name for name in names if name not in added]
+
+        def set_state(self: object, state: Sequence[object]) -> None:
+            stored = dict(zip(old_names if len(state) == len(old_names) else names, state, strict=True))
+            for name, value in (added | stored).items():
+                object.__setattr__(self, name, value)
+
+        setattr(cls, "__setstate__", set_state)  # noqa: B010  mypy does not know the attribute
+        return cls
+
+    return decorate
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """What a database contains of a store, as `view.place(store).found()` returns it.
+
+    `missing`: what is missing of the format, and of what the store's revision adds. `added`, `lacking`: qstore's own
+    tables that exist, and its additions that do not. `stateless`: a column that qstore adds on a server is missing.
+    """
+
+    tables: frozenset[str]
+    missing: frozenset[str]
+    revisions: frozenset[str]
+    added: frozenset[str]
+    lacking: frozenset[str]
+    stateless: bool
+
+    @property
+    def complete(self) -> bool:
+        """Whether nothing is missing."""
+        return not self.missing
+
+    @property
+    def present(self) -> bool:
+        """Whether any table of the store exists."""
+        return bool(self.tables)
+
+
+def place_found(place: Any) -> Found:
+    """Deprecated. What the database contains of the store."""
+    warn("place.found()", "use place.state()")
+    state, fmt = place.state(), FORMATS[place.store]
+    lacking = state.missing_extras
+    own = {table for table in fmt.all_tables() if table not in fmt.tables}
+    return Found(
+        tables=state.tables,
+        missing=state.missing if state.revision is None else state.missing | lacking,
+        revisions=frozenset(() if state.revision is None else (state.revision,)),
+        added=frozenset(table for table in own if place.naming.name(place.store, table).lower() not in lacking),
+        lacking=lacking,
+        stateless=state.exists and any("." in name for name in lacking),
+    )
+
+
+def place_tables(classes: Mapping[str, Sequence[Any]], mount: Callable[..., object]) -> property:
+    """Return the property `tables` of a store's location. The arguments come from `mounting`, a higher layer."""
+
+    def tables(place: Any) -> list[Table]:
+        """Deprecated. The tables of the store's format, without the table of its marker."""
+        warn("place.tables", "use the mapped classes in view.models")
+        store, naming = place.store, place.naming
+        metadata: MetaData = classes[store][-1].metadata if naming.native else MetaData()
+        if not naming.native:
+            mount(metadata, prefix=naming.prefix, schema=naming.schema, stores=(store,))
+        names = {naming.name(store, table) for table in FORMATS[store].tables if table != "meta"}
+        return [table for table in metadata.sorted_tables if table.name in names]
+
+    return property(tables)
 
 
 def store_of(path: str, *, turso: bool = False) -> str | None:

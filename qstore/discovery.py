@@ -11,7 +11,7 @@ from typing import Any
 
 from sqlalchemy import URL, Connection, Engine, inspect
 
-from qstore import migrate
+from qstore import deprecated, migrate
 from qstore.database.binds import Bind, engine_of, reading
 from qstore.database.errors import display_name, translating_errors, without_passwords
 from qstore.database.urls import Target, of_file, of_store
@@ -22,6 +22,7 @@ from qstore.formats.format import DEAD_LETTERS
 from qstore.inspection import StoreState, inspect_store, mounted_prefixes
 from qstore.localkv import LocalKvRepository
 from qstore.localqueue import LocalQueueRepository
+from qstore.mounting import CLASSES, mount
 from qstore.naming import NATIVE, Naming
 from qstore.transport import TransportRepository
 
@@ -41,6 +42,9 @@ class StoreLocation:
     bind: Bind
     naming: Naming
     store: str
+
+    found = deprecated.place_found
+    tables = deprecated.place_tables(CLASSES, mount)
 
     def __str__(self) -> str:
         return f"{self.store} in {display_name(self.engine)}"

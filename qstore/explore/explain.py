@@ -73,6 +73,7 @@ def _explain_group(reader: Reader, group_id: str, min_priority: int) -> Explanat
         stored = group_id.encode(errors="surrogateescape") if has_one_writer(connection.dialect) else group_id
         row = connection.execute(_GROUP.clause(names), {"group_id": stored, "now": now}).one()
         data: dict[str, Any] = {**row._mapping, "present": bool(row.present), "group_id": group_id, "now": now}
+        data["lapsed"] = data["expired"]  # the old name of this key, which programs read in `explain --json`
         state = _state_of_group(data, min_priority)
         if state == "ready":
             binds = {

@@ -9,6 +9,7 @@ from qstore.aio.binds import AsyncBind
 from qstore.aio.database import open_database
 from qstore.clock import Clock
 from qstore.database.urls import FileBackend, Target, of_store
+from qstore.deprecated import old_keywords
 from qstore.localkv.records import ScanPage
 from qstore.localkv.repository import LocalKvRepository, Value, decode_keys
 from qstore.naming import Naming
@@ -35,6 +36,7 @@ class AsyncLocalKvRepository(AsyncRepository):
         super().__init__(LocalKvRepository(open_database(bind, naming, "localkv", clock), portable=portable))
 
     @classmethod
+    @old_keywords(data_dir_or_url="target", engine="backend")
     def open(
         cls,
         target: Target,

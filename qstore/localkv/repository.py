@@ -10,6 +10,7 @@ from qstore.binding import Bind
 from qstore.clock import Clock
 from qstore.database.transaction import Transaction
 from qstore.database.urls import FileBackend, Target, of_store
+from qstore.deprecated import old_keywords
 from qstore.errors import InvalidInput, InvalidType, PayloadTooLarge, short_repr
 from qstore.localkv import postgresql, sqlite
 from qstore.localkv.interface import Items, LocalKvOperations
@@ -61,6 +62,7 @@ class LocalKvRepository(Repository[LocalKvOperations]):
         super().__init__(bind, naming, "localkv", clock)
 
     @classmethod
+    @old_keywords(data_dir_or_url="target", engine="backend")
     def open(
         cls,
         target: Target,

@@ -9,6 +9,7 @@ from qstore.aio.binds import AsyncBind
 from qstore.aio.database import open_database
 from qstore.clock import Clock
 from qstore.database.urls import FileBackend, Target, of_store
+from qstore.deprecated import old_keywords
 from qstore.localqueue.records import ReceivedMessage
 from qstore.localqueue.repository import LocalQueueRepository, Payload
 from qstore.naming import Naming
@@ -33,6 +34,7 @@ class AsyncLocalQueueRepository(AsyncRepository):
         super().__init__(LocalQueueRepository(open_database(bind, naming, "localqueue", clock)))
 
     @classmethod
+    @old_keywords(data_dir_or_url="target", engine="backend")
     def open(
         cls,
         target: Target,
@@ -72,14 +74,17 @@ class AsyncLocalQueueRepository(AsyncRepository):
         """As `LocalQueueRepository.receive`."""
         return await self._run(self._sync.receive, max_messages, visibility_timeout=visibility_timeout, wait=wait)
 
+    @old_keywords(receipt_handle="message")
     async def ack(self, message: ReceivedMessage | str) -> None:
         """As `LocalQueueRepository.ack`."""
         await self._run(self._sync.ack, message)
 
+    @old_keywords(receipt_handles="messages")
     async def ack_many(self, messages: Iterable[ReceivedMessage | str]) -> None:
         """As `LocalQueueRepository.ack_many`."""
         await self._run(self._sync.ack_many, messages)
 
+    @old_keywords(receipt_handle="message")
     async def nack(self, message: ReceivedMessage | str, delay: Seconds = 0) -> None:
         """As `LocalQueueRepository.nack`."""
         await self._run(self._sync.nack, message, delay)

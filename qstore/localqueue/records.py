@@ -5,12 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from qstore.deprecated import old_pickles
 from qstore.errors import UndecodablePayload
 from qstore.serialization import as_text, decode_json
 
 __all__ = ["ReceivedMessage"]
 
 
+@old_pickles(previous_lease_expired=False)
 @dataclass(frozen=True, slots=True)
 class ReceivedMessage:
     """A received message.

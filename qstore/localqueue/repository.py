@@ -10,6 +10,7 @@ from pydantic import BaseModel
 from qstore.binding import Bind
 from qstore.clock import Clock
 from qstore.database.urls import FileBackend, Target, of_store
+from qstore.deprecated import old_keywords
 from qstore.errors import InvalidType, PayloadTooLarge
 from qstore.localqueue import postgresql, sqlite
 from qstore.localqueue.interface import LocalQueueOperations, Receipt, gone_error
@@ -47,6 +48,7 @@ class LocalQueueRepository(Repository[LocalQueueOperations]):
         super().__init__(bind, naming, "localqueue", clock)
 
     @classmethod
+    @old_keywords(data_dir_or_url="target", engine="backend")
     def open(
         cls,
         target: Target,
@@ -104,6 +106,7 @@ class LocalQueueRepository(Repository[LocalQueueOperations]):
             undo=operations.undo_receive,
         )
 
+    @old_keywords(receipt_handle="message")
     def ack(self, message: ReceivedMessage | str) -> None:
         """Remove a message that was handled. If the message no longer exists, nothing happens.
 
@@ -114,12 +117,14 @@ class LocalQueueRepository(Repository[LocalQueueOperations]):
             return None
         return self._database.write(self._operations.ack, receipt)
 
+    @old_keywords(receipt_handles="messages")
     def ack_many(self, messages: Iterable[ReceivedMessage | str]) -> None:
         """Ack messages in one transaction. If you get StaleReceipt, none of them was removed."""
         given = check_list("messages", messages, "messages or receipt handles")
         receipts = [receipt for message in given if (receipt := _receipt(message)) is not None]
         return self._database.write(self._operations.ack_many, receipts)
 
+    @old_keywords(receipt_handle="message")
     def nack(self, message: ReceivedMessage | str, delay: Seconds = 0) -> None:
         """Return a message to the queue. It is delivered again at once, or after `delay` seconds.
 

@@ -11,6 +11,7 @@ from qstore.aio.binds import AsyncBind
 from qstore.aio.database import open_database
 from qstore.clock import Clock
 from qstore.database.urls import FileBackend, Target, of_store
+from qstore.deprecated import old_keywords
 from qstore.naming import Naming
 from qstore.open_store import open_async
 from qstore.repository import AsyncRepository, Opening
@@ -47,6 +48,7 @@ class AsyncTransportRepository(AsyncRepository, Generic[EventT]):
         super().__init__(TransportRepository(database, event_type=event_type))
 
     @classmethod
+    @old_keywords(engine="backend")
     def open(
         cls,
         target: Target,

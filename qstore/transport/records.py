@@ -9,6 +9,7 @@ from uuid import uuid4
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter
 from typing_extensions import TypeVar
 
+from qstore.deprecated import old_pickles
 from qstore.serialization import decode
 
 __all__ = ["Event", "EventT", "Lease"]
@@ -31,6 +32,7 @@ class Event(BaseModel):
 EventT = TypeVar("EventT", default=Event)
 
 
+@old_pickles(attempt=1, previous_lease_expired=False)
 @dataclass(frozen=True, slots=True)
 class Lease(Generic[EventT]):
     """A claimed message. No other worker can claim it until `lock_expiry` (epoch seconds) has passed.

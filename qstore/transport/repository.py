@@ -11,6 +11,7 @@ from qstore.binding import Bind
 from qstore.clock import Clock
 from qstore.database.transaction import Transaction
 from qstore.database.urls import FileBackend, Target, of_store
+from qstore.deprecated import old_keywords
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.naming import Naming
 from qstore.open_store import open_store
@@ -60,6 +61,7 @@ class TransportRepository(Repository[TransportOperations], Generic[EventT]):
         super().__init__(bind, naming, "transport", clock)
 
     @classmethod
+    @old_keywords(engine="backend")
     def open(
         cls,
         target: Target,
