@@ -227,5 +227,7 @@ def _receipt(message: ReceivedMessage | str) -> Receipt | None:
     id = digits.lstrip("0") or "0"
     if not (uuid and digits.isascii() and digits.isdecimal() and len(id) <= 19 and int(id) <= HIGHEST_INTEGER):
         return None
-    # Replace characters that a database does not accept. A UUID has none of them, so the result matches no message.
-    return int(id), uuid.replace("\0", "?").encode(errors="replace").decode()
+    if not uuid.isascii() or "\0" in uuid:
+        # Replace characters that a database does not accept. A UUID has none of them, so the result matches no message.
+        uuid = uuid.replace("\0", "?").encode(errors="replace").decode()
+    return int(id), uuid
