@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from zipfile import ZipFile
 
 import pytest
 from sqlalchemy import MetaData, func, select
@@ -23,6 +22,7 @@ from qstore import Event, LocalQueueRepository, Naming, TransportRepository, dep
 from qstore.testing import ManualClock
 from tests.backends import TWINS
 from tests.integration.situations import disposed, host_engine, new_store
+from tests.releases.versions import lay_out, need_commit, unpack
 
 REPOSITORIES = [*TWINS, *TWINS.values()]
 
@@ -157,16 +157,8 @@ def test_a_lease_and_a_message_that_a_release_has_pickled_load_whole(
     release: str, attempt: int, expired: bool, tmp_path: Path
 ) -> None:
     """02f065f did not count the attempts of a lease, and did not record how a delivery ended."""
-    archive = ["git", "archive", "--output", str(tmp_path / "release.zip"), release, "qstore", "migrations"]
-    try:
-        subprocess.run(archive, cwd=Path(__file__).parents[2], capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("needs git, and a clone with its history")
-    with ZipFile(tmp_path / "release.zip") as files:
-        files.extractall(tmp_path)
-    (tmp_path / "migrations").rename(tmp_path / "qstore" / "migrations")
-    (metadata := tmp_path / "qstore-0.dist-info").mkdir()  # hides the entry points of the installed qstore
-    (metadata / "METADATA").write_text("Name: qstore\n")
+    need_commit(release)
+    lay_out(unpack(release, tmp_path / "source"), tmp_path)
     environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
     pickled = subprocess.check_output([sys.executable, "-c", TAKE_AND_PICKLE], cwd=tmp_path, env=environment)
 
