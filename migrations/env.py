@@ -2,7 +2,7 @@
 
 `-x data_dir=DIR` runs a command on the three files of a directory, `-x url=URL` on one file or on a server's database.
 `-x prefix=` and `-x schema=` name the tables of mounted stores. `-x drop_data=yes` lets a downgrade delete rows. This
-module does not configure logging. To compare stores with their format, use `qstore migrate check`.
+module does not configure logging. `alembic check` runs `qstore.migrate.check`.
 """
 
 from __future__ import annotations
@@ -17,15 +17,18 @@ from alembic.runtime.migration import MigrationStep
 from alembic.util import CommandError
 from sqlalchemy import URL, Connection, create_engine
 
+from qstore import migrate
 from qstore.database.errors import ERRORS, in_one_line
-from qstore.database.schema import create_missing
+from qstore.database.schema import create_missing, create_tables, lost_revisions
 from qstore.database.urls import of_file
 from qstore.engine import open_engine
 from qstore.errors import QstoreError
 from qstore.formats import FORMATS
 from qstore.inspection import inspect_store, store_in_file
 from qstore.migrate.lock import run_locked
+from qstore.migrate.renaming import add_prefix
 from qstore.migrate.runner import drop_empty_version_table
+from qstore.migrate.steps import Migration
 from qstore.naming import SERVER, Naming
 from qstore.sqlite.probe import on_turso
 
@@ -46,10 +49,9 @@ class Command:
         options = context.get_context().opts
         self.plan = options["fn"]  # returns the steps of the command for the revisions in a database
         self.writes = "destination_rev" in options
-        if not self.writes and "dont_mutate" not in options:  # alembic check, alembic revision --autogenerate
-            raise CommandError(
-                "the mapped classes do not describe the whole schema: use `qstore migrate check` instead"
-            )
+        self.checks = self.plan.__qualname__.startswith("check.")  # Alembic tells no other way which command runs
+        if not self.writes and not self.checks and "dont_mutate" not in options:
+            raise CommandError("the mapped classes do not describe the whole schema: omit --autogenerate")
         destinations = options.get("destination_rev", ())  # localkv@head or localkv.v1, for example
         destinations = (destinations,) if isinstance(destinations, str) else destinations
         self.named = [store for store in FORMATS if any(re.match(rf"{store}[.@]", each) for each in destinations)]
@@ -90,6 +92,8 @@ class Command:
             self.migrate(stores, dialect_name=url.get_backend_name())
             return
         if url.get_backend_name() == "sqlite" and not os.path.exists(path):
+            if self.checks:
+                raise CommandError(f"{path}: there is no file to check; `upgrade` creates it")
             if not self.writes or not any(step.info.is_migration for step in self.plan((), None)):
                 context.config.print_stdout("%s: no file", path)
                 return
@@ -109,22 +113,33 @@ class Command:
         """Run a command that changes nothing."""
         for store in stores:
             inspect_store(connection, self.naming, store)  # refuses another application's database
-        self.migrate(stores, connection=connection, dont_mutate=True)
+        if not self.checks:
+            self.migrate(stores, connection=connection, dont_mutate=True)
+        elif problems := migrate.check(connection, naming=self.naming, stores=stores):
+            raise CommandError("\n".join(problems))
 
     def write(self, connection: Connection, stores: Iterable[str]) -> None:
         """Run an upgrade, a downgrade or a stamp. What the version table says afterwards is true."""
+        for store in stores:
+            if "prefix" not in self.given and self.naming == SERVER:
+                add_prefix(connection, store)
         self.migrate(stores, connection=connection)
         for store in stores:
-            if inspect_store(connection, self.naming, store).revision is not None:
+            state = inspect_store(connection, self.naming, store)
+            if state.revision not in (None, f"{store}.v1.1"):  # this revision has other side tables
                 create_missing(connection, self.naming, store)
+                create_tables(connection, self.naming, lost_revisions(state))
         drop_empty_version_table(connection, self.naming)
 
     def migrate(self, stores: Iterable[str], **options: Any) -> None:
         """Run the command's steps for these stores."""
+        undone = set[str]()
 
         def steps(current: Any, migration_context: Any) -> list[MigrationStep]:
             planned = self.plan(current, migration_context)
-            return [each for each in planned if each.info.up_revision_ids[0].partition(".")[0] in stores]
+            chosen = [each for each in planned if each.info.up_revision_ids[0].partition(".")[0] in stores]
+            undone.update(each.info.up_revision_ids[0] for each in chosen if not each.info.is_upgrade)
+            return chosen
 
         context.configure(
             version_table=self.naming.version_table,
@@ -134,9 +149,8 @@ class Command:
             **options,
         )
         with context.begin_transaction():
-            context.run_migrations(
-                context=context.get_context(), naming=self.naming, drop_data="drop_data" in self.given
-            )
+            migration = Migration(context.get_context(), self.naming, "drop_data" in self.given, undone)
+            context.run_migrations(migration=migration)
 
 
 try:

@@ -1,8 +1,6 @@
 """${message}"""
 
-from typing import Any
-
-from qstore.migrate import runner
+from qstore.migrate.steps import Migration, step
 
 revision = ${repr(up_revision)}
 down_revision = ${repr(down_revision)}
@@ -10,9 +8,13 @@ branch_labels = ${repr(branch_labels)}
 depends_on = ${repr(depends_on)}
 
 
-def upgrade(**options: Any) -> None:
-    """${upgrades if upgrades else "Say what changes."}"""
+@step
+def upgrade(migration: Migration) -> None:
+    """Create the tables that this revision has in the store's list, in `qstore.formats`."""
+    migration.create_tables(revision)
 
 
-def downgrade(**options: Any) -> None:
-    """${downgrades if downgrades else "Say what is undone."}"""
+@step
+def downgrade(migration: Migration) -> None:
+    """Drop them."""
+    migration.drop_tables(revision)

@@ -1,4 +1,4 @@
-"""The Alembic operations `op.create_qstore` and `op.drop_qstore`, for the revisions of an application.
+"""The Alembic operations for the revisions of an application: `op.create_qstore` and others.
 
 Importing this module registers them. Generated revisions do so, before they change anything.
 """
@@ -11,16 +11,29 @@ from typing import Any
 from alembic.autogenerate import renderers
 from alembic.operations import MigrateOperation, Operations
 
-from qstore.migrate import runner
+from qstore.errors import InvalidInput
+from qstore.formats import FORMATS, revisions_by_id, revisions_up_to
+from qstore.migrate.runner import script_of
+from qstore.migrate.steps import in_application
 from qstore.naming import Naming
+from qstore.validation import check_choice
 
 __all__ = ["StoresOperation"]
+
+_REVERSE = {
+    "create_qstore": "drop_qstore",
+    "drop_qstore": "create_qstore",
+    "upgrade_qstore": "downgrade_qstore",
+    "downgrade_qstore": "upgrade_qstore",
+}
 
 
 @Operations.register_operation("create_qstore")
 @Operations.register_operation("drop_qstore")
+@Operations.register_operation("upgrade_qstore")
+@Operations.register_operation("downgrade_qstore")
 class StoresOperation(MigrateOperation):
-    """Create or drop stores in a revision of an application. `name`: `create_qstore` or `drop_qstore`."""
+    """Create, drop, upgrade or downgrade stores in a revision of an application. `name`: the name of the operation."""
 
     def __init__(self, name: str, revisions: Sequence[str], naming: Naming) -> None:
         self.name, self.revisions, self.naming = name, revisions, naming
@@ -29,7 +42,7 @@ class StoresOperation(MigrateOperation):
     def create_qstore(
         cls, operations: Operations, *revisions: str, prefix: str = "qstore_", schema: str | None = None
     ) -> None:
-        """Create the stores of these revisions, such as `transport.v1`. What exists already is kept."""
+        """Create stores at these revisions, such as `transport.v1.2`. What exists already is kept."""
         operations.invoke(cls("create_qstore", revisions, Naming(prefix, schema)))
 
     @classmethod
@@ -39,26 +52,58 @@ class StoresOperation(MigrateOperation):
         """Drop the stores of these revisions, with all rows."""
         operations.invoke(cls("drop_qstore", revisions, Naming(prefix, schema)))
 
+    @classmethod
+    def upgrade_qstore(
+        cls, operations: Operations, *revisions: str, prefix: str = "qstore_", schema: str | None = None
+    ) -> None:
+        """Run these revisions of existing stores. What exists already is kept."""
+        operations.invoke(cls("upgrade_qstore", revisions, Naming(prefix, schema)))
+
+    @classmethod
+    def downgrade_qstore(
+        cls, operations: Operations, *revisions: str, prefix: str = "qstore_", schema: str | None = None
+    ) -> None:
+        """Undo these revisions. The tables that they have added are dropped with their rows, but messages stay."""
+        operations.invoke(cls("downgrade_qstore", revisions, Naming(prefix, schema)))
+
     def reverse(self) -> StoresOperation:
         """Return the operation for the downgrade."""
-        name = "drop_qstore" if self.name == "create_qstore" else "create_qstore"
-        return StoresOperation(name, self.revisions, self.naming)
+        revisions = self.revisions
+        if self.name == "upgrade_qstore":  # a first revision has only restored what was missing
+            revisions = [id for id in reversed(revisions) if not _is_first(id)]
+        return StoresOperation(_REVERSE[self.name], revisions, self.naming)
 
     def to_diff_tuple(self) -> tuple[object, ...]:
         """Return what `alembic check` prints."""
         return self.name, *self.revisions, self.naming
 
 
+def _is_first(id: str) -> bool:
+    return any(id == fmt.marker for fmt in FORMATS.values())
+
+
 @Operations.implementation_for(StoresOperation)
 def _run(operations: Operations, operation: StoresOperation) -> None:
-    is_drop = operation.name == "drop_qstore"
-    runner.run_revisions(operations.get_context(), operation.naming, operation.revisions, drop=is_drop)
+    known, name = revisions_by_id(), operation.name
+    revisions = [known[check_choice("revisions", id, known)] for id in operation.revisions]
+    if name == "downgrade_qstore" and any(map(_is_first, operation.revisions)):
+        raise InvalidInput("revisions", "expected a later revision, found the first. To drop a store, use drop_qstore")
+    if name == "create_qstore":
+        revisions = [each for revision in revisions for each in revisions_up_to(revision)]
+    elif name == "drop_qstore":
+        revisions = [revisions_up_to(revision)[0] for revision in revisions]  # it drops the tables of all revisions
+    migration = in_application(operations.get_context(), operation.naming, drop_data=True)
+    with migration.atomic():
+        for script in map(script_of, revisions):
+            (script.upgrade if name in ("create_qstore", "upgrade_qstore") else script.downgrade)(migration)
 
 
 @renderers.dispatch_for(StoresOperation)
-def _render(context: Any, operation: StoresOperation) -> str:
-    context.imports.add("import qstore.alembic_operations  # noqa: F401  registers op.create_qstore")
+def _render(context: Any, operation: StoresOperation) -> list[str]:
+    if not operation.revisions:
+        return []
+    context.imports.add("import qstore.alembic_operations  # noqa: F401  registers the operations of qstore")
     naming = operation.naming
     schema = [] if naming.schema is None else [f"schema={naming.schema!r}"]
     arguments = [*map(repr, operation.revisions), f"prefix={naming.prefix!r}", *schema]
-    return f"{context.opts['alembic_module_prefix']}{operation.name}({', '.join(arguments)})"
+    return [f"{context.opts['alembic_module_prefix']}{operation.name}({', '.join(arguments)})"]

@@ -18,6 +18,7 @@ from qstore.database.database import (
     ClosedDatabase,
     Database,
     EngineDatabase,
+    missing_revision_error,
     missing_tables_error,
     waiting_in_transaction_error,
 )
@@ -216,8 +217,10 @@ class CallerTransactionDatabase(Database):
             return result
         except ERRORS as error:
             target = display_name(connection.engine)
-            translated = translate(error, target) or server_error(
-                error, context, target, is_rolled_back=not is_autocommit
+            translated = (
+                translate(error, target)
+                or missing_revision_error(error, context, connection.engine)
+                or server_error(error, context, target, is_rolled_back=not is_autocommit)
             )
             if translated is None:
                 raise
@@ -250,7 +253,9 @@ class CallerTransactionDatabase(Database):
         translated = translate(error, display_name(connection.engine))
         if translated is None:
             with suppress(*ERRORS):
-                translated = missing_tables_error(connection, self.context.on(connection))
+                translated = missing_revision_error(error, self.context, connection.engine) or missing_tables_error(
+                    connection, self.context.on(connection)
+                )
         elif has_one_writer(connection.dialect) and not is_in_transaction(connection):
             translated.add_note("SQLite has rolled back your whole transaction, with everything that was done in it.")
         if translated is None:

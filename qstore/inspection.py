@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from sqlalchemy import ColumnClause, Connection, column, inspect, select, table
@@ -11,14 +12,14 @@ from sqlalchemy.exc import NoSuchTableError
 
 from qstore.database.errors import display_name
 from qstore.errors import FormatError
-from qstore.formats import FORMATS
-from qstore.naming import NATIVE, PREFIX, TURSO_INTERNAL, Names, Naming
+from qstore.formats import FORMATS, Revision, newest, revisions_up_to, table_names
+from qstore.naming import NATIVE, PREFIX, SERVER, TURSO_INTERNAL, Names, Naming
 from qstore.postgresql.engine import check_encoding
 from qstore.sqlite.probe import probe
 from qstore.turso.engine import probe_shared
 from qstore.validation import check_text
 
-__all__ = ["StoreState", "find_other_names", "inspect_file", "inspect_store", "mounted_prefixes", "store_in_file"]
+MARKER = "format marker"
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,11 +29,15 @@ class StoreState:
     tables: frozenset[str]
     """The format's own tables that exist, as the format names them."""
     missing: frozenset[str]
-    """The format's own tables that are missing, and `format marker`."""
+    """The format's own tables that are missing, and `MARKER`."""
     missing_extras: frozenset[str]
     """The indexes, triggers, side tables and added columns that are missing."""
     revision: str | None
     """The store's revision in the version table."""
+    leftovers: frozenset[str]
+    """The tables, indexes, triggers and columns of the revision `*.v1.1` that `*.v1.2` removes."""
+    lacking: tuple[Revision, ...]
+    """The revisions up to the newest one of which a table is missing. The store works without their features."""
 
     @property
     def exists(self) -> bool:
@@ -41,8 +46,13 @@ class StoreState:
 
     @property
     def is_complete(self) -> bool:
-        """Whether nothing is missing."""
-        return not self.missing and not self.missing_extras
+        """Whether the operations of the format work: nothing is missing, and nothing is left over."""
+        return not (self.missing or self.missing_extras or self.leftovers)
+
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether the store also has the tables of all later revisions, whatever the version table says."""
+        return self.is_complete and not self.lacking
 
 
 def inspect_file(path: str, naming: Naming, store: str, *, turso: bool = False) -> StoreState | None:
@@ -96,6 +106,22 @@ def find_other_names(connection: Connection, names: Names) -> list[str]:
     return sorted(name for name in found if name not in wanted and (name in tables or name.endswith(endings)))
 
 
+def find_earlier_naming(connection: Connection, naming: Naming, store: str) -> Naming | None:
+    """Return other names under which the first release created a store that the version table of a naming has.
+
+    On PostgreSQL, that release used no prefix by default, and ignored a `schema_translate_map`.
+    """
+    if connection.dialect.name != "postgresql" or _Inspection(connection, naming, store, None).revision() is None:
+        return None
+    is_translated = naming.schema in (connection.get_execution_options().get("schema_translate_map") or {}).values()
+    prefixes = (naming.prefix, None) if naming.prefix == SERVER.prefix else (naming.prefix,)
+    for earlier in (Naming(prefix, None if is_translated else naming.schema) for prefix in prefixes):
+        with suppress(FormatError):  # an application can have a table `messages`
+            if earlier != naming and not inspect_store(connection, earlier, store).missing:
+                return earlier
+    return None
+
+
 def inspect_store(connection: Connection, naming: Naming, store: str, *, target: str | None = None) -> StoreState:
     """Return what a database contains of a store.
 
@@ -110,6 +136,7 @@ class _Inspection:
         self.connection, self.names = connection, naming.of(store)
         self.format = FORMATS[store]
         self.schema = self.format.schemas[connection.dialect.name]
+        self.v1_1 = self.format.v1_1.get(connection.dialect.name)
         self.target = target
         self.inspector = inspect(connection)
         self.is_sqlite = connection.dialect.name == "sqlite"
@@ -122,21 +149,39 @@ class _Inspection:
         if marker not in (None, self.format.marker):
             raise self.refusal("the store has another format", str(marker))
         missing_extras = set[str]()
-        tables = set[str]()
+        tables, leftovers = set[str](), set[str]()
         for name in {**self.format.columns, **self.schema.extra_columns}:
             if found := self.columns(name):
-                missing_extras |= self.missing_columns(name, found)
+                old = found & self.old_columns(name)
+                leftovers |= {f"{self.name(name)}.{column}" for column in old}
+                missing_extras |= self.missing_columns(name, found - old)
                 tables.add(name)
         own_tables = tables & self.format.columns.keys()
         if self.names.naming.native and marker is None and own_tables <= {"meta"}:
             self.refuse_other_application()
         missing = {self.name(table) for table in self.format.columns.keys() - own_tables}
         if "meta" in self.format.columns and marker is None:
-            missing.add("format marker")
-        missing_extras |= {name for name, _ in self.schema.objects(self.names) - self.objects(tables)}
+            missing.add(MARKER)
+        wanted, objects = self.schema.objects(self.names), self.objects(tables)
+        missing_extras |= {name for name, _ in wanted - objects}
+        if self.v1_1 is not None:
+            leftovers |= {name for name, _ in (self.v1_1.objects(self.names) - wanted) & objects}
         return StoreState(
-            frozenset(own_tables), frozenset(missing), frozenset(missing_extras - missing), self.revision()
+            frozenset(own_tables),
+            frozenset(missing),
+            frozenset(missing_extras - missing),
+            self.revision(),
+            frozenset(leftovers),
+            tuple(each for each in revisions_up_to(newest(self.names.store)) if not self.has_tables_of(each)),
         )
+
+    def has_tables_of(self, revision: Revision) -> bool:
+        return all(self.columns(table.name) for table in revision.tables)
+
+    def old_columns(self, table: str) -> set[str]:
+        """The columns that only the revision `*.v1.1` has added to a table."""
+        old = () if self.v1_1 is None else self.v1_1.extra_columns.get(table, ())
+        return set(old) - set(self.schema.extra_columns.get(table, ()))
 
     def name(self, table: str) -> str:
         return self.names.naming.name(self.names.store, table).lower()
@@ -183,7 +228,7 @@ class _Inspection:
         return self.connection.exec_driver_sql(query).scalar()
 
     def refuse_other_application(self) -> None:
-        known = {*self.format.all_tables(), self.names.naming.version_table}
+        known = {*table_names(self.names.store), self.names.naming.version_table}
         others = {name for name in (*self.tables, *self.views) if name.lower() not in known}
         if others := {name for name in others if not name.startswith(TURSO_INTERNAL)}:
             raise self.refusal(

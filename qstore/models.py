@@ -2,6 +2,8 @@
 
 from qstore.localkv.models import KvEntry, KvMeta
 from qstore.localqueue.models import QueueDeadLetter, QueueMessage, QueueMeta
+from qstore.migrate.create_all import follow_metadata
+from qstore.naming import NATIVE
 from qstore.transport.models import TransportDeadLetter, TransportGroup, TransportMessage
 
 __all__ = [
@@ -14,3 +16,12 @@ __all__ = [
     "TransportGroup",
     "TransportMessage",
 ]
+
+for _store, _metadata in (
+    ("transport", TransportMessage.metadata),
+    ("localkv", KvEntry.metadata),
+    ("localqueue", QueueMessage.metadata),
+):
+    follow_metadata(_metadata, NATIVE, _store)
+    for _table in _metadata.tables.values():
+        _table.info["qstore"] = NATIVE, _store  # for Alembic

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, overload
 
 from pydantic import BaseModel, TypeAdapter
-from sqlalchemy import Connection, Engine, MetaData, Table, delete, event
+from sqlalchemy import Connection, Engine, MetaData, Table, delete
 from sqlalchemy.orm import DeclarativeBase, Session, registry, scoped_session, sessionmaker
 
 from qstore import autogenerate, models
@@ -18,10 +17,11 @@ from qstore.binding import Bind, database_for
 from qstore.clock import Clock
 from qstore.database.transaction import StoreContext
 from qstore.errors import InvalidInput, InvalidType, short_repr
-from qstore.formats import FORMATS, Format, Schema
+from qstore.formats import FORMATS, table_names
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
-from qstore.naming import Names, Naming
+from qstore.migrate.create_all import follow_metadata
+from qstore.naming import Naming
 from qstore.transport import AsyncTransportRepository, Event, TransportRepository
 from qstore.transport.records import EventT
 from qstore.validation import check_list
@@ -145,6 +145,7 @@ class MountedStores:
             )
             classes.map_imperatively(mapped, table)
             setattr(self, native.__name__, mapped)
+        follow_metadata(metadata, self.naming, store)
         self.stores = tuple(name for name in FORMATS if name in (*self.stores, store))
         self._contexts[store] = self._context(store, None)
 
@@ -179,12 +180,9 @@ def mount(
             reason = "in another schema" if other.prefix == prefix else f"as {other.prefix!r}, and SQLite ignores case"
             raise InvalidInput("prefix", f"{prefix!r} is already mounted {reason}. Use another prefix")
     mounted = mounts.get(naming, MountedStores(naming))
-    if naming not in mounts:
-        event.listen(metadata, "after_create", partial(_create_extras, mounted))
-        event.listen(metadata, "after_drop", partial(_drop_side_tables, mounted))
     new = [store for store in FORMATS if store in wanted and store not in mounted.stores]
     taken = {table.fullname for table in metadata.tables.values()}
-    for name in (naming.name(store, table) for store in new for table in FORMATS[store].all_tables()):
+    for name in (naming.name(store, table) for store in new for table in table_names(store)):
         if (name if naming.schema is None else f"{naming.schema}.{name}") in taken:
             raise InvalidInput("prefix", f"your metadata already has a table {name}. Use another prefix")
     mounts[naming] = mounted
@@ -203,35 +201,6 @@ def _copy_table(native: Table, store: str, naming: Naming, metadata: MetaData) -
     name = naming.name(store, native.name)
     table = native.to_metadata(metadata, name=name, schema=naming.schema)  # type: ignore[arg-type]  # None is allowed
     table.primary_key.name = f"{name}_pkey"  # PostgreSQL's default, whatever the metadata's naming convention
+    table.indexes.clear()  # they are created with the side tables, and with the prefix
     table.info["qstore"] = naming, store  # for Alembic. Copies of the table have it too
     return table
-
-
-def _create_extras(
-    mounted: MountedStores, _: MetaData, connection: Connection, tables: Sequence[Table], **__: Any
-) -> None:
-    """After `metadata.create_all`, create what the metadata does not have: side tables, triggers, format markers."""
-    for fmt, schema, names in _changed(mounted, connection, tables):
-        for statement in schema.create(names, existing=fmt.tables):
-            connection.exec_driver_sql(statement)
-
-
-def _drop_side_tables(
-    mounted: MountedStores, _: MetaData, connection: Connection, tables: Sequence[Table], **__: Any
-) -> None:
-    """After `metadata.drop_all`, drop the tables that the metadata does not have."""
-    for _fmt, schema, names in _changed(mounted, connection, tables):
-        for statement in schema.drop_extras(names, kinds=("TABLE",)):
-            connection.exec_driver_sql(statement)
-
-
-def _changed(
-    mounted: MountedStores, connection: Connection, tables: Sequence[Table]
-) -> Iterator[tuple[Format, Schema, Names]]:
-    """The stores whose tables SQLAlchemy has created or dropped."""
-    dialect, naming = connection.dialect.name, mounted.naming.translated(connection.get_execution_options())
-    if dialect == "sqlite" and naming.schema is not None:  # an attached database, which the stores do not support
-        return
-    for fmt in map(FORMATS.__getitem__, mounted.stores):
-        if dialect in fmt.schemas and {naming.name(fmt.store, name) for name in fmt.tables} & {t.name for t in tables}:
-            yield fmt, fmt.schemas[dialect], naming.of(fmt.store)

@@ -20,8 +20,9 @@ from qstore.database.transaction import StoreContext
 from qstore.engine import open_file
 from qstore.errors import FormatError
 from qstore.formats import FORMATS
-from qstore.inspection import StoreState, inspect_file, inspect_store
-from qstore.naming import NATIVE, SERVER, Naming
+from qstore.inspection import inspect_file, inspect_store
+from qstore.migrate.lock import unless_forbidden
+from qstore.naming import NATIVE, SERVER
 from qstore.postgresql import engine as postgresql
 from qstore.postgresql.engine import connected
 from qstore.postgresql.event_loop import dispose
@@ -37,8 +38,8 @@ A = TypeVar("A", bound=AsyncRepository)
 def open_store(store: str, url: URL, *, create: bool, durability: Durability, fair: bool) -> Engine:
     """Open a store and return its engine. FormatError if this is not possible. The file is then unchanged.
 
-    If the store does not exist, it is created. If tables, indexes or triggers are missing, they are added, also with
-    `create=False`. If the store is complete, it is only inspected, and Alembic is not imported.
+    If the store does not exist, it is created. If it lacks a revision, or tables, indexes or triggers, they are
+    added, also with `create=False`. Otherwise it is only inspected, and Alembic is not imported.
     """
     if url.get_backend_name() == "postgresql":
         return _open_on_server(store, url, create=create)
@@ -52,7 +53,8 @@ def open_store(store: str, url: URL, *, create: bool, durability: Durability, fa
     try:
         if on_turso(url):
             engine.connect().close()  # keeps the file open until `dispose`, and raises an error if SQLite has it open
-        _upgrade_if_needed(engine, NATIVE, store, state, create=create)
+        if state is None or not state.is_up_to_date or (create and state.revision is None):
+            migrate.upgrade(engine, naming=NATIVE, stores=(store,))
     except BaseException:
         engine.dispose()
         raise
@@ -75,12 +77,11 @@ def _create_on_server(store: str, engine: Engine, *, create: bool) -> None:
         if state.missing and not create:
             error = missing_tables_error(connection, StoreContext(SERVER, store, None))
             raise error or _missing_store_error("no store", store, display_name(engine))
-    _upgrade_if_needed(engine, SERVER, store, state, create=create)
-
-
-def _upgrade_if_needed(engine: Engine, naming: Naming, store: str, state: StoreState | None, *, create: bool) -> None:
-    if state is None or not state.is_complete or (create and state.revision is None):
-        migrate.upgrade(engine, naming=naming, stores=(store,))
+    if not state.is_complete:
+        migrate.upgrade(engine, naming=SERVER, stores=(store,))
+    elif state.lacking and state.revision is not None:  # without a revision, the application's own ones upgrade it
+        with unless_forbidden():
+            migrate.upgrade(engine, naming=SERVER, stores=(store,))
 
 
 async def open_async(

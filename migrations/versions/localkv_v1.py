@@ -1,9 +1,7 @@
 """localkv.v1: the key-value store."""
 
-from typing import Any
-
 from qstore.formats import LOCALKV
-from qstore.migrate import runner
+from qstore.migrate.steps import Migration, step
 
 revision = "localkv.v1"
 down_revision = None
@@ -11,11 +9,13 @@ branch_labels = ("localkv",)
 depends_on = None
 
 
-def upgrade(**options: Any) -> None:
+@step
+def upgrade(migration: Migration) -> None:
     """Create what is missing."""
-    runner.create_store(LOCALKV, **options)
+    migration.complete(LOCALKV)
 
 
-def downgrade(**options: Any) -> None:
+@step
+def downgrade(migration: Migration) -> None:
     """Drop the side tables, and the format's own tables where they are not kept."""
-    runner.drop_store(LOCALKV, **options)
+    migration.drop_store(LOCALKV)

@@ -1,9 +1,7 @@
 """localqueue.v1: the queue with a visibility timeout."""
 
-from typing import Any
-
 from qstore.formats import LOCALQUEUE
-from qstore.migrate import runner
+from qstore.migrate.steps import Migration, step
 
 revision = "localqueue.v1"
 down_revision = None
@@ -11,11 +9,13 @@ branch_labels = ("localqueue",)
 depends_on = None
 
 
-def upgrade(**options: Any) -> None:
+@step
+def upgrade(migration: Migration) -> None:
     """Create what is missing."""
-    runner.create_store(LOCALQUEUE, **options)
+    migration.complete(LOCALQUEUE)
 
 
-def downgrade(**options: Any) -> None:
+@step
+def downgrade(migration: Migration) -> None:
     """Drop the side tables, and the format's own tables where they are not kept."""
-    runner.drop_store(LOCALQUEUE, **options)
+    migration.drop_store(LOCALQUEUE)

@@ -1,9 +1,7 @@
 """transport.v1: the FIFO queue in which one message of a group is in flight at a time."""
 
-from typing import Any
-
 from qstore.formats import TRANSPORT
-from qstore.migrate import runner
+from qstore.migrate.steps import Migration, step
 
 revision = "transport.v1"
 down_revision = None
@@ -11,11 +9,13 @@ branch_labels = ("transport",)
 depends_on = None
 
 
-def upgrade(**options: Any) -> None:
+@step
+def upgrade(migration: Migration) -> None:
     """Create what is missing."""
-    runner.create_store(TRANSPORT, **options)
+    migration.complete(TRANSPORT)
 
 
-def downgrade(**options: Any) -> None:
+@step
+def downgrade(migration: Migration) -> None:
     """Drop the side tables, and the format's own tables where they are not kept."""
-    runner.drop_store(TRANSPORT, **options)
+    migration.drop_store(TRANSPORT)

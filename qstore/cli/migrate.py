@@ -17,8 +17,9 @@ from qstore.database.urls import of_file, of_store
 from qstore.discovery import mounted_in
 from qstore.engine import open_application, open_engine
 from qstore.errors import FormatError
-from qstore.formats import FORMATS
+from qstore.formats import FORMATS, revisions_by_id
 from qstore.naming import NATIVE, Naming, default_naming
+from qstore.validation import check_choice
 
 __all__ = ["add_to"]
 
@@ -50,15 +51,38 @@ def add_to(app: typer.Typer) -> None:
 
 @migrate.command()
 def upgrade(
-    place: Place, store: Stores = None, json: Json = False, prefix: Prefix = None, schema: Schema = None
+    place: Place,
+    store: Stores = None,
+    json: Json = False,
+    prefix: Prefix = None,
+    schema: Schema = None,
+    to: Annotated[str | None, typer.Option(help="Only up to this revision, such as transport.v1.2.")] = None,
 ) -> None:
     """Upgrade the stores of a place to the newest revision.
 
     In a directory, and in a database without stores, this creates all three stores. To add a store to a database that
     has others, name it with --store.
     """
+    store = _stores_for(to, store)
     for engine, naming, stores in _open_databases(place, store, prefix, schema, make=True):
-        migrations.upgrade(engine, naming=naming, stores=stores)
+        is_default = prefix is None and naming == default_naming(engine.name)  # only then are old tables renamed
+        migrations.upgrade(engine, naming=None if is_default else naming, stores=stores, to=to)
+    _print_revisions(place, store, prefix, schema, json)
+
+
+@migrate.command()
+def downgrade(
+    place: Place,
+    to: Annotated[str, typer.Option(help="The revision to return to, such as transport.v1.")],
+    drop_data: Annotated[bool, typer.Option("--drop-data", help="Also drop tables that have rows.")] = False,
+    json: Json = False,
+    prefix: Prefix = None,
+    schema: Schema = None,
+) -> None:
+    """Undo the later revisions of a store, before you return to an earlier release. Its messages and keys stay."""
+    store = _stores_for(to, None)
+    for engine, naming, _ in _open_databases(place, store, prefix, schema, write=True):
+        migrations.downgrade(engine, naming=naming, to=to, drop_data=drop_data)
     _print_revisions(place, store, prefix, schema, json)
 
 
@@ -90,7 +114,7 @@ def check(place: Place, store: Stores = None, json: Json = False, prefix: Prefix
 
 @migrate.command()
 def stamp(place: Place, store: Stores = None, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
-    """Check the tables of stores that another program created, and record their revision."""
+    """Adopt stores that another program created: add what qstore needs, and record their revision."""
     for engine, naming, stores in _open_databases(place, store, prefix, schema, write=True):
         migrations.stamp(engine, naming=naming, stores=stores)
     _print_revisions(place, store, prefix, schema, json)
@@ -110,6 +134,13 @@ def sql(
     """
     naming = naming_of(prefix, schema)
     typer.echo(migrations.sql(dialect.value, naming=naming, stores=_store_names(store)), nl=False)
+
+
+def _stores_for(to: str | None, stores: list[Store] | None) -> list[Store] | None:
+    """The chosen stores, or else the store of a revision."""
+    if to is None or stores:
+        return stores
+    return [Store(revisions_by_id()[check_choice("to", to, revisions_by_id())].store)]
 
 
 def _store_names(stores: list[Store] | None) -> list[str] | None:

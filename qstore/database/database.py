@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
@@ -12,14 +13,23 @@ from typing import Never, TypeVar, TypeVarTuple
 from sqlalchemy import Connection, Engine
 from typing_extensions import override
 
-from qstore.database.errors import ERRORS, display_name, is_commit_outcome_unknown, is_read_only, opened_path, translate
+from qstore.database.errors import (
+    ERRORS,
+    display_name,
+    in_one_line,
+    is_commit_outcome_unknown,
+    is_read_only,
+    opened_path,
+    sqlstate,
+    translate,
+)
 from qstore.database.transaction import StoreContext, Transaction
 from qstore.database.watcher import Wait, WaitingCall, Watcher, release
 from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, StoreBusy
-from qstore.formats import FORMATS
+from qstore.formats import FORMATS, REVISIONS
 from qstore.inspection import find_other_names, inspect_store
 
-__all__ = ["ClosedDatabase", "Database", "EngineDatabase", "missing_tables_error", "waiting_in_transaction_error"]
+UNDEFINED_TABLE = "42P01"
 
 Ts = TypeVarTuple("Ts")
 R = TypeVar("R")
@@ -179,7 +189,7 @@ class EngineDatabase(Database):
     def raise_translated(self, error: Exception) -> Never:
         """Raise the qstore error for a database error. An unknown error is raised unchanged."""
         engine = self._engine
-        translated = translate(error, display_name(engine))
+        translated = translate(error, display_name(engine)) or missing_revision_error(error, self.context, engine)
         if translated is None and not is_commit_outcome_unknown(error):  # a qstore error means that nothing was changed
             with suppress(QstoreError, *ERRORS), self._connect() as connection:
                 translated = missing_tables_error(connection, self.context)
@@ -202,6 +212,24 @@ def waiting_in_transaction_error(wait: Wait) -> InvalidInput:
     )
 
 
+def missing_revision_error(error: Exception, context: StoreContext, engine: Engine) -> FormatError | None:
+    """Return an error if a statement has failed because the table of a later revision is missing."""
+    names, message = context.names, in_one_line(error)
+    if "no such table" not in message and sqlstate(error) != UNDEFINED_TABLE:
+        return None
+    for revision in REVISIONS[names.store]:
+        if any(re.search(rf"\b{names.naming.name(names.store, table.name)}\b", message) for table in revision.tables):
+            return FormatError(
+                f"this call needs the revision {revision.id}. If your application's revisions have created the store,"
+                " run `alembic revision --autogenerate` and `alembic upgrade head`. Otherwise, run"
+                " `qstore migrate upgrade PLACE`, or call qstore.migrate.upgrade()",
+                found=message,
+                supported=revision.id,
+                target=display_name(engine),
+            )
+    return None
+
+
 def missing_tables_error(connection: Connection, context: StoreContext) -> QstoreError | None:
     """Return an error if a statement failed because the database lacks a feature, or tables of the store."""
     names = context.names
@@ -211,7 +239,8 @@ def missing_tables_error(connection: Connection, context: StoreContext) -> Qstor
         return error
     if state.is_complete:
         return None
-    found = f"no {', no '.join(sorted(state.missing or state.missing_extras))}"
+    absent = state.missing or state.missing_extras
+    found = f"no {', no '.join(sorted(absent))}" if absent else ", ".join(sorted(state.leftovers))
     if others := find_other_names(connection, names):
         found += f"; but the tables {', '.join(others)}"
     return FormatError(

@@ -3,25 +3,34 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 
 from sqlalchemy import Connection
 
 from qstore.database.errors import display_name
-from qstore.formats import FORMATS
-from qstore.inspection import inspect_store
+from qstore.errors import FormatError
+from qstore.formats import FORMATS, Revision, later_tables, revisions_by_id, revisions_up_to
+from qstore.inspection import StoreState, find_earlier_naming, inspect_store
 from qstore.naming import Naming
-
-__all__ = ["count_differences", "create_missing", "repair_store"]
 
 _log = logging.getLogger("qstore.migrate")
 
 
 def create_missing(connection: Connection, naming: Naming, store: str) -> frozenset[str]:
-    """Create all tables, indexes, triggers and columns of a store that are missing. Returns their names."""
+    """Create all tables, indexes, triggers and columns of a format that are missing. Returns their names.
+
+    What the revision `*.v1.1` has left is removed first.
+    """
     state = inspect_store(connection, naming, store)
+    names, schema = naming.of(store), FORMATS[store].schemas[connection.dialect.name]
+    if state.leftovers:
+        for statement in FORMATS[store].v1_1[connection.dialect.name].give_way_to(schema, names):
+            connection.exec_driver_sql(statement)
+        state = inspect_store(connection, naming, store)
     if state.is_complete:
         return frozenset()
-    names, schema = naming.of(store), FORMATS[store].schemas[connection.dialect.name]
+    if not state.exists:
+        refuse_second_store(connection, naming, store)
     if connection.dialect.name == "sqlite" and state.exists:  # They can belong to a table that was renamed.
         for statement in schema.drop_extras(names, kinds=("TRIGGER", "INDEX")):
             connection.exec_driver_sql(statement)
@@ -33,14 +42,48 @@ def create_missing(connection: Connection, naming: Naming, store: str) -> frozen
     return state.missing | state.missing_extras
 
 
+def create_tables(connection: Connection, naming: Naming, revisions: Iterable[Revision]) -> None:
+    """Create the tables that later revisions add, unless they exist."""
+    for revision in revisions:
+        for statement in revision.create_tables(naming, connection.dialect):
+            connection.exec_driver_sql(statement)
+
+
+def lost_revisions(state: StoreState) -> list[Revision]:
+    """The revisions that have run according to the version table, but whose tables are missing."""
+    done = revisions_up_to(revisions_by_id().get(state.revision or ""))
+    return [revision for revision in state.lacking if revision in done]
+
+
+def refuse_second_store(connection: Connection, naming: Naming, store: str) -> None:
+    """FormatError if a store that is about to be created exists under the names that the first release gave it."""
+    if (earlier := find_earlier_naming(connection, naming, store)) is None:
+        return
+    remedy = (
+        "Rename them with qstore.migrate.upgrade(engine) or `qstore migrate upgrade URL`, or pass naming=qstore.NATIVE"
+        if earlier.schema == naming.schema
+        else f"Move them with ALTER TABLE … SET SCHEMA {naming.schema}, or use an engine without schema_translate_map"
+    )
+    raise FormatError(
+        f"an earlier release has created the tables of the {store} under other names. {remedy}",
+        found=", ".join(map(earlier.of(store).__getitem__, FORMATS[store].tables)),
+        supported=", ".join(map(naming.of(store).__getitem__, FORMATS[store].tables)),
+        target=display_name(connection.engine),
+    )
+
+
 def repair_store(connection: Connection, naming: Naming, store: str) -> list[str]:
     """Create what is missing, and rebuild the side tables if they differ from the messages. Returns what was done.
 
     Also correct what another program or an incomplete restore has left out.
     """
     done = []
-    if inspect_store(connection, naming, store).exists:
-        if created := create_missing(connection, naming, store):
+    if (state := inspect_store(connection, naming, store)).exists:
+        if state.leftovers:
+            done.append(f"{store}: removed {', '.join(sorted(state.leftovers))}")
+        create_tables(connection, naming, lost := lost_revisions(state))
+        later = {naming.name(store, table) for table in later_tables(lost)}
+        if created := create_missing(connection, naming, store) | later:
             done.append(f"{store}: created {', '.join(sorted(created))}")
         if restore := FORMATS[store].schemas[connection.dialect.name].restore:
             what, statement = restore

@@ -31,7 +31,8 @@ from qstore.explore.view import View
 from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
 from qstore.formats.postgresql import ids_behind
-from qstore.naming import Naming
+from qstore.inspection import find_earlier_naming
+from qstore.naming import NATIVE, Naming
 from qstore.sql import Statement
 
 __all__ = ["Finding", "doctor"]
@@ -162,15 +163,35 @@ def _check_store(view: View, store: str) -> Iterator[Finding]:
     else:
         for sentence in migrate.check(place.bind, naming=place.naming, stores=(store,)):
             command = "repair PLACE" if "migrate." in sentence else ""
+            if "of an earlier release" in sentence:
+                command = "migrate upgrade PLACE"
             yield Finding(str(place), "not whole", sentence.removeprefix(f"{store}: "), command)
-    if place.state().missing:
+    if (state := place.state()).missing:
         return  # the following checks need all tables
+    if state.is_complete and state.lacking:
+        sentence = (
+            f"the store works, but without the features of {', '.join(each.id for each in state.lacking)}; upgrade it,"
+            " or let your application's Alembic generate a revision"
+        )
+        yield Finding(str(place), "older revision", sentence, "migrate upgrade PLACE", "hint")
+    if _has_hidden_store(place):
+        sentence = (
+            "tables without a prefix contain an older store, which the default naming does not use; read it with"
+            " naming=qstore.NATIVE, and drop it when you no longer need it"
+        )
+        yield Finding(str(place), "older store", sentence, severity="hint")
     found = [
         *_check_rows(summarise(Reader(place))),
         *(_check_groups(view) if store == "transport" else ()),
         *(_check_ids(place) if store in _IDS_BEHIND else ()),
     ]
     yield from (Finding(str(place), kind, sentence, command) for kind, sentence, command in found)
+
+
+def _has_hidden_store(place: StoreLocation) -> bool:
+    """Whether the second release has created this store beside one of the first release."""
+    with place.reading() as connection:
+        return find_earlier_naming(connection, place.naming, place.store) == NATIVE
 
 
 def _is_new_to_qstore(place: StoreLocation) -> bool:

@@ -17,6 +17,9 @@ META_TABLE = "CREATE TABLE IF NOT EXISTS {meta} (\nkey TEXT PRIMARY KEY,\nvalue 
 DEAD_LETTERS = "dead_letters"
 """The only table that qstore adds to a format and that cannot be rebuilt from the messages."""
 
+FORMAT_TABLES = frozenset({"messages", "groups"})
+"""The tables of the formats to which qstore adds columns on PostgreSQL."""
+
 _CREATE = re.compile(r"CREATE (TABLE|INDEX|TRIGGER) IF NOT EXISTS \{(\w+)\}(?:[\w\s]*\sON \{(\w+)\})?")
 
 
@@ -36,6 +39,8 @@ class Schema:
     """The columns of the side tables, and those that qstore adds to the format's own tables (PostgreSQL)."""
     backfill: tuple[str, ...] = ()
     """Fill the side tables and the added columns from the format's own columns."""
+    around_backfill: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
+    """The statements before and after `backfill` with which a script keeps what the messages do not contain."""
     restore: tuple[str, str] | None = None
     """What `repair` does if another program or an incomplete restore has left something out, and the statement. It
     returns rows if it has changed something."""
@@ -61,6 +66,19 @@ class Schema:
         created = [match for statement in self.extras if (match := _CREATE.match(statement)) and match[2] not in keep]
         return [f"DROP {kind} IF EXISTS {names[match[2]]}" for kind in kinds for match in created if match[1] == kind]
 
+    def give_way_to(self, other: Schema, names: Names, *, keep: Collection[str] = ()) -> list[str]:
+        """The statements that drop the triggers and side tables, and the added columns that another schema lacks.
+
+        The indexes of these tables and columns go with them.
+        """
+        own = FORMAT_TABLES & self.extra_columns.keys()
+        columns = [(table, column) for table in sorted(own) for column in self.extra_columns[table]]
+        return self.drop_extras(names, ("TRIGGER", "TABLE"), keep=keep) + [
+            f"ALTER TABLE IF EXISTS {names[table]} DROP COLUMN IF EXISTS {column}"
+            for table, column in columns
+            if column not in other.extra_columns.get(table, ())
+        ]
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Format:
@@ -68,11 +86,13 @@ class Format:
 
     store: str
     marker: str
-    """Written into the `meta` table, if the format has one. Also the name of the Alembic revision."""
+    """Written into the `meta` table, if the format has one. Also the id of its first revision."""
     columns: Mapping[str, tuple[str, ...]]
     """The format's own tables and their columns, the same on every dialect."""
     schemas: Mapping[str, Schema]
     """By the name of the dialect."""
+    v1_1: Mapping[str, Schema] = field(default_factory=dict)
+    """What the revision `*.v1.1` added in place of the extras of `schemas`. A store can still have it."""
 
     @property
     def tables(self) -> tuple[str, ...]:
@@ -81,7 +101,8 @@ class Format:
 
     def all_tables(self) -> set[str]:
         """The format's own tables and the side tables of every dialect."""
-        return set(self.columns).union(*(schema.extra_columns for schema in self.schemas.values()))
+        schemas = (*self.schemas.values(), *self.v1_1.values())
+        return set(self.columns).union(*(schema.extra_columns for schema in schemas))
 
 
 @cache

@@ -36,8 +36,6 @@ application could not rebuild its tables.
 The type BLOB makes SQLite store each number as it is.
 """
 
-__all__ = ["BACKFILL", "COLUMNS", "DIFFERENCES", "DRAINED", "EXTRAS", "REFRESHED", "REMEMBERED", "first_deliverable"]
-
 COLUMNS = {
     "group_schedule": (
         *("id", "group_id", "head_seq", "locked_until", "locked_count"),
@@ -254,6 +252,20 @@ INSERT INTO {{group_schedule}} (group_id, head_seq, locked_until, locked_count, 
 INSERT INTO {{group_schedule}} (group_id, locked_count, priority, last_claimed_at)
   SELECT group_id, 0, {_priority("priority")}, last_claimed_at FROM {{groups}} AS g
   WHERE group_id IS NOT NULL AND NOT EXISTS (SELECT 1 FROM {{group_schedule}} AS s WHERE s.group_id = g.group_id)""",
+)
+
+KEEP_ATTEMPTS = (
+    (
+        """\
+CREATE TEMP TABLE qstore_attempts AS
+  SELECT group_id, tried_seq, attempts FROM {group_schedule} WHERE tried_seq IS NOT NULL""",
+    ),
+    (
+        """\
+UPDATE {group_schedule} AS s SET tried_seq = a.tried_seq, attempts = a.attempts
+  FROM qstore_attempts AS a WHERE a.group_id = s.group_id""",
+        "DROP TABLE temp.qstore_attempts",
+    ),
 )
 
 # If a lock has expired, locked_until can be any time in the past.

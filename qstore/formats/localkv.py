@@ -2,8 +2,7 @@
 
 from qstore.formats import postgresql
 from qstore.formats.format import META_TABLE, Format, Schema
-
-__all__ = ["LOCALKV"]
+from qstore.formats.revision import Revision
 
 LOCALKV = Format(
     store="localkv",
@@ -25,3 +24,5 @@ expires_at INTEGER -- unix epoch MILLISECONDS, NULL = no expiry
         "postgresql": postgresql.LOCALKV,
     },
 )
+
+REVISIONS = (Revision("localkv.v1", LOCALKV),)

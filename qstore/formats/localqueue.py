@@ -1,9 +1,8 @@
 """`localqueue.v1`: the queue with a visibility timeout."""
 
-from qstore.formats import postgresql, redeliveries
+from qstore.formats import postgresql, redeliveries, v1_1
 from qstore.formats.format import DEAD_LETTERS, META_TABLE, Format, Schema
-
-__all__ = ["LOCALQUEUE"]
+from qstore.formats.revision import Revision
 
 DEAD_LETTER_COLUMNS = ("id", "payload_type", "payload_data", "enqueued_at", "attempts", "reason", "dead_at")
 
@@ -61,4 +60,11 @@ CREATE TABLE IF NOT EXISTS {dead_letters} (
         ),
         "postgresql": postgresql.LOCALQUEUE,
     },
+    v1_1=v1_1.LOCALQUEUE,
+)
+
+REVISIONS = (
+    Revision("localqueue.v1", LOCALQUEUE),
+    Revision("localqueue.v1.1", LOCALQUEUE),
+    Revision("localqueue.v1.2", LOCALQUEUE),
 )

@@ -1,9 +1,8 @@
 """`transport.v1`: the FIFO queue in which one message of a group is in flight at a time."""
 
-from qstore.formats import group_schedule, postgresql
+from qstore.formats import group_schedule, postgresql, v1_1
 from qstore.formats.format import DEAD_LETTERS, Format, Schema
-
-__all__ = ["TRANSPORT"]
+from qstore.formats.revision import Revision
 
 DEAD_LETTER_COLUMNS = ("seq", "group_id", "event", "priority", "attempts", "reason", "dead_at")
 
@@ -60,9 +59,17 @@ CREATE TABLE IF NOT EXISTS {dead_letters} (
             ),
             extra_columns={**group_schedule.COLUMNS, DEAD_LETTERS: DEAD_LETTER_COLUMNS},
             backfill=(*RESERVE_DEAD_SEQS, *group_schedule.BACKFILL),
+            around_backfill=group_schedule.KEEP_ATTEMPTS,
             restore=("added missing groups", RESTORE_GROUPS),
             differences=group_schedule.DIFFERENCES,
         ),
         "postgresql": postgresql.TRANSPORT,
     },
+    v1_1=v1_1.TRANSPORT,
+)
+
+REVISIONS = (
+    Revision("transport.v1", TRANSPORT),
+    Revision("transport.v1.1", TRANSPORT),
+    Revision("transport.v1.2", TRANSPORT),
 )

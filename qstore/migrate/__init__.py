@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from inspect import signature
 from types import ModuleType
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from sqlalchemy import Connection, Engine
 
@@ -13,12 +13,14 @@ from qstore.aio.binds import AsyncBind
 from qstore.aio.database import run_sync
 from qstore.database.binds import Bind, engine_of, reading, without_sessionmaker
 from qstore.database.errors import display_name, opened_path, translating_errors
-from qstore.database.schema import count_differences, create_missing, repair_store
+from qstore.database.schema import count_differences, create_missing, create_tables, lost_revisions, repair_store
+from qstore.deprecated import store_of, version_location
 from qstore.errors import FormatError, InvalidInput, InvalidType
-from qstore.formats import FORMATS
-from qstore.inspection import inspect_store, store_in_file
+from qstore.formats import FORMATS, Revision, later_tables, newest, revisions_by_id
+from qstore.inspection import find_earlier_naming, inspect_store, store_in_file
 from qstore.migrate.lock import run_locked
-from qstore.naming import SERVER, Naming, default_naming
+from qstore.migrate.renaming import add_prefix
+from qstore.naming import NATIVE, SERVER, Naming, default_naming
 from qstore.sqlite.probe import on_turso
 from qstore.validation import check_choice, check_list
 
@@ -36,48 +38,77 @@ __all__ = [
     "sql",
     "stamp",
     "stamp_async",
+    "store_of",
     "upgrade",
     "upgrade_async",
+    "version_location",
 ]
 
 P = ParamSpec("P")
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 
 
-def upgrade(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> None:
+def upgrade(
+    bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None, to: str | None = None
+) -> None:
     """Create stores, or upgrade them to the newest revision. What is missing of an existing store is created.
 
     Everything happens in one transaction. Any number of processes can call this at the same time. `naming`: how the
     tables are named. By default, as `open` names them: as the formats do in a SQLite file, and with the prefix
     `qstore_` on a server. `stores`: those that you have mounted, or else all three. A native file contains one store,
-    which qstore finds by its tables, or by the file's name (`localkv.sqlite`). FormatError if the database belongs to
-    another application. Then nothing is changed.
+    which qstore finds by its tables, or by the file's name (`localkv.sqlite`). `to`: upgrade one store, and only to
+    this revision. FormatError if the database belongs to another application. Then nothing is changed.
     """
-    naming, chosen = _naming_and_stores(bind, naming, stores)
+    goal, may_rename = _check_revision(to), naming is None
+    naming, chosen = _naming_and_stores(bind, naming, _stores_for(goal, stores))
+    goals = [goal or newest(store) for store in chosen]
+    run_locked(bind, naming, chosen, lambda it: _upgrade(it, naming, goals, may_rename=may_rename))
 
-    def work(connection: Connection) -> None:
-        states = {store: inspect_store(connection, naming, store) for store in chosen}
-        new = [store for store, state in states.items() if state.revision != FORMATS[store].marker]
-        if new:
-            _runner().upgrade(connection, naming, new)
-        for store, state in states.items():
-            if store not in new and not state.is_complete:
-                create_missing(connection, naming, store)
 
-    run_locked(bind, naming, chosen, work)
+def _upgrade(connection: Connection, naming: Naming, goals: Sequence[Revision], *, may_rename: bool = False) -> None:
+    behind = []
+    for goal in goals:
+        state = inspect_store(connection, naming, goal.store)
+        if may_rename and naming == SERVER and not state.exists:
+            add_prefix(connection, goal.store)
+            state = inspect_store(connection, naming, goal.store)
+        if state.revision != goal.id:
+            behind.append(goal)
+        if state.revision in revisions_by_id() and not state.is_up_to_date:
+            create_missing(connection, naming, goal.store)
+            create_tables(connection, naming, lost_revisions(state))
+    if behind:
+        _runner().upgrade(connection, naming, behind)
 
 
 def downgrade(
-    bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None, drop_data: bool = False
+    bind: Bind,
+    *,
+    naming: Naming | None = None,
+    stores: Iterable[str] | None = None,
+    drop_data: bool = False,
+    to: str | None = None,
 ) -> None:
-    """Remove from a database what qstore has created.
+    """Remove from a database what qstore has created. With `to`, undo only the revisions of one store after this one.
 
     A native file keeps the tables that the format defines, with all rows, so that other programs can go on using it.
     With `drop_data=True` these tables are dropped too. In an application's database and on a server, all tables are
     dropped: InvalidInput, and nothing is changed, if they contain rows and `drop_data` is False.
     """
-    naming, chosen = _naming_and_stores(bind, naming, stores)
-    run_locked(bind, naming, chosen, lambda it: _runner().downgrade(it, naming, chosen, drop_data=drop_data))
+    goal = _check_revision(to)
+    naming, chosen = _naming_and_stores(bind, naming, _stores_for(goal, stores))
+
+    def work(connection: Connection) -> None:
+        if goal is not None and inspect_store(connection, naming, goal.store).revision is None:
+            raise InvalidInput(
+                "to",
+                f"{naming.version_table} has no revision of the {goal.store}. If your application's revisions have"
+                " created it, use `alembic downgrade`",
+            )
+        _runner().downgrade(connection, naming, chosen, goal, drop_data=drop_data)
+
+    run_locked(bind, naming, chosen, work)
 
 
 def current(bind: Bind, *, naming: Naming | None = None) -> tuple[str, ...]:
@@ -117,12 +148,24 @@ def repair(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | 
 
 
 def stamp(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> None:
-    """Write the newest revision into the version table, for stores that are complete already.
+    """Adopt stores that another program has created: add what qstore needs, and record the newest revision.
 
-    FormatError, and nothing is changed, if a table, index or trigger is missing.
+    FormatError, and nothing is changed, if a table of the format is missing.
     """
     naming, chosen = _naming_and_stores(bind, naming, stores)
-    run_locked(bind, naming, chosen, lambda it: _runner().stamp(it, naming, chosen))
+
+    def work(connection: Connection) -> None:
+        for store in chosen:
+            if missing := inspect_store(connection, naming, store).missing:
+                raise FormatError(
+                    "the store is not complete, so it cannot be stamped. migrate.upgrade creates what is missing",
+                    found=f"no {', no '.join(sorted(missing))}",
+                    supported=FORMATS[store].marker,
+                    target=display_name(connection.engine),
+                )
+        _upgrade(connection, naming, [newest(store) for store in chosen])
+
+    run_locked(bind, naming, chosen, work)
 
 
 def sql(dialect: str = "sqlite", *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> str:
@@ -139,16 +182,18 @@ def sql(dialect: str = "sqlite", *, naming: Naming | None = None, stores: Iterab
         raise InvalidInput("stores", f"expected one of {', '.join(FORMATS)} (a native file contains one store)")
     if dialect == "sqlite" and naming.schema is not None:
         raise InvalidInput("naming", f"expected no schema on SQLite, found {naming.schema!r}")
-    script: str = _runner().sql(dialect, naming, chosen)
+    script: str = _runner().sql(dialect, naming, [newest(store) for store in chosen])
     return script
 
 
-def _awaited(
-    function: Callable[Concatenate[Bind, P], T],
-) -> Callable[Concatenate[AsyncBind | Engine, P], Coroutine[Any, Any, T]]:
+class _Awaited(Protocol[P, T_co]):
+    def __call__(self, bind: AsyncBind | Engine, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T_co]: ...
+
+
+def _awaited(function: Callable[Concatenate[Bind, P], T]) -> _Awaited[P, T]:
     """The same function for async binds. It runs in a thread on a file, and through the async driver on a server."""
 
-    async def awaited(bind: AsyncBind | Engine, /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def awaited(bind: AsyncBind | Engine, *args: P.args, **kwargs: P.kwargs) -> T:
         return await run_sync(bind, lambda it: function(it, *args, **kwargs))
 
     parameters = dict(signature(function).parameters)
@@ -180,17 +225,36 @@ def _faults(connection: Connection, naming: Naming, store: str) -> Iterator[str]
         yield str(error)
         return
     if not state.exists:
-        yield f"{store}: its tables do not exist; migrate.upgrade creates them"
-    elif not state.is_complete:
-        missing = ", ".join(sorted(state.missing | state.missing_extras))
+        if find_earlier_naming(connection, naming, store) == NATIVE:
+            yield f"{store}: its tables have no prefix; migrate.upgrade without `naming` renames them"
+        else:
+            yield f"{store}: its tables do not exist; migrate.upgrade creates them"
+    elif state.leftovers:
+        old = ", ".join(sorted(state.leftovers))
+        yield f"{store}: it still has {old} of an earlier release; migrate.upgrade replaces them"
+    elif (lost := later_tables(lost_revisions(state))) or not state.is_complete:
+        missing = ", ".join(sorted({*state.missing, *state.missing_extras, *(naming.name(store, it) for it in lost)}))
         yield f"{store}: the tables, indexes or triggers {missing} are missing; migrate.upgrade creates them"
     elif differences := count_differences(connection, naming, store):
         yield (
             f"{store}: the side tables differ from the messages in {differences}, so messages can be delivered late or"
             " not at all; migrate.repair rebuilds the side tables"
         )
-    if state.revision not in (None, FORMATS[store].marker):
+    if state.revision not in (None, *revisions_by_id()):
         yield f"{store}: the version table contains the unknown revision {state.revision}"
+
+
+def _check_revision(to: str | None) -> Revision | None:
+    return None if to is None else revisions_by_id()[check_choice("to", to, revisions_by_id())]
+
+
+def _stores_for(goal: Revision | None, stores: Iterable[str] | None) -> Iterable[str] | None:
+    """The stores that a call with `to` and `stores` means."""
+    if goal is None:
+        return stores
+    if stores is not None and goal.store not in check_list("stores", stores, goal.store):
+        raise InvalidInput("stores", f"expected {goal.store}, to which the revision {goal.id} belongs")
+    return (goal.store,)
 
 
 def _naming_and_stores(bind: Bind, naming: Naming | None, stores: Iterable[str] | None) -> tuple[Naming, Sequence[str]]:

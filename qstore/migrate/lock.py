@@ -16,12 +16,10 @@ from qstore.database.errors import display_name, opened_path, sqlstate, translat
 from qstore.errors import StoreBusy
 from qstore.inspection import inspect_file
 from qstore.naming import Naming
-from qstore.postgresql.engine import connected
+from qstore.postgresql.engine import commits_each_statement, connected
 from qstore.sql import SERVER_LOCK_TIMEOUT
-from qstore.sqlite.host_transaction import take_write_lock, write_in_savepoint
+from qstore.sqlite.host_transaction import TAKE_WRITE_LOCK, is_in_transaction, take_write_lock, write_in_savepoint
 from qstore.sqlite.probe import on_turso
-
-__all__ = ["run_locked"]
 
 T = TypeVar("T")
 
@@ -34,6 +32,8 @@ READ_COMMITTED = "read committed"
 
 # SQLSTATEs: a table, column, index or row exists already.
 ALREADY_EXISTS = ("42P07", "42701", "42710", "23505")
+
+INSUFFICIENT_PRIVILEGE = "42501"
 
 
 def run_locked(bind: Bind, naming: Naming, stores: Iterable[str], work: Callable[[Connection], T]) -> T:
@@ -61,6 +61,49 @@ def run_locked(bind: Bind, naming: Naming, stores: Iterable[str], work: Callable
         _locked(connection),
     ):
         return work(connection)
+
+
+@contextmanager
+def atomic(connection: Connection) -> Iterator[None]:
+    """Change the schema completely or not at all, in `create_all` or in the revision of an application.
+
+    There, Python's sqlite3 driver commits each CREATE and DROP, and so does PostgreSQL in an `autocommit_block`.
+    """
+    execute = connection.exec_driver_sql
+    if has_one_writer(connection.dialect):
+        execute("SAVEPOINT qstore_revision")  # outside a transaction, it begins one
+        try:
+            execute(TAKE_WRITE_LOCK).close()
+            yield
+        except BaseException:
+            if not connection.invalidated and is_in_transaction(connection):
+                execute("ROLLBACK TO qstore_revision")
+                execute("RELEASE qstore_revision")
+            raise
+        execute("RELEASE qstore_revision")
+    elif commits_each_statement(connection):
+        execute("BEGIN")
+        try:
+            execute(UPGRADE_LOCK)
+            yield
+        except BaseException:
+            execute("ROLLBACK")
+            raise
+        execute("COMMIT")
+    else:
+        with connection.begin_nested():
+            execute(UPGRADE_LOCK)
+            yield
+
+
+@contextmanager
+def unless_forbidden() -> Iterator[None]:
+    """Ignore that the role may not create tables. A store works without the tables of later revisions."""
+    try:
+        yield
+    except DBAPIError as error:
+        if sqlstate(error) != INSUFFICIENT_PRIVILEGE:
+            raise
 
 
 def _begin(connection: Connection) -> AbstractContextManager[object]:

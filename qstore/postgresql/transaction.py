@@ -88,8 +88,8 @@ def server_error(error: Exception, context: StoreContext, target: str, *, is_rol
     if sqlstate(error) in ("42P01", "42703"):  # no such table or column
         store = context.names.store
         return FormatError(
-            f"tables or columns of the {store} are missing. Roll back. Then create them with qstore.migrate.upgrade()"
-            " and the same naming, or pass the naming that they were mounted with",
+            f"tables or columns of the {store} are missing. Roll back. Then run your migrations, or"
+            " qstore.migrate.upgrade() with the same naming, or pass the naming that they were mounted with",
             found=in_one_line(error),
             supported=FORMATS[store].marker,
             target=target,

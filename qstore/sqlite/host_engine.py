@@ -17,7 +17,7 @@ from qstore.database.schema import create_missing
 from qstore.database.transaction import ConnectionTransaction, Transaction
 from qstore.database.watcher import Watcher
 from qstore.errors import QstoreError
-from qstore.inspection import inspect_store
+from qstore.inspection import MARKER, inspect_store
 from qstore.naming import Names
 from qstore.sqlite.host_transaction import busy_timeout, rolled_back_if_commit_fails, take_write_lock
 from qstore.sqlite.probe import on_turso
@@ -83,9 +83,9 @@ class HostEngineDatabase(EngineDatabase):
         names = self.context.names
         with self._engine.connect() as connection:
             state = inspect_store(connection, names.naming, names.store)
-        if state.missing:
+        if state.missing - {MARKER}:
             return  # the statement fails, and the error names `migrate.upgrade`
-        if state.missing_extras:
+        if not state.is_complete:
             with self._engine.connect() as connection, connection.begin():
                 take_write_lock(connection)
                 create_missing(connection, names.naming, names.store)

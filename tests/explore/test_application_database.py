@@ -13,6 +13,7 @@ from sqlalchemy import create_engine
 from qstore import LocalQueueRepository, migrate
 from tests.backends import MOUNTED
 from tests.explore.test_operators import run
+from tests.migration.reference_files import NEWEST
 
 
 @pytest.fixture
@@ -64,10 +65,10 @@ def test_import_leaves_the_journal_mode_of_an_application(application: Path, tmp
 
 def test_migrate_concerns_only_the_stores_that_an_application_has(application: Path) -> None:
     assert run("migrate", "check", application) == "No problems found.\n"
-    assert json.loads(run("migrate", "upgrade", application, "--json")) == ["localqueue.v1"]
+    assert json.loads(run("migrate", "upgrade", application, "--json")) == [NEWEST["localqueue"]]
     assert "transport: its tables do not exist" in run("migrate", "check", application, "--store", "transport", code=1)
     run("migrate", "upgrade", application, "--store", "transport")
-    assert json.loads(run("migrate", "current", application, "--json")) == ["localqueue.v1", "transport.v1"]
+    assert json.loads(run("migrate", "current", application, "--json")) == [NEWEST["localqueue"], NEWEST["transport"]]
 
 
 def test_migrate_check_reports_a_store_whose_tables_were_dropped(application: Path) -> None:

@@ -17,6 +17,7 @@ from tests import postgres
 from tests.backends import Backend, ManualClock
 from tests.command import lines, qstore, refused
 from tests.explore.looking import fill
+from tests.migration.reference_files import NEWEST
 
 
 def test_messages_are_sent_received_and_acked(tmp_path: Path) -> None:
@@ -97,7 +98,7 @@ def test_stats_and_watch_print_a_table_or_json(tmp_path: Path, clock: ManualCloc
 
 
 def test_migrate_runs_the_revisions_and_shows_them(tmp_path: Path) -> None:
-    newest = ["localkv.v1", "localqueue.v1", "transport.v1"]
+    newest = ["localkv.v1", NEWEST["localqueue"], NEWEST["transport"]]
     assert lines("migrate", "upgrade", "data/", cwd=tmp_path) == [newest]
     assert lines("migrate", "current", "data", cwd=tmp_path) == [newest]
     assert lines("migrate", "stamp", "data", "--store", "localkv", cwd=tmp_path) == [["localkv.v1"]]
@@ -143,7 +144,9 @@ def test_commands_find_mounted_stores_without_a_prefix(tmp_path: Path) -> None:
     engine = create_engine(f"sqlite:///{tmp_path / place}")
     migrate.upgrade(engine, naming=Naming("shop_"))
     assert qstore("migrate", "check", place, cwd=tmp_path).stdout == "No problems found.\n"
-    assert lines("migrate", "current", place, cwd=tmp_path) == [["localkv.v1", "localqueue.v1", "transport.v1"]]
+    assert lines("migrate", "current", place, cwd=tmp_path) == [
+        ["localkv.v1", NEWEST["localqueue"], NEWEST["transport"]]
+    ]
     assert lines("send", place, "text", cwd=tmp_path) == [{"id": 1}]
     [message] = lines("receive", place, cwd=tmp_path)
     lines("ack", place, message["receipt_handle"], cwd=tmp_path)

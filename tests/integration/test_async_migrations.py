@@ -34,11 +34,12 @@ from qstore import (
 from tests.backends import MOUNTED
 from tests.concurrency.cancelling import GUARD, in_use, lock_held, wait_until
 from tests.integration.situations import plain
+from tests.migration.reference_files import NEWEST
 from tests.write_lock import is_free
 
 KINDS = ("engine", "connection", "session", "scoped session", "opened", "sync engine", "opened sync engine")
 JOINED = ("connection", "session", "scoped session")
-ALL = ("localkv.v1", "localqueue.v1", "transport.v1")
+ALL = ("localkv.v1", NEWEST["localqueue"], NEWEST["transport"])
 
 
 @asynccontextmanager
@@ -105,7 +106,7 @@ async def ticking() -> AsyncIterator[Callable[[], int]]:
 def test_every_migration_function_can_be_awaited(kind: str, tmp_path: Path) -> None:
     async def main() -> None:
         async with bind_of(kind, tmp_path) as (bind, naming):
-            revisions = ("transport.v1",) if naming.native else ALL
+            revisions = (NEWEST["transport"],) if naming.native else ALL
             assert await migrate.current_async(bind, naming=naming) == ()
             assert len(await migrate.check_async(bind, naming=naming)) == len(revisions)
             with pytest.raises(FormatError):

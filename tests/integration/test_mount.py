@@ -16,6 +16,7 @@ from sqlalchemy.schema import CreateTable
 
 from qstore import BackendUnsupported, Event, InvalidInput, InvalidType, migrate, mount
 from tests.integration.situations import disposed, host_engine, plain
+from tests.migration.reference_files import NEWEST
 
 TABLES = {
     "TransportMessage": "transport_messages",
@@ -78,7 +79,7 @@ def test_create_all_and_upgrade_create_the_same_tables(prefix: str, tmp_path: Pa
         metadata.create_all(moved)
         for engine in (created, moved):
             assert migrate.check(engine, naming=naming) == ()
-            assert migrate.current(engine, naming=naming) == ("localkv.v1", "localqueue.v1", "transport.v1")
+            assert migrate.current(engine, naming=naming) == ("localkv.v1", NEWEST["localqueue"], NEWEST["transport"])
 
 
 def test_tables_from_create_all_work_without_a_migration(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from qstore import Event, migrate, mount
 from qstore.formats import FORMATS
+from tests.migration.reference_files import NEWEST
 
 
 class Base(DeclarativeBase):
@@ -145,10 +146,10 @@ def test_an_emptied_meta_table_changes_nothing_and_an_upgrade_restores_it(engine
 def test_upgrade_creates_only_the_mounted_stores(empty_engine: Engine) -> None:
     mounted = mount(MetaData(), stores="localqueue")
     migrate.upgrade(empty_engine, naming=mounted.naming)
-    assert migrate.current(empty_engine, naming=mounted.naming) == ("localqueue.v1",)
+    assert migrate.current(empty_engine, naming=mounted.naming) == (NEWEST["localqueue"],)
     assert migrate.check(empty_engine, naming=mounted.naming) == ()
     assert {name.split("_")[1] for name in tables(empty_engine)} == {"alembic", "localqueue"}
     assert "transport" not in migrate.sql(naming=mounted.naming)
     mount(mounted.naming.metadata, stores="localkv")  # type: ignore[arg-type]  # it has a metadata
     migrate.upgrade(empty_engine, naming=mounted.naming)
-    assert migrate.current(empty_engine, naming=mounted.naming) == ("localkv.v1", "localqueue.v1")
+    assert migrate.current(empty_engine, naming=mounted.naming) == ("localkv.v1", NEWEST["localqueue"])

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import io
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +12,9 @@ from alembic import command
 from alembic.config import Config
 from sqlalchemy import Engine, MetaData
 
-__all__ = ["Revisions"]
+from tests import postgres
+
+__all__ = ["Revisions", "run_script"]
 
 ENV = """
 from alembic import context
@@ -50,24 +54,43 @@ class Revisions:
         """Run all revisions."""
         command.upgrade(self._on(engine), "head")
 
-    def downgrade(self, engine: Engine) -> None:
-        """Undo all revisions."""
-        command.downgrade(self._on(engine), "base")
+    def downgrade(self, engine: Engine, to: str = "base") -> None:
+        """Undo revisions, by default all."""
+        command.downgrade(self._on(engine), to)
 
     def check(self, engine: Engine) -> None:
         """Raise an error if a new revision would not be empty."""
         command.check(self._on(engine))
 
-    def sql(self, dialect: str, *, down: bool = False) -> str:
-        """Return the script that `--sql` prints."""
+    def write(self, upgrade: str, downgrade: str) -> str:
+        """Write a revision with two statements, and return its id."""
+        script: Any = command.revision(self.config, "written")
+        text = Path(script.path).read_text().replace("    pass", f"    {upgrade}", 1)
+        Path(script.path).write_text(
+            f"{text.replace('    pass', f'    {downgrade}')}\nimport qstore.alembic_operations"
+        )
+        return str(script.revision)
+
+    def sql(self, dialect: str, *, down: bool = False, base: str = "base") -> str:
+        """Return the script that `--sql` prints for the revisions after `base`."""
         self.config.attributes["dialect"] = dialect
         self.config.output_buffer = io.StringIO()
         if down:
-            command.downgrade(self.config, "head:base", sql=True)
+            command.downgrade(self.config, f"head:{base}", sql=True)
         else:
-            command.upgrade(self.config, "head", sql=True)
+            command.upgrade(self.config, f"{base}:head", sql=True)
         return self.config.output_buffer.getvalue()
 
     def _on(self, engine: Engine) -> Config:
         self.config.attributes["engine"] = engine
         return self.config
+
+
+def run_script(engine: Engine, script: str) -> None:
+    """Run what `--sql` has printed."""
+    if engine.name == "sqlite":
+        with closing(sqlite3.connect(str(engine.url.database))) as connection:
+            connection.executescript(script)
+    else:
+        with postgres.connect(engine.url) as connection:
+            connection.execute(script.encode())

@@ -8,14 +8,14 @@ from typing import Any
 
 from sqlalchemy import URL, Engine, create_engine
 
-from qstore.formats import FORMATS
+from qstore.formats import FORMATS, newest
 from tests import postgres
 
 __all__ = ["ALL", "BARE", "TABLES", "Schema", "catalog", "engine_on", "execute", "tables"]
 
 Schema = dict[str, list[tuple[Any, ...]]]
 
-ALL = tuple(sorted(fmt.marker for fmt in FORMATS.values()))
+ALL = tuple(sorted(newest(store).id for store in FORMATS))
 """The newest revision of each store."""
 
 TABLES = {

@@ -13,12 +13,14 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+from qstore.formats import newest
 from tests.backends import STORES
 from tests.concurrency.processes import CONTEXT
 
 __all__ = [
     "FILLING",
     "MARKERS",
+    "NEWEST",
     "NOW",
     "SIDE_TABLES",
     "STORES",
@@ -37,6 +39,7 @@ __all__ = [
 GOLDEN = Path(__file__).parents[1] / "golden"
 
 MARKERS = {"transport": "transport.v1", "localkv": "localkv.v1", "localqueue": "localqueue.v1"}
+NEWEST = {store: newest(store).id for store in MARKERS}
 
 TABLES = {"transport": ("messages", "groups"), "localkv": ("meta", "kv"), "localqueue": ("meta", "messages")}
 

@@ -12,7 +12,7 @@ from tests.backends import MOUNTED
 from tests.migration.alembic_command import ROOT, alembic, refusal
 from tests.migration.file_state import dump, opened, schema, table_names, unchanged
 from tests.migration.opening import host_engine, open_store, qstore_engine
-from tests.migration.reference_files import MARKERS, SIDE_TABLES, STORES, make, make_complete, run
+from tests.migration.reference_files import NEWEST, SIDE_TABLES, STORES, make, make_complete, run
 
 
 def succeed(*arguments: str, cwd: Path) -> str:
@@ -92,22 +92,25 @@ def test_current_prints_the_revision_of_each_file(tmp_path: Path) -> None:
     all_stores(tmp_path / "data")
     with unchanged(tmp_path):
         said = succeed("-x", "data_dir=data", "current", cwd=tmp_path)
-    for revision in MARKERS.values():
+    for revision in NEWEST.values():
         assert f"{revision} (head)" in said
 
 
 def test_history_and_heads_need_no_database(tmp_path: Path) -> None:
     said = succeed("history", cwd=tmp_path) + succeed("heads", cwd=tmp_path)
-    for store, revision in MARKERS.items():
+    for store, revision in NEWEST.items():
         assert said.count(f"{revision} ({store}) (head)") >= 1, said
     assert list(tmp_path.iterdir()) == []
 
 
-def test_check_names_the_qstore_command_that_checks_stores(tmp_path: Path) -> None:
-    all_stores(tmp_path / "data")
+def test_check_reports_what_migrate_check_finds(tmp_path: Path) -> None:
+    data = all_stores(tmp_path / "data")
     with unchanged(tmp_path):
-        done = alembic("-x", "data_dir=data", "check", cwd=tmp_path)
-    assert "qstore migrate check" in refusal(done)
+        succeed("-x", "data_dir=data", "check", cwd=tmp_path)
+    run(data / "localqueue.sqlite", "DROP INDEX idx_messages_visible", journal_mode="wal")
+    with unchanged(tmp_path):
+        assert "idx_messages_visible" in refusal(alembic("-x", "data_dir=data", "check", cwd=tmp_path))
+        assert "no file" in refusal(alembic("-x", "data_dir=other", "check", cwd=tmp_path))
 
 
 @pytest.mark.parametrize("target", ["data_dir=data", "url=sqlite:///data/localkv.sqlite"])
@@ -204,7 +207,7 @@ def test_stamp_creates_missing_tables(tmp_path: Path) -> None:
     path = make(tmp_path / "transport.sqlite", "transport", filled=True)
     succeed("-x", f"url={path}", "stamp", "heads", cwd=tmp_path)
     with qstore_engine(path) as engine:
-        assert migrate.current(engine) == ("transport.v1",)
+        assert migrate.current(engine) == (NEWEST["transport"],)
         assert migrate.check(engine) == ()
 
 

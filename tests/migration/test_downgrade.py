@@ -11,7 +11,7 @@ from qstore import FormatError, InvalidInput, LocalQueueRepository, migrate
 from tests.backends import MOUNTED
 from tests.migration.file_state import dump, opened, schema, table_names, unchanged
 from tests.migration.opening import host_engine, open_store, qstore_engine
-from tests.migration.reference_files import STORES, make, make_complete, rows, run
+from tests.migration.reference_files import NEWEST, STORES, make, make_complete, rows, run
 
 
 @pytest.mark.parametrize("store", STORES)
@@ -117,7 +117,7 @@ def test_downgrade_of_one_mounted_store_keeps_the_others(tmp_path: Path) -> None
     with host_engine(path) as engine:
         migrate.upgrade(engine, naming=MOUNTED)
         migrate.downgrade(engine, naming=MOUNTED, stores=["localkv"])
-        assert migrate.current(engine, naming=MOUNTED) == ("localqueue.v1", "transport.v1")
+        assert migrate.current(engine, naming=MOUNTED) == (NEWEST["localqueue"], NEWEST["transport"])
         assert migrate.check(engine, naming=MOUNTED, stores=["localqueue", "transport"]) == ()
     assert [name for name in table_names(path) if "localkv" in name] == []
 

@@ -20,7 +20,7 @@ from tests.migration.file_state import opened, schema, unchanged
 from tests.migration.opening import WAYS, Way, host_engine, open_store, qstore_engine
 from tests.migration.reference_files import (
     FILLING,
-    MARKERS,
+    NEWEST,
     NOW,
     STORES,
     USING,
@@ -66,7 +66,7 @@ def test_file_of_reference_implementation_is_upgraded_with_all_rows(
     before = rows(path, store)
     UPGRADING[way](path, store)
     assert rows(path, store) == before
-    assert stamped_revisions(path) == [MARKERS[store]]
+    assert stamped_revisions(path) == [NEWEST[store]]
     assert schema(path) == schema(make_complete(tmp_path / "complete", store))
 
 
@@ -77,7 +77,7 @@ def test_committed_rows_in_the_wal_of_a_crashed_process_are_kept(tmp_path: Path,
     path = crash(tmp_path / f"{store}.sqlite", *statements(store), filled=store)
     UPGRADING[way](path, store)
     assert rows(path, store) == rows(original, store)
-    assert stamped_revisions(path) == [MARKERS[store]]
+    assert stamped_revisions(path) == [NEWEST[store]]
 
 
 @pytest.mark.parametrize("way", UPGRADING)
@@ -153,7 +153,7 @@ def test_tables_created_by_create_all_are_recognized_and_completed(tmp_path: Pat
     assert rows(path, store) == rows(complete, store)  # includes the marker, which create_all does not write
     # SQLAlchemy writes INTEGER where the format has INT.
     assert repr(schema(path)) == repr(schema(complete)).replace("'INT'", "'INTEGER'")
-    assert stamped_revisions(path) == [MARKERS[store]]
+    assert stamped_revisions(path) == [NEWEST[store]]
 
 
 def test_rows_written_through_the_models_are_kept(tmp_path: Path) -> None:
@@ -180,10 +180,19 @@ def test_the_trap_is_real_plain_alembic_cannot_upgrade_existing_tables(tmp_path:
 @pytest.mark.parametrize("stamping", ["qstore", "host"])
 def test_incomplete_tables_are_not_stamped(tmp_path: Path, stamping: str) -> None:
     path = make(tmp_path / "localqueue.sqlite", "localqueue", journal_mode="wal", filled=True)
-    run(path, "DROP INDEX idx_messages_visible", journal_mode="wal")
+    run(path, "DROP TABLE messages", journal_mode="wal")
     engine_of: Callable[[Path], Any] = qstore_engine if stamping == "qstore" else host_engine
     with unchanged(tmp_path), engine_of(path) as engine, pytest.raises(FormatError, match="stamp"):
         migrate.stamp(engine, stores=["localqueue"])
+
+
+@pytest.mark.parametrize("store", STORES)
+def test_stamp_completes_the_file_of_another_program(tmp_path: Path, store: str) -> None:
+    path = make(tmp_path / f"{store}.sqlite", store, filled=True)
+    before = rows(path, store)
+    WAYS["stamp"](path, store)
+    assert (rows(path, store), stamped_revisions(path)) == (before, [NEWEST[store]])
+    assert schema(path) == schema(make_complete(tmp_path / "complete", store))
 
 
 def test_second_upgrade_changes_nothing(tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ from tests.migration.file_state import Schema, opened, schema, table_names
 from tests.migration.opening import host_engine, open_store, qstore_engine
 from tests.migration.reference_files import (
     MARKERS,
+    NEWEST,
     SIDE_TABLES,
     STORES,
     TABLES,
@@ -90,9 +91,7 @@ def test_columns_defaults_and_indexes_equal_those_of_the_reference_implementatio
 def test_mapped_classes_have_the_columns_of_the_reference_tables(tmp_path: Path, store: str) -> None:
     with host_engine(tmp_path / "models.sqlite") as engine:
         METADATA[store].create_all(engine)
-    found, expected = schema(tmp_path / "models.sqlite"), schema(make(tmp_path / "reference.sqlite", store))
-    if "dead_letters" in SIDE_TABLES[store]:  # the only one with a mapped class
-        expected["dead_letters"] = schema(make_complete(tmp_path / "complete.sqlite", store))["dead_letters"]
+    found, expected = schema(tmp_path / "models.sqlite"), schema(make_complete(tmp_path / "complete.sqlite", store))
     assert set(found) == set(expected)
     for table, description in expected.items():
         same_type = [
@@ -149,7 +148,7 @@ def test_native_file_has_only_the_reference_tables_side_tables_and_version_table
     opening(path, store)
     assert table_names(path) == {*TABLES[store], *SIDE_TABLES[store], "qstore_alembic_version"}
     with opened(path) as connection:
-        assert connection.execute("SELECT * FROM qstore_alembic_version").fetchall() == [(MARKERS[store],)]
+        assert connection.execute("SELECT * FROM qstore_alembic_version").fetchall() == [(NEWEST[store],)]
 
 
 @pytest.mark.parametrize("store", STORES)

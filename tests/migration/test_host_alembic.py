@@ -14,6 +14,7 @@ from tests.backends import MOUNTED
 from tests.migration.alembic_command import ROOT, alembic
 from tests.migration.file_state import opened, table_names
 from tests.migration.opening import host_engine
+from tests.migration.reference_files import NEWEST
 
 ENV = """
 from alembic import context
@@ -65,7 +66,7 @@ def version(host: Path, table: str) -> list[str]:
         return sorted(row[0] for row in connection.execute(f"SELECT version_num FROM {table}").fetchall())
 
 
-REVISIONS = ["localkv.v1", "localqueue.v1", "transport.v1"]
+REVISIONS = ["localkv.v1", NEWEST["localqueue"], NEWEST["transport"]]
 
 
 @pytest.mark.parametrize("first", ["host", "qstore"])

@@ -4,24 +4,36 @@ from __future__ import annotations
 
 import logging
 import re
-import sqlite3
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 from alembic import util
+from alembic.autogenerate.api import AutogenContext
+from alembic.migration import MigrationContext
+from alembic.operations.ops import UpgradeOps
 from sqlalchemy import Column, Engine, Integer, MetaData, String, Table, inspect
 
-from qstore import Event, Naming, migrate, mount
+from qstore import (
+    NATIVE,
+    Event,
+    LocalKvRepository,
+    LocalQueueRepository,
+    Naming,
+    TransportRepository,
+    autogenerate,
+    migrate,
+    models,
+    mount,
+)
 from qstore.errors import InvalidInput
-from tests import postgres
 from tests.databases import empty_database
-from tests.migration.host_revisions import Revisions
+from tests.migration.host_revisions import Revisions, run_script
+from tests.migration.reference_files import NEWEST
 
 NAMING = Naming("qstore_")
-CREATE = "op.create_qstore('transport.v1', 'localkv.v1', 'localqueue.v1', prefix='qstore_')"
+CREATE = f"op.create_qstore({NEWEST['transport']!r}, 'localkv.v1', {NEWEST['localqueue']!r}, prefix='qstore_')"
 CONVENTION = {"ix": "ix_%(column_0_label)s", "pk": "pk_%(table_name)s", "uq": "uq_%(table_name)s_%(column_0_name)s"}
 
 
@@ -106,15 +118,6 @@ def test_a_revision_can_create_the_stores_in_an_autocommit_block(tmp_path: Path,
     assert tables(empty_engine) == {"alembic_version"}
 
 
-def run_script(engine: Engine, script: str) -> None:
-    if engine.name == "sqlite":
-        with closing(sqlite3.connect(str(engine.url.database))) as connection:
-            connection.executescript(script)
-    else:
-        with postgres.connect(engine.url) as connection:
-            connection.execute(script.encode())
-
-
 @pytest.mark.skipif(not hasattr(util, "DispatchPriority"), reason="before 1.18, Alembic has no plugins")
 def test_a_mount_is_enough_if_alembic_does_not_load_the_plugin(tmp_path: Path, empty_engine: Engine) -> None:
     plugins = ["alembic.autogenerate.*", "~alembic.autogenerate.qstore"]
@@ -164,10 +167,12 @@ def test_a_store_that_is_mounted_later_gets_a_revision_of_its_own(tmp_path: Path
     target = metadata(mounted=False)
     mount(target, stores="localqueue", prefix="app_")
     revisions = Revisions(tmp_path / "revisions", target)
-    assert "op.create_qstore('localqueue.v1', prefix='app_')" in revisions.autogenerate(empty_engine)
+    assert f"op.create_qstore({NEWEST['localqueue']!r}, prefix='app_')" in revisions.autogenerate(empty_engine)
     revisions.upgrade(empty_engine)
     mount(target, prefix="app_")
-    assert "op.create_qstore('transport.v1', 'localkv.v1', prefix='app_')" in revisions.autogenerate(empty_engine)
+    assert f"op.create_qstore({NEWEST['transport']!r}, 'localkv.v1', prefix='app_')" in revisions.autogenerate(
+        empty_engine
+    )
     revisions.upgrade(empty_engine)
     revisions.check(empty_engine)
     revisions.downgrade(empty_engine)
@@ -224,7 +229,52 @@ def test_an_unknown_revision_is_refused_before_anything_is_created(tmp_path: Pat
     revisions = Revisions(tmp_path / "revisions", metadata())
     revisions.autogenerate(empty_engine)
     [file] = revisions.versions.glob("*.py")
-    file.write_text(file.read_text().replace("'localqueue.v1'", "'localqueue.v9'"))
+    file.write_text(file.read_text().replace(repr(NEWEST["localqueue"]), "'localqueue.v9'"))
     with pytest.raises(InvalidInput, match=r"localqueue\.v9"):
         revisions.upgrade(empty_engine)
+    assert tables(empty_engine) <= {"alembic_version"}
+
+
+def test_other_extensions_can_call_the_filters_with_keywords(tmp_path: Path, empty_engine: Engine) -> None:
+    """The extension alembic_utils does this."""
+    with empty_engine.connect() as connection:
+        context: Any = AutogenContext(MigrationContext.configure(connection), metadata())
+        autogenerate.compare(context, UpgradeOps([]), [None])
+        assert context.run_object_filters(object_=None, name="report", type_="view", reflected=False, compare_to=None)
+
+
+def test_lost_triggers_and_indexes_get_a_revision_whose_downgrade_does_nothing(
+    tmp_path: Path, empty_engine: Engine
+) -> None:
+    revisions = Revisions(tmp_path / "revisions", metadata())
+    revisions.autogenerate(empty_engine)
+    revisions.upgrade(empty_engine)
+    index = "idx_messages_group" if empty_engine.name == "sqlite" else "idx_messages_next"
+    run_script(empty_engine, f"DROP INDEX qstore_transport_{index}")
+    assert re.findall(r"op\.\w+\(.*", revisions.autogenerate(empty_engine)) == [
+        "op.upgrade_qstore('transport.v1', prefix='qstore_')"
+    ]
+    revisions.upgrade(empty_engine)
+    revisions.check(empty_engine)
+    revisions.downgrade(empty_engine, "-1")
+    assert migrate.check(empty_engine, naming=NAMING) == ()
+
+
+@pytest.mark.parametrize(
+    ("mapped", "use"),
+    [
+        (models.TransportMessage, lambda it: TransportRepository(it, naming=NATIVE).publish("g", Event(kind="k"))),
+        (models.KvEntry, lambda it: LocalKvRepository(it, naming=NATIVE).put("k", b"v")),
+        (models.QueueMessage, lambda it: LocalQueueRepository(it, naming=NATIVE).receive() == []),
+    ],
+    ids=["transport", "localkv", "localqueue"],
+)
+def test_create_all_of_the_native_classes_creates_a_store_that_works(
+    mapped: Any, use: Any, tmp_path: Path, empty_engine: Engine
+) -> None:
+    mapped.metadata.create_all(empty_engine)
+    assert use(empty_engine)
+    autogenerate.register()
+    Revisions(tmp_path / "revisions", mapped.metadata).check(empty_engine)
+    mapped.metadata.drop_all(empty_engine)
     assert tables(empty_engine) <= {"alembic_version"}

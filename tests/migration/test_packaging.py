@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from qstore.formats import revisions_by_id
 from tests.migration.alembic_command import ROOT
 from tests.migration.file_state import schema, table_names
-from tests.migration.reference_files import MARKERS, STORES, make_complete
+from tests.migration.reference_files import NEWEST, STORES, make_complete
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -92,7 +93,7 @@ print(files("qstore.migrations"))
 print(*(script.revision for script in ScriptDirectory(str(files("qstore.migrations"))).walk_revisions()))
 """
     location, revisions = run(installed, "-c", script, cwd=tmp_path).splitlines()
-    assert sorted(revisions.split()) == sorted(MARKERS.values())
+    assert sorted(revisions.split()) == sorted(revisions_by_id())
     assert not Path(location).is_relative_to(ROOT)
 
 
@@ -115,7 +116,7 @@ repositories["{store}"].open("sqlite:///opened.sqlite").close()
 repositories["{store}"].open("sqlite:///upgraded/{store}.sqlite", create=False).close()
 """
     (tmp_path / "upgraded").mkdir()
-    assert run(installed, "-W", "error", "-c", script, cwd=tmp_path).split() == [MARKERS[store]]
+    assert run(installed, "-W", "error", "-c", script, cwd=tmp_path).split() == [NEWEST[store]]
     expected = schema(make_complete(tmp_path / "whole", store))
     assert schema(tmp_path / "upgraded" / f"{store}.sqlite") == expected
     assert schema(tmp_path / "opened.sqlite") == expected

@@ -13,7 +13,7 @@ from qstore import NATIVE, InvalidInput, Naming, migrate
 from tests.backends import MOUNTED
 from tests.migration.file_state import dump, opened
 from tests.migration.opening import host_engine, open_store, qstore_engine
-from tests.migration.reference_files import STORES
+from tests.migration.reference_files import NEWEST, STORES
 
 
 def scripted(path: Path, script: str) -> Path:
@@ -55,7 +55,7 @@ def test_script_of_mounted_stores_creates_the_same_schema_as_upgrade(tmp_path: P
 def test_script_of_chosen_stores_creates_only_those(tmp_path: Path) -> None:
     path = scripted(tmp_path / "scripted", migrate.sql(naming=MOUNTED, stores=["localqueue", "transport"]))
     with host_engine(path) as engine:
-        assert migrate.current(engine, naming=MOUNTED) == ("localqueue.v1", "transport.v1")
+        assert migrate.current(engine, naming=MOUNTED) == (NEWEST["localqueue"], NEWEST["transport"])
         assert migrate.check(engine, naming=MOUNTED, stores=["localqueue", "transport"]) == ()
 
 

@@ -1,0 +1,21 @@
+"""localqueue.v1.2: dead letters and the current side tables, for the stores of the first release."""
+
+from qstore.formats import LOCALQUEUE
+from qstore.migrate.steps import Migration, step
+
+revision = "localqueue.v1.2"
+down_revision = "localqueue.v1.1"
+branch_labels = None
+depends_on = None
+
+
+@step
+def upgrade(migration: Migration) -> None:
+    """Remove what localqueue.v1.1 has added, and create what is missing."""
+    migration.complete(LOCALQUEUE)
+
+
+@step
+def downgrade(migration: Migration) -> None:
+    """Restore the side tables of the first release."""
+    migration.restore_v1_1(LOCALQUEUE)

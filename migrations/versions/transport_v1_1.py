@@ -1,0 +1,20 @@
+"""transport.v1.1: the side tables of the first release."""
+
+from qstore.formats import TRANSPORT
+from qstore.migrate.steps import Migration, step
+
+revision = "transport.v1.1"
+down_revision = "transport.v1"
+branch_labels = None
+depends_on = None
+
+
+@step
+def upgrade(_migration: Migration) -> None:
+    """Do nothing: the next revision would remove these tables again."""
+
+
+@step
+def downgrade(migration: Migration) -> None:
+    """Replace them with the side tables of transport.v1."""
+    migration.leave_v1_1(TRANSPORT)

@@ -1,0 +1,71 @@
+"""What `create_all` and `drop_all` of a metadata do besides creating and dropping the mapped tables of a store."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import nullcontext, suppress
+from functools import partial
+from typing import Any
+
+from sqlalchemy import Connection, MetaData, Table, event
+
+from qstore.database.schema import create_missing, create_tables, refuse_second_store
+from qstore.errors import FormatError
+from qstore.formats import FORMATS, REVISIONS, later_tables, newest, revisions_up_to
+from qstore.inspection import inspect_store
+from qstore.migrate.lock import atomic, unless_forbidden
+from qstore.naming import Naming
+
+
+def follow_metadata(metadata: MetaData, naming: Naming, store: str) -> None:
+    """Let `create_all` create or upgrade the whole store, and `drop_all` drop it."""
+    for name, listener in (("before_create", _refuse), ("after_create", _complete), ("after_drop", _drop)):
+        event.listen(metadata, name, partial(_on_event, listener, naming, store))
+
+
+def _on_event(
+    listener: Any, naming: Naming, store: str, _: MetaData, connection: Connection, tables: Sequence[Table], **__: Any
+) -> None:
+    """Call a listener with those of the format's own tables that SQLAlchemy creates or drops."""
+    dialect, naming = connection.dialect.name, naming.translated(connection.get_execution_options())
+    is_attached = dialect == "sqlite" and naming.schema is not None  # the stores do not support this
+    if dialect in FORMATS[store].schemas and not is_attached:
+        names = {table.name for table in tables}
+        listener(
+            connection, naming, store, [each for each in FORMATS[store].tables if naming.name(store, each) in names]
+        )
+
+
+def _refuse(connection: Connection, naming: Naming, store: str, created: list[str]) -> None:
+    if created:
+        refuse_second_store(connection, naming, store)
+
+
+def _complete(connection: Connection, naming: Naming, store: str, created: list[str]) -> None:
+    """Create what the metadata does not have: side tables, triggers, the format marker, the tables of revisions."""
+    fmt = FORMATS[store]
+    if len(created) == len(fmt.tables):
+        with atomic(connection):
+            for statement in fmt.schemas[connection.dialect.name].create(naming.of(store), existing=fmt.tables):
+                # A program can add the marker itself, with the mapped class. Otherwise, the first write does.
+                if not (naming.native and f"'{fmt.marker}'" in statement):
+                    connection.exec_driver_sql(statement)
+            create_tables(connection, naming, revisions_up_to(newest(store)))
+        return
+    with suppress(FormatError):  # `create_all` leaves existing tables alone, whatever they look like
+        state = inspect_store(connection, naming, store)
+        if state.exists and not state.is_up_to_date:
+            with unless_forbidden() if state.is_complete else nullcontext(), atomic(connection):
+                create_missing(connection, naming, store)
+                create_tables(connection, naming, state.lacking)
+
+
+def _drop(connection: Connection, naming: Naming, store: str, dropped: list[str]) -> None:
+    """Drop the tables that the metadata does not have."""
+    if dropped:
+        names, fmt, dialect = naming.of(store), FORMATS[store], connection.dialect.name
+        for schemas in (fmt.v1_1, fmt.schemas):
+            for statement in schemas[dialect].drop_extras(names, kinds=("TABLE",)) if schemas else ():
+                connection.exec_driver_sql(statement)
+        for table in reversed(later_tables(REVISIONS[store])):
+            connection.exec_driver_sql(f"DROP TABLE IF EXISTS {names[table]}")

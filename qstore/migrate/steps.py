@@ -1,0 +1,214 @@
+"""What the scripts in `migrations/versions` do, on a connection or as SQL.
+
+The id `*.v1` stands for different schemas in the first two releases. So each step looks at the database, and can run
+again. SQL cannot look, so its statements work on each of these schemas.
+
+The steps do not use `alembic.op` or `alembic.context` unless an application runs them as a branch of its own revisions.
+Each process has only one of each, so they would fail if two threads open stores at the same time, or if a revision of
+the application calls `migrate.upgrade`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import wraps
+from typing import Any
+
+from alembic import op
+from alembic.runtime.migration import MigrationContext
+from sqlalchemy import Connection, inspect
+
+from qstore.database.schema import create_missing, create_tables
+from qstore.errors import InvalidInput
+from qstore.formats import REVISIONS, Format, later_tables, revisions_by_id
+from qstore.formats.format import DEAD_LETTERS
+from qstore.inspection import inspect_store
+from qstore.migrate.lock import atomic
+from qstore.naming import Naming
+
+
+@dataclass(frozen=True, slots=True)
+class Migration:
+    """The database or SQL script on which revisions run."""
+
+    context: MigrationContext
+    naming: Naming
+    drop_data: bool = False
+    """Whether a downgrade may delete rows."""
+    undone: Collection[str] = ()
+    """The ids of all revisions that this downgrade undoes, if they are known. A step can leave work to a later one."""
+    is_empty: bool = False
+    """Whether an SQL script is for a database without stores."""
+
+    @property
+    def connection(self) -> Connection | None:
+        """The connection, or None if the statements are printed."""
+        return None if self.context.as_sql else self.context.connection
+
+    @property
+    def dialect(self) -> str:
+        """`sqlite` or `postgresql`."""
+        return self.context.dialect.name
+
+    @contextmanager
+    def atomic(self) -> Iterator[None]:
+        """Run steps completely or not at all, however the environment of an application handles transactions."""
+        if self.connection is not None:
+            with atomic(self.connection):
+                yield
+        else:
+            self._execute(["SAVEPOINT qstore_revision"] if self.dialect == "sqlite" else [])
+            yield
+            self._execute(["RELEASE qstore_revision"] if self.dialect == "sqlite" else [])
+
+    def complete(self, fmt: Format) -> None:
+        """Create what is missing of a format and its side tables, and remove what the revision `*.v1.1` has added."""
+        if self.connection is not None:
+            create_missing(self.connection, self.naming, fmt.store)
+            return
+        names, schema = self.naming.of(fmt.store), fmt.schemas[self.dialect]
+        printed = self.context.opts.setdefault("qstore_completed", set())
+        if names in printed:
+            return
+        printed.add(names)
+        if self.is_empty:
+            self._execute(schema.create(names))
+            return
+        if fmt.v1_1:
+            self._execute(fmt.v1_1[self.dialect].give_way_to(schema, names))
+        before, after = schema.around_backfill
+        self._execute(schema.create(names))
+        # ALTER TABLE has taken the lock, and LOCK TABLE fails in Alembic's `autocommit_block`.
+        self._execute(names.render(each) for each in (*before, *schema.backfill, *after) if not each.startswith("LOCK"))
+
+    def restore_v1_1(self, fmt: Format) -> None:
+        """Replace the side tables with those of the first release. Dead letters stay, but this release ignores them."""
+        if f"{fmt.marker}.1" in self.undone:
+            return
+        names, schema, old = self.naming.of(fmt.store), fmt.schemas[self.dialect], fmt.v1_1[self.dialect]
+        keep = {DEAD_LETTERS} if self.connection is None else self._count_rows(fmt.store, [DEAD_LETTERS])
+        self._execute(schema.give_way_to(old, names, keep=keep))
+        self._execute([*old.create(names), *map(names.render, old.backfill)])
+
+    def leave_v1_1(self, fmt: Format) -> None:
+        """Give a store the side tables of `*.v1` again, unless the downgrade goes on to remove it."""
+        if fmt.marker not in self.undone:
+            self.complete(fmt)
+
+    def create_tables(self, id: str) -> None:
+        """Create the tables of a revision, unless they exist."""
+        revision = revisions_by_id()[id]
+        if self.connection is None:
+            self._execute(revision.create_tables(self.naming, self.context.dialect))
+        elif revision in inspect_store(self.connection, self.naming, revision.store).lacking:
+            create_tables(self.connection, self.naming, [revision])
+
+    def drop_tables(self, id: str) -> None:
+        """Drop the tables of a revision. InvalidInput if rows would be lost without `drop_data`."""
+        revision = revisions_by_id()[id]
+        if revision.format.marker not in self.undone:  # otherwise `drop_store` decides about all tables
+            tables = later_tables([revision])
+            self._refuse_loss(id, self._count_rows(revision.store, tables))
+            self._drop(revision.store, tables)
+
+    def drop_store(self, fmt: Format) -> None:
+        """Drop all tables of a store. InvalidInput if rows would be lost without `drop_data`.
+
+        Without `drop_data`, a native file keeps the format's own tables, so that other programs can go on using it. It
+        also keeps dead letters, and later tables that have rows.
+        """
+        names, drops_rows = self.naming.of(fmt.store), self.drop_data or not self.naming.native
+        if self.connection is not None:
+            inspect_store(self.connection, self.naming, fmt.store)  # refuses the tables of another application
+        later = later_tables(REVISIONS[fmt.store])
+        # `groups` has no rows that matter without messages. A group can keep its row after its last message.
+        rows = self._count_rows(fmt.store, {*fmt.tables, DEAD_LETTERS, *later} - {"meta", "groups"})
+        if drops_rows:
+            self._refuse_loss(fmt.marker, rows)
+        keep = () if drops_rows else rows.keys()
+        if self.dialect == "sqlite" or drops_rows:  # on a server, indexes are dropped with their tables
+            kinds = ("TRIGGER", "INDEX", "TABLE") if self.dialect == "sqlite" else ("TABLE",)
+            for schemas in (fmt.v1_1, fmt.schemas):
+                self._execute(schemas[self.dialect].drop_extras(names, kinds, keep=keep) if schemas else ())
+        self._drop(fmt.store, [table for table in (*fmt.tables * drops_rows, *later) if table not in keep])
+
+    def _drop(self, store: str, tables: list[str]) -> None:
+        self._execute(f"DROP TABLE IF EXISTS {self.naming.of(store)[table]}" for table in reversed(tables))
+
+    def _execute(self, statements: Iterable[str]) -> None:
+        for statement in statements:
+            self.context.execute(statement)
+
+    def _count_rows(self, store: str, tables: Iterable[str]) -> dict[str, int]:
+        """Count the rows of each table that exists and has any. An SQL script finds none."""
+        if (connection := self.connection) is None:
+            return {}
+        inspector, naming = inspect(connection), self.naming
+        names = {
+            table: naming.of(store)[table]
+            for table in sorted(tables)
+            if inspector.has_table(naming.name(store, table), schema=naming.schema)
+        }
+        if names and self.dialect == "postgresql":  # otherwise, rows could be added before DROP TABLE
+            connection.exec_driver_sql(f"LOCK TABLE {', '.join(names.values())} IN ACCESS EXCLUSIVE MODE")
+        counts = {table: _count(connection, name) for table, name in names.items()}
+        return {table: count for table, count in counts.items() if count}
+
+    def _refuse_loss(self, revision: str, rows: dict[str, int]) -> None:
+        if self.drop_data or self.connection is None:
+            return
+        if rows:
+            lost = ", ".join(f"{count:,} rows of {table}" for table, count in rows.items())
+            raise InvalidInput(
+                "drop_data",
+                f"the downgrade of {revision} would delete {lost}. To delete them, pass drop_data=True"
+                " (alembic -x drop_data=yes)",
+            )
+        if self.dialect == "postgresql":
+            level = self.connection.exec_driver_sql("SHOW transaction_isolation").scalar_one()
+            if level in ("repeatable read", "serializable"):  # it cannot see rows that were committed since it began
+                raise InvalidInput(
+                    "drop_data",
+                    f"a transaction with the isolation level {level} cannot tell whether the tables are empty. Use the"
+                    " isolation level READ COMMITTED, or pass drop_data=True to delete all rows",
+                )
+
+
+def step(function: Callable[[Migration], None]) -> Callable[..., None]:
+    """Decorate `upgrade` or `downgrade` of a script. qstore passes the migration; an application's branch does not."""
+
+    @wraps(function)
+    def run(migration: Migration | None = None, **_: Any) -> None:
+        if migration is not None:
+            function(migration)
+            return
+        migration = _of_branch(op.get_context())
+        with migration.atomic():
+            function(migration)
+
+    return run
+
+
+def in_application(context: MigrationContext, naming: Naming, *, drop_data: bool) -> Migration:
+    """The migration for the Alembic environment of an application."""
+    if not context.as_sql and context.connection is not None:
+        naming = naming.translated(context.connection.get_execution_options())
+    return Migration(context, naming, drop_data)
+
+
+def _of_branch(context: MigrationContext) -> Migration:
+    """Read `qstore_prefix` and `qstore_schema` from the configuration, and `-x drop_data=yes` from the command."""
+    environment = context.environment_context
+    if environment is None:
+        return in_application(context, Naming("qstore_"), drop_data=False)
+    config = environment.config
+    option = getattr(config, "get_alembic_option", config.get_main_option)  # since 1.16; it also reads pyproject.toml
+    naming = Naming(option("qstore_prefix") or "qstore_", option("qstore_schema"))
+    drop_data = environment.get_x_argument(as_dictionary=True).get("drop_data") == "yes"
+    return in_application(context, naming, drop_data=drop_data)
+
+
+def _count(connection: Connection, table: str) -> int:
+    return int(connection.exec_driver_sql(f"SELECT count(*) FROM {table}").scalar_one())  # noqa: S608  a quoted name

@@ -1,0 +1,36 @@
+"""The Alembic application of each release is upgraded, and can return to this release."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from sqlalchemy import Engine, MetaData, inspect
+
+from qstore import migrate, mount
+from tests.migration.host_revisions import Revisions
+from tests.releases.versions import RELEASES, run_with
+
+
+def test_an_application_is_upgraded_and_its_release_works_after_the_downgrade(
+    release: str, release_site: Path, empty_engine: Engine, tmp_path: Path
+) -> None:
+    def run_release(action: str) -> None:
+        url = empty_engine.url.render_as_string(hide_password=False)
+        run_with(release_site, "tests.releases.application", action, url, cwd=tmp_path)
+
+    run_release("set up")
+    stores = mount(metadata := MetaData(), stores=["transport", "localqueue"])
+    revisions = Revisions(tmp_path / "current", metadata)
+    shutil.copytree(tmp_path / "revisions" / "versions", revisions.versions, dirs_exist_ok=True)
+    revisions.autogenerate(empty_engine)
+    revisions.upgrade(empty_engine)
+    revisions.check(empty_engine)
+    assert migrate.check(empty_engine, naming=stores.naming) == ()
+    assert [message.payload for message in stores.localqueue(empty_engine).receive(5)] == ["two"]
+    if release != RELEASES[0]:  # its processes go on during a deployment
+        run_release("work")
+    revisions.downgrade(empty_engine, "-1")
+    run_release("work")
+    revisions.downgrade(empty_engine)
+    assert inspect(empty_engine).get_table_names() == ["alembic_version"]
