@@ -18,19 +18,20 @@ from alembic.util import CommandError
 from sqlalchemy import URL, Connection, create_engine
 
 from qstore import migrate
-from qstore.database.errors import ERRORS, in_one_line
-from qstore.database.schema import create_missing, create_tables, lost_revisions
-from qstore.database.urls import of_file
-from qstore.engine import open_engine
+from qstore.backends.database.errors import ERRORS, in_one_line
+from qstore.backends.database.inspection import inspect_store
+from qstore.backends.database.schema import create_missing, create_tables, lost_revisions
+from qstore.backends.engines import open_engine
+from qstore.backends.files import store_in_file
+from qstore.backends.sqlite.probe import on_turso
+from qstore.backends.urls import of_file
 from qstore.errors import QstoreError
 from qstore.formats import FORMATS
-from qstore.inspection import inspect_store, store_in_file
 from qstore.migrate.lock import run_locked
 from qstore.migrate.renaming import add_prefix
 from qstore.migrate.runner import drop_empty_version_table
 from qstore.migrate.steps import Migration
 from qstore.naming import SERVER, Naming
-from qstore.sqlite.probe import on_turso
 
 ARGUMENTS = {"data_dir", "url", "prefix", "schema", "drop_data"}
 

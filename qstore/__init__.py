@@ -1,8 +1,8 @@
 """Durable queues and a key-value store on SQLAlchemy."""
 
 from qstore import migrate
+from qstore.backends.engines import Checkpoint, checkpoint, log_size, open_async_engine, open_engine
 from qstore.clock import Clock
-from qstore.engine import Checkpoint, checkpoint, log_size, open_async_engine, open_engine
 from qstore.errors import (
     BackendUnsupported,
     FormatError,

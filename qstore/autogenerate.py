@@ -17,11 +17,11 @@ from typing import Any
 
 from sqlalchemy import Connection, inspect
 
+from qstore.backends.database.inspection import inspect_store, mounted_prefixes
 from qstore.deprecated import include_name, include_object
 from qstore.errors import FormatError
 from qstore.formats import FORMATS, newest, table_names
 from qstore.formats.format import DEAD_LETTERS
-from qstore.inspection import inspect_store, mounted_prefixes
 from qstore.naming import NATIVE, TURSO_INTERNAL, Naming
 
 __all__ = ["compare", "include_name", "include_object", "plugin", "register", "setup"]

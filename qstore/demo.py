@@ -20,7 +20,7 @@ from sqlalchemy import Engine, Select, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_column, sessionmaker
 
 from qstore import Event, Lease, LocalKvRepository, LocalQueueRepository, Worker
-from qstore.engine import open_engine
+from qstore.backends.engines import open_engine
 from qstore.errors import InvalidInput
 from qstore.mounting import mount
 

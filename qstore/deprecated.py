@@ -12,8 +12,8 @@ from typing import Any, TypeVar, cast
 
 from sqlalchemy import MetaData, Table
 
+from qstore.backends.files import store_in_file
 from qstore.formats import FORMATS
-from qstore.inspection import store_in_file
 from qstore.naming import Naming
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -12,14 +12,14 @@ from typing import Any
 from sqlalchemy import URL, Connection, Engine, inspect
 
 from qstore import deprecated, migrate
-from qstore.database.binds import Bind, engine_of, reading
-from qstore.database.errors import display_name, translating_errors, without_passwords
-from qstore.database.urls import Target, of_file, of_store
-from qstore.engine import open_application, open_engine
+from qstore.backends.binds import Bind, engine_of, reading
+from qstore.backends.database.errors import display_name, translating_errors, without_passwords
+from qstore.backends.database.inspection import StoreState, inspect_store, mounted_prefixes
+from qstore.backends.engines import open_application, open_engine
+from qstore.backends.urls import Target, of_file, of_store
 from qstore.errors import FormatError, InvalidInput, QstoreError
 from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
-from qstore.inspection import StoreState, inspect_store, mounted_prefixes
 from qstore.localkv import LocalKvRepository
 from qstore.localqueue import LocalQueueRepository
 from qstore.mounting import CLASSES, mount

@@ -11,11 +11,11 @@ from sqlalchemy import Connection, Engine, MetaData, Table, delete
 from sqlalchemy.orm import DeclarativeBase, Session, registry, scoped_session, sessionmaker
 
 from qstore import autogenerate, models
-from qstore.aio.binds import AsyncBind, is_async
-from qstore.aio.database import async_database_for
-from qstore.binding import Bind, database_for
+from qstore.backends.aio.binds import AsyncBind, is_async
+from qstore.backends.aio.database import async_database_for
+from qstore.backends.binding import Bind, database_for
+from qstore.backends.database.transaction import StoreContext
 from qstore.clock import Clock
-from qstore.database.transaction import StoreContext
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.formats import FORMATS, table_names
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository

@@ -11,24 +11,25 @@ from sqlalchemy import URL, Engine
 from sqlalchemy.util import greenlet_spawn
 
 from qstore import migrate
-from qstore.aio.database import async_database_for, async_file_database
+from qstore.backends.aio.database import async_database_for, async_file_database
+from qstore.backends.database.cancellation import finish_if_cancelled, run_in_background
+from qstore.backends.database.database import missing_tables_error
+from qstore.backends.database.errors import display_name, translating_errors
+from qstore.backends.database.inspection import inspect_store
+from qstore.backends.database.transaction import StoreContext
+from qstore.backends.engines import open_file
+from qstore.backends.files import inspect_file
+from qstore.backends.postgresql import engine as postgresql
+from qstore.backends.postgresql.engine import connected
+from qstore.backends.postgresql.event_loop import dispose
+from qstore.backends.sqlite.file import Durability
+from qstore.backends.sqlite.probe import on_turso
 from qstore.clock import Clock
-from qstore.database.cancellation import finish_if_cancelled, run_in_background
-from qstore.database.database import missing_tables_error
-from qstore.database.errors import display_name, translating_errors
-from qstore.database.transaction import StoreContext
-from qstore.engine import open_file
 from qstore.errors import FormatError
 from qstore.formats import FORMATS
-from qstore.inspection import inspect_file, inspect_store
 from qstore.migrate.lock import unless_forbidden
 from qstore.naming import NATIVE, SERVER
-from qstore.postgresql import engine as postgresql
-from qstore.postgresql.engine import connected
-from qstore.postgresql.event_loop import dispose
 from qstore.repository import AsyncRepository
-from qstore.sqlite.file import Durability
-from qstore.sqlite.probe import on_turso
 
 __all__ = ["open_async", "open_store"]
 

@@ -10,13 +10,13 @@ from typing import Any, ClassVar, Generic, ParamSpec, Self, TypeVar, TypeVarTupl
 
 from sqlalchemy import Engine
 
-from qstore.aio.binds import AsyncBind
-from qstore.aio.database import join_async
-from qstore.binding import Bind, ClosedDatabase, Database, context_for, database_for, join
+from qstore.backends.aio.binds import AsyncBind
+from qstore.backends.aio.database import join_async
+from qstore.backends.binding import Bind, ClosedDatabase, Database, context_for, database_for, join
+from qstore.backends.binds import CallerTransaction
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.database.watcher import CountAvailable, Wait
 from qstore.clock import Clock
-from qstore.database.binds import CallerTransaction
-from qstore.database.transaction import Transaction
-from qstore.database.watcher import CountAvailable, Wait
 from qstore.naming import Naming
 from qstore.validation import Seconds, seconds
 

@@ -11,12 +11,12 @@ from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session, sessionmaker
 from sqlalchemy.util import greenlet_spawn
 
-from qstore.aio.binds import sync_bind
-from qstore.aio.extra import asynchronous_extra
-from qstore.database.binds import WRITE
-from qstore.database.errors import display_name, translating_errors
+from qstore.backends.aio.binds import sync_bind
+from qstore.backends.aio.extra import asynchronous_extra
+from qstore.backends.binds import WRITE
+from qstore.backends.database.errors import display_name, translating_errors
+from qstore.backends.sqlite.host_transaction import rolled_back_if_commit_fails, take_write_lock
 from qstore.errors import InvalidInput, InvalidType
-from qstore.sqlite.host_transaction import rolled_back_if_commit_fails, take_write_lock
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session, async_sessionmaker

@@ -10,7 +10,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Any
 
-from qstore.turso.dbapi import Connection
+from qstore.backends.turso.dbapi import Connection
 from tests.concurrency.processes import CONTEXT
 from tests.write_lock import can_begin
 

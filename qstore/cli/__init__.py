@@ -10,8 +10,8 @@ from typing import Annotated
 import typer
 
 from qstore import __version__
+from qstore.backends.database.errors import ERRORS, in_one_line
 from qstore.cli import demo, inspect, keys, messages, migrate, operators, transfer, work
-from qstore.database.errors import ERRORS, in_one_line
 from qstore.errors import QstoreError
 
 __all__ = ["app", "run"]

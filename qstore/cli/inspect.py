@@ -15,6 +15,7 @@ from rich.table import Table
 from sqlalchemy.exc import DBAPIError
 
 from qstore import View, open_view
+from qstore.backends.database.errors import in_one_line
 from qstore.cli.output import (
     Json,
     Place,
@@ -27,7 +28,6 @@ from qstore.cli.output import (
     shell_commands,
     table,
 )
-from qstore.database.errors import in_one_line
 from qstore.errors import QstoreError
 from qstore.explore.doctor import doctor as examine
 from qstore.explore.explanation import count_dead_letters

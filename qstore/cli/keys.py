@@ -11,9 +11,9 @@ from typing import Annotated, Any
 import typer
 
 from qstore import LocalKvRepository, open_view
+from qstore.backends.urls import of_store
 from qstore.cli.messages import Create
 from qstore.cli.output import Json, Place, Prefix, Schema, naming_of, open_repository, print_json
-from qstore.database.urls import of_store
 
 __all__ = ["add_to"]
 

@@ -12,10 +12,10 @@ import typer
 from sqlalchemy import Engine, inspect
 
 from qstore import migrate as migrations
+from qstore.backends.engines import open_application, open_engine
+from qstore.backends.urls import of_file, of_store
 from qstore.cli.output import Json, Place, Prefix, Schema, naming_of, print_json
-from qstore.database.urls import of_file, of_store
 from qstore.discovery import mounted_in
-from qstore.engine import open_application, open_engine
 from qstore.errors import FormatError
 from qstore.formats import FORMATS, revisions_by_id
 from qstore.naming import NATIVE, Naming, default_naming

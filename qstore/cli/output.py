@@ -17,9 +17,9 @@ from rich.table import Table
 from sqlalchemy import URL
 
 from qstore import migrate
-from qstore.database.urls import Target, of_file
+from qstore.backends.engines import open_application
+from qstore.backends.urls import Target, of_file
 from qstore.discovery import REPOSITORIES, StoreLocation, display_target, mounted_in
-from qstore.engine import open_application
 from qstore.errors import FormatError, StoreBusy
 from qstore.explore.durations import format_duration
 from qstore.explore.explanation import escape

@@ -14,11 +14,13 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import sessionmaker
 
 from qstore import migrate
-from qstore.binding import in_memory
-from qstore.database.binds import Bind, engine_of, reading, without_sessionmaker
-from qstore.database.dialects import has_one_writer
-from qstore.database.errors import display_name, in_one_line
-from qstore.database.urls import Target, of_file
+from qstore.backends.binding import in_memory
+from qstore.backends.binds import Bind, engine_of, reading, without_sessionmaker
+from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.database.errors import display_name, in_one_line
+from qstore.backends.database.inspection import find_earlier_naming
+from qstore.backends.sql import Statement
+from qstore.backends.urls import Target, of_file
 from qstore.discovery import StoreLocation, display_target
 from qstore.errors import InvalidInput, QstoreError, StoreBusy
 from qstore.explore import engine as viewing
@@ -31,9 +33,7 @@ from qstore.explore.view import View
 from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
 from qstore.formats.postgresql import ids_behind
-from qstore.inspection import find_earlier_naming
 from qstore.naming import NATIVE, Naming
-from qstore.sql import Statement
 
 __all__ = ["Finding", "doctor"]
 

@@ -9,14 +9,14 @@ from typing import Any
 
 from sqlalchemy import URL, Engine, NullPool, create_engine
 
-from qstore.database.errors import BUSY_TIMEOUT
+from qstore.backends.database.errors import BUSY_TIMEOUT
+from qstore.backends.postgresql import engine as postgresql
+from qstore.backends.postgresql.pooler import is_pooled
+from qstore.backends.sqlite.engine import prepare
+from qstore.backends.sqlite.file import FileConnection, StoreFile
+from qstore.backends.sqlite.probe import check_version, log_waits, on_turso
+from qstore.backends.turso import engine as turso
 from qstore.errors import InvalidInput
-from qstore.postgresql import engine as postgresql
-from qstore.postgresql.pooler import is_pooled
-from qstore.sqlite.engine import prepare
-from qstore.sqlite.file import FileConnection, StoreFile
-from qstore.sqlite.probe import check_version, log_waits, on_turso
-from qstore.turso import engine as turso
 
 __all__ = ["create", "define"]
 

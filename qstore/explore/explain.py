@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from qstore.database.dialects import has_one_writer
+from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.sql import Statement
 from qstore.explore import states
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.explanation import (
@@ -18,7 +19,6 @@ from qstore.explore.explanation import (
     to_seconds,
 )
 from qstore.explore.reading import Reader
-from qstore.sql import Statement
 from qstore.validation import HIGHEST_INTEGER, check_int, check_text
 
 __all__ = ["explain_group", "explain_key", "explain_message"]

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from qstore.backends.sql import Statement
 from qstore.explore import states
 from qstore.explore.durations import format_duration
 from qstore.explore.explanation import Explanation, explain_dead_letter, fetch_row, time_until, to_seconds
 from qstore.explore.reading import Reader
-from qstore.sql import Statement
 from qstore.validation import HIGHEST_INTEGER, check_int
 
 __all__ = ["explain_queued"]

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from math import inf, isfinite
 from typing import Any
 
+from qstore.backends.sql import Statement
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.reading import Reader
-from qstore.sql import Statement
 
 __all__ = [
     "Explanation",

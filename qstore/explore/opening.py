@@ -9,10 +9,10 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from qstore.aio.binds import is_async
+from qstore.backends.aio.binds import is_async
+from qstore.backends.binds import Bind, without_sessionmaker
+from qstore.backends.urls import Target
 from qstore.clock import Clock
-from qstore.database.binds import Bind, without_sessionmaker
-from qstore.database.urls import Target
 from qstore.discovery import StoreLocation, display_target, find_stores, urls_at
 from qstore.errors import FormatError, InvalidType, QstoreError
 from qstore.explore import engine as viewing

@@ -10,14 +10,14 @@ from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any, Literal
 
-from qstore.database.dialects import has_one_writer
+from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.sql import Statement
 from qstore.explore import states
 from qstore.explore.columns import Column, Kind, Rows
 from qstore.explore.reading import Reader
 from qstore.explore.states import between, microseconds
 from qstore.localkv.interface import first_after
 from qstore.naming import Names
-from qstore.sql import Statement
 from qstore.validation import check_text
 
 __all__ = ["PAGE", "Payload", "columns_of", "pages_of", "temporary_views"]

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from sqlalchemy import Connection
 
+from qstore.backends.database.dialects import has_one_writer
 from qstore.clock import Clock, milliseconds
-from qstore.database.dialects import has_one_writer
 from qstore.discovery import StoreLocation
 
 __all__ = ["Reader"]

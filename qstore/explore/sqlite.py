@@ -11,11 +11,11 @@ from shutil import disk_usage
 from sqlalchemy import Connection, Engine, inspect
 from sqlalchemy.exc import DBAPIError
 
-from qstore.database.errors import in_one_line
-from qstore.engine import log_size
-from qstore.sqlite.file import CHECKPOINT
-from qstore.sqlite.host_transaction import is_in_transaction, savepoint_can_commit
-from qstore.sqlite.probe import FLOOR, on_turso
+from qstore.backends.database.errors import in_one_line
+from qstore.backends.engines import log_size
+from qstore.backends.sqlite.file import CHECKPOINT
+from qstore.backends.sqlite.host_transaction import is_in_transaction, savepoint_can_commit
+from qstore.backends.sqlite.probe import FLOOR, on_turso
 
 __all__ = ["HINTS", "IN_MEMORY", "checks", "writers"]
 

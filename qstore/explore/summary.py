@@ -10,16 +10,16 @@ from html import escape
 from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
 
-from qstore.database.dialects import has_one_writer
-from qstore.database.errors import display_name, in_one_line
+from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.database.errors import display_name, in_one_line
+from qstore.backends.engines import log_size
+from qstore.backends.sql import Statement
 from qstore.discovery import StoreLocation
-from qstore.engine import log_size
 from qstore.errors import QstoreError
 from qstore.explore import states
 from qstore.explore.durations import format_duration
 from qstore.explore.reading import Reader
 from qstore.formats import FORMATS
-from qstore.sql import Statement
 
 __all__ = ["HEADINGS", "Summary", "as_html", "as_text", "cells", "summarise", "summarise_each"]
 

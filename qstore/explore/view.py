@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 from sqlalchemy import Engine, MetaData
 
 from qstore import models
+from qstore.backends.database.errors import display_name
 from qstore.clock import Clock
-from qstore.database.errors import display_name
 from qstore.discovery import StoreLocation
 from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, short_repr
 from qstore.explore import frames

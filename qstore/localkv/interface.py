@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Protocol
 
-from qstore.database.transaction import Transaction
+from qstore.backends.database.transaction import Transaction
 from qstore.errors import InvalidInput
 
 __all__ = ["NUMBER", "Items", "LocalKvOperations", "first_after", "not_a_number_error"]

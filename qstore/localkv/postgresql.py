@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from qstore.database.transaction import Transaction
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, Statement
 from qstore.localkv.interface import Items, first_after, not_a_number_error
-from qstore.sql import LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, Statement
 
 __all__ = [
     "delete",

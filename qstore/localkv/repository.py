@@ -6,10 +6,11 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import ClassVar, Self
 
-from qstore.binding import Bind
+from qstore.backends.binding import Bind
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.sqlite.file import Durability
+from qstore.backends.urls import FileBackend, Target, of_store
 from qstore.clock import Clock
-from qstore.database.transaction import Transaction
-from qstore.database.urls import FileBackend, Target, of_store
 from qstore.deprecated import old_keywords
 from qstore.errors import InvalidInput, InvalidType, PayloadTooLarge, short_repr
 from qstore.localkv import postgresql, sqlite
@@ -18,7 +19,6 @@ from qstore.localkv.records import ScanPage
 from qstore.naming import Naming
 from qstore.open_store import open_store
 from qstore.repository import Repository, close_with
-from qstore.sqlite.file import Durability
 from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_list, check_text, ttl_milliseconds
 
 __all__ = ["LocalKvRepository", "Value", "decode_keys"]

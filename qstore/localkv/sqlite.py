@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.sql import Statement
 from qstore.clock import milliseconds
-from qstore.database.transaction import Transaction
 from qstore.localkv.interface import NUMBER, Items, first_after, not_a_number_error
-from qstore.sql import Statement
 from qstore.validation import HIGHEST_INTEGER
 
 __all__ = [

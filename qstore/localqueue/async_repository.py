@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Self
 
-from qstore.aio.binds import AsyncBind
-from qstore.aio.database import open_database
+from qstore.backends.aio.binds import AsyncBind
+from qstore.backends.aio.database import open_database
+from qstore.backends.sqlite.file import Durability
+from qstore.backends.urls import FileBackend, Target, of_store
 from qstore.clock import Clock
-from qstore.database.urls import FileBackend, Target, of_store
 from qstore.deprecated import old_keywords
 from qstore.localqueue.records import ReceivedMessage
 from qstore.localqueue.repository import LocalQueueRepository, Payload
 from qstore.naming import Naming
 from qstore.open_store import open_async
 from qstore.repository import AsyncRepository, Opening
-from qstore.sqlite.file import Durability
 from qstore.validation import Seconds
 
 __all__ = ["AsyncLocalQueueRepository"]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from qstore.database.transaction import Transaction
-from qstore.database.watcher import Available
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.database.watcher import Available
 from qstore.errors import StaleReceipt
 from qstore.localqueue.records import ReceivedMessage
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from qstore.database.transaction import Row, Transaction
-from qstore.database.watcher import Available
+from qstore.backends.database.transaction import Row, Transaction
+from qstore.backends.database.watcher import Available
+from qstore.backends.postgresql.isolation import is_snapshot_isolated
 from qstore.localqueue import postgresql_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage
-from qstore.postgresql.isolation import is_snapshot_isolated
 
 __all__ = [
     "ack",

@@ -7,9 +7,10 @@ from typing import Any, ClassVar, Self
 
 from pydantic import BaseModel
 
-from qstore.binding import Bind
+from qstore.backends.binding import Bind
+from qstore.backends.sqlite.file import Durability
+from qstore.backends.urls import FileBackend, Target, of_store
 from qstore.clock import Clock
-from qstore.database.urls import FileBackend, Target, of_store
 from qstore.deprecated import old_keywords
 from qstore.errors import InvalidType, PayloadTooLarge
 from qstore.localqueue import postgresql, sqlite
@@ -19,7 +20,6 @@ from qstore.naming import Naming
 from qstore.open_store import open_store
 from qstore.repository import Repository, close_with
 from qstore.serialization import dump, dump_json
-from qstore.sqlite.file import Durability
 from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_list, check_text, seconds, ttl_milliseconds
 
 __all__ = ["LocalQueueRepository", "Payload"]

@@ -8,15 +8,15 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
+from qstore.backends.database.transaction import Row, Transaction
+from qstore.backends.database.watcher import Available
+from qstore.backends.sql import READ_SCHEMA_VERSION
 from qstore.clock import milliseconds
-from qstore.database.transaction import Row, Transaction
-from qstore.database.watcher import Available
 from qstore.errors import FormatError
 from qstore.formats import LOCALQUEUE
 from qstore.localqueue import sqlite_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage
-from qstore.sql import READ_SCHEMA_VERSION
 from qstore.validation import HIGHEST_INTEGER
 
 __all__ = [

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from qstore.sql import SCHEMA_VERSION, Statement
+from qstore.backends.sql import SCHEMA_VERSION, Statement
 
 __all__ = [
     "ACK",

@@ -9,19 +9,26 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from sqlalchemy import Connection, Engine
 
-from qstore.aio.binds import AsyncBind
-from qstore.aio.database import run_sync
-from qstore.database.binds import Bind, engine_of, reading, without_sessionmaker
-from qstore.database.errors import display_name, opened_path, translating_errors
-from qstore.database.schema import count_differences, create_missing, create_tables, lost_revisions, repair_store
+from qstore.backends.aio.binds import AsyncBind
+from qstore.backends.aio.database import run_sync
+from qstore.backends.binds import Bind, engine_of, reading, without_sessionmaker
+from qstore.backends.database.errors import display_name, opened_path, translating_errors
+from qstore.backends.database.inspection import find_earlier_naming, inspect_store
+from qstore.backends.database.schema import (
+    count_differences,
+    create_missing,
+    create_tables,
+    lost_revisions,
+    repair_store,
+)
+from qstore.backends.files import store_in_file
+from qstore.backends.sqlite.probe import on_turso
 from qstore.deprecated import store_of, version_location
 from qstore.errors import FormatError, InvalidInput, InvalidType
 from qstore.formats import FORMATS, Revision, later_tables, newest, revisions_by_id
-from qstore.inspection import find_earlier_naming, inspect_store, store_in_file
 from qstore.migrate.lock import run_locked
 from qstore.migrate.renaming import add_prefix
 from qstore.naming import NATIVE, SERVER, Naming, default_naming
-from qstore.sqlite.probe import on_turso
 from qstore.validation import check_choice, check_list
 
 __all__ = [

@@ -9,10 +9,10 @@ from typing import Any
 
 from sqlalchemy import Connection, MetaData, Table, event
 
-from qstore.database.schema import create_missing, create_tables, refuse_second_store
+from qstore.backends.database.inspection import inspect_store
+from qstore.backends.database.schema import create_missing, create_tables, refuse_second_store
 from qstore.errors import FormatError
 from qstore.formats import FORMATS, REVISIONS, later_tables, newest, revisions_up_to
-from qstore.inspection import inspect_store
 from qstore.migrate.lock import atomic, unless_forbidden
 from qstore.naming import Naming
 

@@ -9,17 +9,22 @@ from typing import TypeVar
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
-from qstore.binding import check_back_end
-from qstore.database.binds import Bind, without_sessionmaker
-from qstore.database.dialects import has_one_writer
-from qstore.database.errors import display_name, opened_path, sqlstate, translating_errors
+from qstore.backends.binding import check_back_end
+from qstore.backends.binds import Bind, without_sessionmaker
+from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.database.errors import display_name, opened_path, sqlstate, translating_errors
+from qstore.backends.files import inspect_file
+from qstore.backends.postgresql.engine import commits_each_statement, connected
+from qstore.backends.sql import SERVER_LOCK_TIMEOUT
+from qstore.backends.sqlite.host_transaction import (
+    TAKE_WRITE_LOCK,
+    is_in_transaction,
+    take_write_lock,
+    write_in_savepoint,
+)
+from qstore.backends.sqlite.probe import on_turso
 from qstore.errors import StoreBusy
-from qstore.inspection import inspect_file
 from qstore.naming import Naming
-from qstore.postgresql.engine import commits_each_statement, connected
-from qstore.sql import SERVER_LOCK_TIMEOUT
-from qstore.sqlite.host_transaction import TAKE_WRITE_LOCK, is_in_transaction, take_write_lock, write_in_savepoint
-from qstore.sqlite.probe import on_turso
 
 T = TypeVar("T")
 

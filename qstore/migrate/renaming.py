@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from sqlalchemy import Connection, inspect, text
 
+from qstore.backends.database.inspection import find_earlier_naming, inspect_store
 from qstore.formats import FORMATS, REVISIONS, later_tables
-from qstore.inspection import find_earlier_naming, inspect_store
 from qstore.naming import NATIVE, SERVER
 
 _INDEXES_AND_SEQUENCES = text("""

@@ -13,7 +13,7 @@ from alembic.runtime.migration import MigrationContext, MigrationStep
 from alembic.script import ScriptDirectory
 from sqlalchemy import Connection, MetaData, Table
 
-from qstore.database.errors import display_name
+from qstore.backends.database.errors import display_name
 from qstore.errors import FormatError
 from qstore.formats import Revision, revisions_by_id, revisions_up_to
 from qstore.migrate.steps import Migration

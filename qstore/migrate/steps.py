@@ -20,11 +20,11 @@ from alembic import op
 from alembic.runtime.migration import MigrationContext
 from sqlalchemy import Connection, inspect
 
-from qstore.database.schema import create_missing, create_tables
+from qstore.backends.database.inspection import inspect_store
+from qstore.backends.database.schema import create_missing, create_tables
 from qstore.errors import InvalidInput
 from qstore.formats import REVISIONS, Format, later_tables, revisions_by_id
 from qstore.formats.format import DEAD_LETTERS
-from qstore.inspection import inspect_store
 from qstore.migrate.lock import atomic
 from qstore.naming import Naming
 

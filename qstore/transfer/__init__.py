@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack
 
-from qstore.database.urls import Target
+from qstore.backends.urls import Target
 from qstore.discovery import open_stores
 from qstore.naming import Naming
 from qstore.transfer.jsonl import new_file, read_file, write_file

@@ -14,8 +14,8 @@ from sqlalchemy import Connection, CursorResult, Engine, text
 from sqlalchemy.exc import DataError, IntegrityError, InterfaceError, ProgrammingError
 
 from qstore import migrate, write_session
-from qstore.database.errors import in_one_line
-from qstore.database.urls import Target
+from qstore.backends.database.errors import in_one_line
+from qstore.backends.urls import Target
 from qstore.discovery import StoreLocation, create_stores
 from qstore.discovery import display_target as redacted
 from qstore.errors import InvalidInput, short_repr

@@ -7,15 +7,15 @@ from typing import Generic, Self
 
 from pydantic import TypeAdapter
 
-from qstore.aio.binds import AsyncBind
-from qstore.aio.database import open_database
+from qstore.backends.aio.binds import AsyncBind
+from qstore.backends.aio.database import open_database
+from qstore.backends.sqlite.file import Durability
+from qstore.backends.urls import FileBackend, Target, of_store
 from qstore.clock import Clock
-from qstore.database.urls import FileBackend, Target, of_store
 from qstore.deprecated import old_keywords
 from qstore.naming import Naming
 from qstore.open_store import open_async
 from qstore.repository import AsyncRepository, Opening
-from qstore.sqlite.file import Durability
 from qstore.transport.records import Event, EventT, Lease
 from qstore.transport.repository import TransportRepository
 from qstore.validation import Seconds

@@ -7,8 +7,8 @@ from typing import Protocol
 
 from pydantic import TypeAdapter
 
-from qstore.database.transaction import Transaction
-from qstore.database.watcher import Available
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.database.watcher import Available
 from qstore.errors import StaleLease, short_repr
 from qstore.transport.records import EventT, Lease
 

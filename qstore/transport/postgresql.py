@@ -16,10 +16,10 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from qstore.database.transaction import Row, Transaction
-from qstore.database.watcher import Available
+from qstore.backends.database.transaction import Row, Transaction
+from qstore.backends.database.watcher import Available
+from qstore.backends.sql import LOCK_TIMEOUT, Statement
 from qstore.errors import StaleLease, StoreBusy
-from qstore.sql import LOCK_TIMEOUT, Statement
 from qstore.transport import postgresql_dead_letters as dead_letters
 from qstore.transport import postgresql_statements as statements
 from qstore.transport.interface import PARKED, gone_error

@@ -1,6 +1,6 @@
 """The SQL statements for dead letters, and for operators, on PostgreSQL."""
 
-from qstore.sql import LIMIT_LOCK_WAIT, SERVER_NOW, Statement
+from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_NOW, Statement
 from qstore.transport.postgresql_leases import HAS_LEASE
 
 __all__ = [

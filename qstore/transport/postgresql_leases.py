@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from struct import unpack
 
-from qstore.database.transaction import Transaction
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.postgresql.isolation import is_snapshot_isolated
+from qstore.backends.sql import LIMIT_LOCK_WAIT, Statement
 from qstore.errors import StoreBusy
-from qstore.postgresql.isolation import is_snapshot_isolated
-from qstore.sql import LIMIT_LOCK_WAIT, Statement
 from qstore.transport.interface import overtaken_error, stale_error
 from qstore.transport.records import EventT, Lease
 

@@ -11,7 +11,14 @@ expects that nearly all rows match, and for `seq = seq + 0` that few do.
 
 from functools import cache
 
-from qstore.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, NO_LIMIT, SERVER_LOCK_TIMEOUT, SERVER_NOW, Statement
+from qstore.backends.sql import (
+    COMMIT_WITHOUT_SYNC,
+    LIMIT_LOCK_WAIT,
+    NO_LIMIT,
+    SERVER_LOCK_TIMEOUT,
+    SERVER_NOW,
+    Statement,
+)
 from qstore.transport.postgresql_leases import HAS_LEASE, HAVE_LEASES, HAVE_SAME_LEASE
 
 __all__ = [

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import random
 
-from qstore.database.transaction import Transaction
-from qstore.sql import SERVER_NOW, Statement
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.sql import SERVER_NOW, Statement
 from qstore.transport.postgresql_statements import IS_FREE, LOCK_KEY
 
 __all__ = ["tidy", "tidy_sometimes"]

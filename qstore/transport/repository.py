@@ -7,17 +7,17 @@ from typing import ClassVar, Generic, Self
 
 from pydantic import BaseModel, TypeAdapter
 
-from qstore.binding import Bind
+from qstore.backends.binding import Bind
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.sqlite.file import Durability
+from qstore.backends.urls import FileBackend, Target, of_store
 from qstore.clock import Clock
-from qstore.database.transaction import Transaction
-from qstore.database.urls import FileBackend, Target, of_store
 from qstore.deprecated import old_keywords
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.naming import Naming
 from qstore.open_store import open_store
 from qstore.repository import Repository, close_with
 from qstore.serialization import dump
-from qstore.sqlite.file import Durability
 from qstore.transport import postgresql, sqlite
 from qstore.transport.interface import PARKED, TransportOperations
 from qstore.transport.records import Event, EventT, Lease

@@ -10,10 +10,10 @@ from dataclasses import replace
 
 from pydantic import TypeAdapter
 
-from qstore.database.transaction import Transaction
-from qstore.database.watcher import Available
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.database.watcher import Available
+from qstore.backends.sql import READ_SCHEMA_VERSION
 from qstore.formats import TRANSPORT
-from qstore.sql import READ_SCHEMA_VERSION
 from qstore.transport import sqlite_statements as statements
 from qstore.transport.interface import PARKED, gone_error, overtaken_error, stale_error
 from qstore.transport.records import EventT, Lease

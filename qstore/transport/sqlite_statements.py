@@ -3,9 +3,9 @@
 `messages` and `groups` are the tables of the format. `formats/group_schedule.py` describes the side table.
 """
 
+from qstore.backends.sql import SCHEMA_VERSION, Statement
 from qstore.formats import TRANSPORT
 from qstore.formats.group_schedule import DRAINED, REFRESHED, REMEMBERED, first_deliverable
-from qstore.sql import SCHEMA_VERSION, Statement
 from qstore.transport.interface import PARKED
 
 __all__ = [

@@ -11,7 +11,7 @@ from typing import Any
 
 from sqlalchemy.orm import sessionmaker
 
-from qstore.aio.binds import is_async
+from qstore.backends.aio.binds import is_async
 from qstore.errors import InvalidInput, InvalidType
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.repository import joins_transaction

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, overload
 
 from sqlalchemy.util import greenlet_spawn
 
-from qstore.aio.extra import asynchronous_extra
-from qstore.database.cancellation import wait_for
+from qstore.backends.aio.extra import asynchronous_extra
+from qstore.backends.database.cancellation import wait_for
 from qstore.errors import QstoreError
 from qstore.validation import Seconds
 from qstore.worker.outcome import exponential

@@ -10,7 +10,7 @@ from typing import Any
 
 from sqlalchemy import Connection
 
-from qstore.database.errors import ERRORS
+from qstore.backends.database.errors import ERRORS
 
 __all__ = ["Delivery"]
 

@@ -12,10 +12,10 @@ from typing import Any
 
 from sqlalchemy import Connection, event
 
-from qstore.database.errors import ERRORS, in_one_line
+from qstore.backends.database.errors import ERRORS, in_one_line
+from qstore.backends.postgresql.engine import uses_autocommit
+from qstore.backends.sqlite.host_transaction import is_in_transaction
 from qstore.errors import BackendUnsupported, InvalidInput, QstoreError, StaleLease, StaleReceipt, StoreBusy, StoreFull
-from qstore.postgresql.engine import uses_autocommit
-from qstore.sqlite.host_transaction import is_in_transaction
 from qstore.validation import seconds
 from qstore.worker.delivery import Delivery
 from qstore.worker.outcome import Reject, Retry, describe, exponential, is_conflict

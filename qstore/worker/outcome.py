@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import traceback
 
-from qstore.database.errors import ERRORS, translate
+from qstore.backends.database.errors import ERRORS, translate
 from qstore.errors import InvalidType, StoreBusy
 from qstore.validation import Seconds, seconds
 

@@ -12,7 +12,7 @@ from collections import deque
 from contextlib import suppress
 from typing import Any
 
-from qstore.database.errors import in_one_line
+from qstore.backends.database.errors import in_one_line
 from qstore.errors import BackendUnsupported, StoreBusy
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.worker.delivery import Delivery

@@ -18,7 +18,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from qstore import AsyncTransportRepository, Event, TransportRepository
-from qstore.sqlite.file import Durability
+from qstore.backends.sqlite.file import Durability
 from tests.benchmarks.cycle import PAGES, event_of
 from tests.benchmarks.lines import Line, at_least, at_most, faster, slower
 from tests.benchmarks.measuring import Contender, Scale, interleaved, turns_per_checkpoint

@@ -10,8 +10,8 @@ from pathlib import Path
 from unittest.mock import patch
 
 from qstore import NATIVE, Event, Lease, TransportRepository
-from qstore.sql import Statement
-from qstore.sqlite.file import Durability
+from qstore.backends.sql import Statement
+from qstore.backends.sqlite.file import Durability
 from qstore.transport import sqlite_statements as statements
 from tests.benchmarks.filling import filled_transport
 from tests.benchmarks.lines import Line, at_least, at_most, faster, slower

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from qstore import Event, TransportRepository
-from qstore.sqlite.file import Durability
+from qstore.backends.sqlite.file import Durability
 from tests.benchmarks.lines import Limit, Line, at_most, slower
 from tests.benchmarks.measuring import Scale, interleaved, turns_per_checkpoint
 from tests.benchmarks.raw import EVENT, RawTransport

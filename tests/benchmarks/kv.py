@@ -14,7 +14,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 
 from qstore import LocalKvRepository
-from qstore.sqlite.file import Durability
+from qstore.backends.sqlite.file import Durability
 from tests.benchmarks.filling import filled_kv
 from tests.benchmarks.lines import Line, at_most, missing, plain, slower
 from tests.benchmarks.measuring import Figures, Scale, interleaved, turns_per_checkpoint

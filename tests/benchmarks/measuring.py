@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from statistics import median
 from typing import NamedTuple
 
-from qstore.sqlite.file import CHECKPOINT, PAGE_SIZE, Durability
+from qstore.backends.sqlite.file import CHECKPOINT, PAGE_SIZE, Durability
 
 __all__ = [
     "Contender",

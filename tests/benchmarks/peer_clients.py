@@ -12,7 +12,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from qstore.sqlite.file import Durability
+from qstore.backends.sqlite.file import Durability
 from tests.benchmarks.raw import EVENT, connected
 
 __all__ = [

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository
-from qstore.sqlite.file import Durability
+from qstore.backends.sqlite.file import Durability
 from tests.benchmarks import peer_clients
 from tests.benchmarks.cycle import cycles, event_of
 from tests.benchmarks.lines import Limit, Line, at_least, faster, missing, plain

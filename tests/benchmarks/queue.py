@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from qstore import LocalQueueRepository
-from qstore.sqlite.file import Durability
+from qstore.backends.sqlite.file import Durability
 from tests.benchmarks.filling import fill_raw_queue, filled_queue
 from tests.benchmarks.lines import Line, at_most, plain, slower
 from tests.benchmarks.measuring import Contender, Scale, interleaved, short, turns_per_checkpoint

@@ -9,8 +9,8 @@ from pathlib import Path
 from unittest.mock import patch
 
 from qstore import Event, LocalKvRepository, TransportRepository
-from qstore.sqlite import file as sqlite
-from qstore.sqlite.file import Durability
+from qstore.backends.sqlite import file as sqlite
+from qstore.backends.sqlite.file import Durability
 from tests.benchmarks.cycle import GROUPS, cycles
 from tests.benchmarks.lines import Line, slower
 from tests.benchmarks.measuring import Scale, Work, interleaved

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from qstore import LocalKvRepository, LocalQueueRepository, StoreBusy, TransportRepository
-from qstore.database.urls import FileBackend
+from qstore.backends.urls import FileBackend
 from tests.benchmarks.cycle import cycles, event_of
 from tests.benchmarks.kv import KEYS
 from tests.benchmarks.lines import Line, plain, slower

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from qstore.sql import Statement
+from qstore.backends.sql import Statement
 
 __all__ = ["broken"]
 

@@ -12,7 +12,7 @@ from sqlalchemy import AsyncAdaptedQueuePool
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, create_async_engine
 
 from qstore import AsyncLocalKvRepository, AsyncLocalQueueRepository, AsyncTransportRepository
-from qstore.sqlite.group_commit import GroupCommit
+from qstore.backends.sqlite.group_commit import GroupCommit
 from tests.backends import MOUNTED, Backend, HostBackend, ManualClock
 
 KINDS = ("opened", "host", "connection", "session")

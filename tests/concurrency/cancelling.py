@@ -16,8 +16,8 @@ import anyio
 from sqlalchemy import NullPool, event
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from qstore.database import cancellation
-from qstore.sqlite.group_commit import GroupCommit
+from qstore.backends.database import cancellation
+from qstore.backends.sqlite.group_commit import GroupCommit
 from tests.write_lock import is_free
 
 GUARD = 20.0

@@ -11,9 +11,9 @@ from random import Random
 from typing import Any
 
 from qstore import Naming
-from qstore.database.transaction import StoreContext
+from qstore.backends.database.transaction import StoreContext
+from qstore.backends.sqlite.group_commit import SQLiteTransaction
 from qstore.formats import FORMATS
-from qstore.sqlite.group_commit import SQLiteTransaction
 from tests.concurrency import histories
 
 CONFLICTS = ("", "", "OR IGNORE ", "OR REPLACE ", "OR REPLACE ", "OR FAIL ", "OR ABORT ", "OR ROLLBACK ")

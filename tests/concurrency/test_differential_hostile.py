@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from qstore import NATIVE, TransportRepository
-from qstore.database.transaction import Transaction
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.sql import Statement
 from qstore.formats import FORMATS
 from qstore.localqueue import sqlite_statements as localqueue
-from qstore.sql import Statement
 from qstore.transport import sqlite_statements as transport
 from tests.concurrency import histories
 from tests.concurrency.differential import KINDS, pair

@@ -21,9 +21,9 @@ SCENARIO = """
 import sys; from pathlib import Path; from tests.concurrency import forks
 getattr(forks, sys.argv[1])(Path(sys.argv[2]), sys.argv[3])
 """
-UNPROTECTED = "import qstore.database.fork as it; it._children.watch = lambda *_: None" + SCENARIO
+UNPROTECTED = "import qstore.backends.database.fork as it; it._children.watch = lambda *_: None" + SCENARIO
 INHERITING = (
-    "import qstore.sqlite.file as it; it.StoreFile.close_idle = lambda *_: None; it.FileConnection.is_open = False"
+    "import qstore.backends.sqlite.file as it; it.StoreFile.close_idle = lambda *_: None; it.FileConnection.is_open = False"
     + SCENARIO
 )
 

@@ -10,7 +10,7 @@ from tests.integration.situations import output_of
 
 FORK_WHILE_OPENING = """
 import os, sys, threading, warnings
-import qstore, qstore.inspection, qstore.sqlite.file
+import qstore, qstore.backends.files, qstore.backends.sqlite.file
 from qstore import LocalKvRepository
 
 warnings.simplefilter("ignore", DeprecationWarning)  # about the fork of a process with threads
@@ -20,8 +20,8 @@ LocalKvRepository.open(path).close()
 def start():
     '''Start a thread that opens the file, and stops after its first read.'''
     owner, name, opening = {
-        "probe": (qstore.inspection, "inspect_store", LocalKvRepository.open),
-        "first connection": (qstore.sqlite.file.StoreFile, "_configure", qstore.open_view),
+        "probe": (qstore.backends.files, "inspect_store", LocalKvRepository.open),
+        "first connection": (qstore.backends.sqlite.file.StoreFile, "_configure", qstore.open_view),
     }[step]
     original = getattr(owner, name)
 
@@ -60,7 +60,7 @@ put_in_child()
 
 FORK_WITH_THE_LOCK_FILE = """
 import fcntl, os, sys
-from qstore.turso.file_lock import sqlite_open_lock
+from qstore.backends.sqlite.file_lock import sqlite_open_lock
 
 path = sys.argv[1]
 reading, writing = os.pipe()

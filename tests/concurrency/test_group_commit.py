@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from qstore import AsyncTransportRepository, LocalKvRepository, StaleLease, StoreBusy, TransportRepository
-from qstore.sqlite.file import FileConnection, StoreFile
+from qstore.backends.sqlite.file import FileConnection, StoreFile
 from tests.concurrency.cancelling import lock_held
 from tests.concurrency.traced_store import Store
 

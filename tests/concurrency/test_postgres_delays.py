@@ -13,9 +13,9 @@ from sqlalchemy import Engine, event, text
 from sqlalchemy.orm import Session
 
 from qstore import LocalQueueRepository, TransportRepository
-from qstore.database.transaction import StoreContext
+from qstore.backends.database.transaction import StoreContext
+from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 from qstore.localqueue.postgresql_statements import RELEASE_EXPIRED
-from qstore.postgresql.transaction import PostgreSQLTransaction
 from qstore.transport.postgresql_statements import MAKE_AVAILABLE
 from tests import postgres
 from tests.backends import MOUNTED, ManualClock

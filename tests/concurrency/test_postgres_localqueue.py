@@ -17,9 +17,9 @@ from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import AsyncLocalQueueRepository, LocalKvRepository, LocalQueueRepository, StaleReceipt
+from qstore.backends.sql import Statement
 from qstore.localkv import postgresql as kv_statements
 from qstore.localqueue import postgresql_statements as queue_statements
-from qstore.sql import Statement
 from tests import postgres
 from tests.awaiting import EventLoop
 from tests.backends import MOUNTED

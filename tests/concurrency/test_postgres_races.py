@@ -15,9 +15,9 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from qstore import StaleLease, StoreBusy, TransportRepository
-from qstore.database.errors import sqlstate
-from qstore.database.transaction import StoreContext
-from qstore.postgresql.transaction import PostgreSQLTransaction
+from qstore.backends.database.errors import sqlstate
+from qstore.backends.database.transaction import StoreContext
+from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 from qstore.transport import postgresql_statements as statements
 from qstore.transport.postgresql_tidy import tidy
 from tests import postgres

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from qstore import TransportRepository
-from qstore.sql import Statement
-from qstore.sqlite import write_lock
+from qstore.backends.sql import Statement
+from qstore.backends.sqlite import write_lock
 from qstore.transport import sqlite_statements as statements
 from tests.backends import Backend
 from tests.concurrency import ledger

@@ -269,7 +269,7 @@ def test_sqlite_waits_for_a_process_that_is_opening_the_file_with_turso(tmp_path
 def test_error_names_the_lock_file_if_an_application_has_locked_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("qstore.turso.file_lock.BUSY_TIMEOUT", 0.01)
+    monkeypatch.setattr("qstore.backends.sqlite.file_lock.BUSY_TIMEOUT", 0.01)
     path = tmp_path / "transport.sqlite"
     with open(f"{path}.lock", "wb") as lock_file:
         fcntl.flock(lock_file, fcntl.LOCK_EX)

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from qstore import LocalKvRepository
-from qstore.sqlite import write_lock
-from qstore.sqlite.write_lock import WriteLock
+from qstore.backends.sqlite import write_lock
+from qstore.backends.sqlite.write_lock import WriteLock
 from tests.concurrency.cancelling import lock_held
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from qstore import open_engine
-from qstore.sqlite.file import StoreFile
+from qstore.backends.sqlite.file import StoreFile
 from tests.concurrency.cancelling import lock_held
 from tests.made_files import made
 

@@ -13,7 +13,7 @@ from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from qstore import open_async_engine, open_engine
-from qstore.sqlite.file import StoreFile
+from qstore.backends.sqlite.file import StoreFile
 from tests import postgres, turso, write_lock
 from tests.backends import (
     CHOSEN,

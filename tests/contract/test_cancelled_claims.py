@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engin
 from sqlalchemy.util import await_only
 
 from qstore import AsyncLocalQueueRepository, AsyncTransportRepository, Event, Naming, migrate, open_async_engine
-from qstore.database.cancellation import raise_if_cancelled, run_cancellable
+from qstore.backends.database.cancellation import raise_if_cancelled, run_cancellable
 from tests import postgres
 from tests.backends import HostBackend, backend_of
 

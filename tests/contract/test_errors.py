@@ -29,7 +29,7 @@ from qstore import (
     StoreFull,
     UndecodablePayload,
 )
-from qstore.sqlite.file import StoreFile
+from qstore.backends.sqlite.file import StoreFile
 from tests.backends import Backend, ManualClock
 from tests.concurrency.processes import CONTEXT
 from tests.contract.contents import contents, unchanged

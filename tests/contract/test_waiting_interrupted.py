@@ -19,7 +19,7 @@ from sqlalchemy import URL
 from sqlalchemy.orm import Session
 
 from qstore import AsyncTransportRepository, Event, FormatError, TransportRepository
-from qstore.database.watcher import WaitingCall, Watcher
+from qstore.backends.database.watcher import WaitingCall, Watcher
 from tests import postgres
 from tests.backends import MOUNTED, Backend, HostBackend, backend_of, parameters
 from tests.contract.waiting import LONG, Queue, each_queue, waits

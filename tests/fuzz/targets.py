@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from pydantic import TypeAdapter
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, QstoreError, TransportRepository
-from qstore.database.urls import of_file, of_store
+from qstore.backends.urls import of_file, of_store
 from qstore.serialization import as_text, decode, decode_json
 from qstore.transfer import export, import_
 from tests.made_files import made

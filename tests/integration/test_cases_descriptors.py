@@ -25,7 +25,7 @@ from qstore import (
     migrate,
     open_engine,
 )
-from qstore.inspection import store_in_file
+from qstore.backends.files import store_in_file
 from tests.contract.twins import store_connection
 from tests.integration.situations import ENGINES, STORES, disposed, host_engine, new_store, output_of, plain
 

@@ -139,9 +139,9 @@ def test_a_moved_file_is_noticed_if_its_directory_has_just_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Some kernels give both changes of the directory the same time."""
-    monkeypatch.setattr("qstore.sqlite.file.CLOCK_TICK", 60)
+    monkeypatch.setattr("qstore.backends.sqlite.file.CLOCK_TICK", 60)
     now = time.time_ns()
-    monkeypatch.setattr("qstore.sqlite.file.getattr", lambda *_: now, raising=False)  # it reads the time
+    monkeypatch.setattr("qstore.backends.sqlite.file.getattr", lambda *_: now, raising=False)  # it reads the time
     path = new_store(tmp_path, "localkv")
     with disposed(open_engine(path)) as engine:
         kv = LocalKvRepository(engine)

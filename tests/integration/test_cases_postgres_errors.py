@@ -25,7 +25,7 @@ from qstore import (
     TransportRepository,
     open_engine,
 )
-from qstore.database import errors as results
+from qstore.backends.database import errors as results
 from tests import postgres
 from tests.backends import MOUNTED
 
@@ -88,7 +88,7 @@ def refuse(url: URL, state: str) -> None:
 def test_the_sqlstate_decides_which_error_is_raised(
     url: URL, driver: str, state: str, kind: type[Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("qstore.postgresql.database.RETRY_DELAYS", (0.0,) * 3)
+    monkeypatch.setattr("qstore.backends.postgresql.database.RETRY_DELAYS", (0.0,) * 3)
     refuse(url, state)
     error = outcome(url, driver, put)
     assert type(error) is kind or (kind is DBAPIError and isinstance(error, DBAPIError))

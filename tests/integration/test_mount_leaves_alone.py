@@ -14,7 +14,7 @@ from sqlalchemy.engine.interfaces import Dialect
 from sqlalchemy.orm import Mapper, Session, sessionmaker
 
 from qstore import Event, migrate, mount
-from qstore.sqlite.host_transaction import TAKE_WRITE_LOCK
+from qstore.backends.sqlite.host_transaction import TAKE_WRITE_LOCK
 from tests.integration.host_modes import (
     BINDS,
     MODES,

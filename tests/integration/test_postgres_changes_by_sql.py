@@ -10,7 +10,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from qstore import Lease, TransportRepository, migrate
-from qstore.postgresql.listener import Listener
+from qstore.backends.postgresql.listener import Listener
 from tests.backends import MOUNTED, ManualClock
 
 

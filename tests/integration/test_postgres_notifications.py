@@ -12,7 +12,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from qstore import Event, LocalKvRepository, StoreBusy, TransportRepository
-from qstore.postgresql.notifier import CHANNEL, HOLD_LOCK
+from qstore.backends.postgresql.notifier import CHANNEL, HOLD_LOCK
 from tests import postgres
 from tests.backends import MOUNTED
 

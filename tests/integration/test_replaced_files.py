@@ -42,7 +42,7 @@ def _replace_directory(data: Path) -> None:
 def test_a_copy_with_the_same_times_is_not_taken_for_the_store(
     replace: Callable[[Path], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("qstore.sqlite.file.CLOCK_TICK", 0)
+    monkeypatch.setattr("qstore.backends.sqlite.file.CLOCK_TICK", 0)
     path = new_store(tmp_path / "data", "localkv")
     with disposed(open_engine(path)) as engine:
         kv = LocalKvRepository(engine)
@@ -68,7 +68,7 @@ def _replace_target(link: Path) -> None:
 def test_a_store_behind_a_symbolic_link_is_not_written_to_after_it_was_replaced(
     replace: Callable[[Path], None], is_target_open: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("qstore.sqlite.file.CLOCK_TICK", 0)
+    monkeypatch.setattr("qstore.backends.sqlite.file.CLOCK_TICK", 0)
     target = new_store(tmp_path / "target", "localkv")
     link = tmp_path / "data" / "localkv.sqlite"
     link.parent.mkdir()
@@ -89,7 +89,7 @@ def test_emptied_file_raises_an_error(
     use: Callable[[LocalKvRepository], object], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """SQLite goes on with its write-ahead log. When the file is opened again, everything is lost."""
-    monkeypatch.setattr("qstore.sqlite.file.CHECK_INTERVAL", 0)
+    monkeypatch.setattr("qstore.backends.sqlite.file.CHECK_INTERVAL", 0)
     with LocalKvRepository.open(tmp_path) as kv:
         kv.put("a", b"1")
         os.truncate(tmp_path / "localkv.sqlite", 0)

@@ -27,7 +27,7 @@ from qstore import (
     migrate,
     open_engine,
 )
-from qstore.turso import connection as opened
+from qstore.backends.turso import connection as opened
 from tests.integration import turso_forks
 
 ROOT = Path(__file__).parents[2]

@@ -13,7 +13,7 @@ import pytest
 from sqlalchemy import Connection
 
 from qstore import LocalKvRepository
-from qstore.sqlite.probe import probe
+from qstore.backends.sqlite.probe import probe
 from tests.integration.situations import output_of
 from tests.migration.opening import host_engine
 

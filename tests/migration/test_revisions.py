@@ -20,10 +20,10 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import FormatError, InvalidInput, LocalQueueRepository, migrate, mount
+from qstore.backends.sql import Statement
 from qstore.formats import LOCALQUEUE, REVISIONS, Revision, newest, revisions_by_id
 from qstore.migrate import runner
 from qstore.migrate.steps import Migration
-from qstore.sql import Statement
 from tests.backends import MOUNTED
 from tests.migration.host_revisions import Revisions, run_script
 from tests.migration.postgres_schema import execute

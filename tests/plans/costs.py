@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import Engine
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository, open_engine
-from qstore.sqlite.file import CLOCK_TICK
+from qstore.backends.sqlite.file import CLOCK_TICK
 from tests.contract.twins import store_connection
 
 __all__ = ["COSTS", "Cost", "counted", "operations", "shown", "table", "written"]

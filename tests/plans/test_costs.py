@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from qstore import LocalKvRepository
-from qstore.database.transaction import Transaction
+from qstore.backends.database.transaction import Transaction
 from qstore.localkv import sqlite as localkv
 from tests.plans import costs
 from tests.plans.costs import Cost, Operations

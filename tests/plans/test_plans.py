@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from qstore import NATIVE, Naming
+from qstore.backends.sql import Statement
 from qstore.formats import FORMATS
 from qstore.localkv import sqlite as localkv
 from qstore.localqueue import sqlite_statements as localqueue
-from qstore.sql import Statement
 from qstore.transport import sqlite_statements as transport
 from tests.backends import MOUNTED
 from tests.concurrency.reference import ReferenceTransport

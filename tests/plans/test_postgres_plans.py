@@ -9,10 +9,10 @@ from typing import Any
 import psycopg
 import pytest
 
+from qstore.backends.sql import Statement
 from qstore.localkv import postgresql as kv
 from qstore.localqueue import postgresql_statements as queue
 from qstore.localqueue.postgresql_statements import ACK as QUEUE_ACK
-from qstore.sql import Statement
 from qstore.transport import postgresql_leases as leases
 from qstore.transport import postgresql_statements as transport
 from qstore.transport import postgresql_tidy as tidy

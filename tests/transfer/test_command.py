@@ -14,7 +14,7 @@ import pytest
 from sqlalchemy import Engine, create_engine, inspect, make_url
 
 from qstore import LocalKvRepository, Naming, migrate
-from qstore.engine import open_application
+from qstore.backends.engines import open_application
 from tests.command import lines, qstore, refused
 from tests.transfer.stores import fill, new_server, rows, shown
 

@@ -6,15 +6,15 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from qstore.database import schema
+from qstore.backends.database import schema
+from qstore.backends.postgresql.database import PostgreSQLDatabase
+from qstore.backends.sql import SERVER_NOW, Statement
+from qstore.backends.sqlite import file
+from qstore.backends.sqlite.database import SQLiteDatabase
 from qstore.localkv import postgresql as localkv_on_a_server
 from qstore.localkv import sqlite as localkv_statements
 from qstore.localqueue import postgresql_statements as localqueue_on_a_server
 from qstore.localqueue import sqlite_statements as localqueue_statements
-from qstore.postgresql.database import PostgreSQLDatabase
-from qstore.sql import SERVER_NOW, Statement
-from qstore.sqlite import file
-from qstore.sqlite.database import SQLiteDatabase
 from qstore.transport import postgresql_statements as transport_on_a_server
 from qstore.transport import sqlite as transport_on_files
 from qstore.transport import sqlite_statements as transport_statements

@@ -7,8 +7,8 @@ import signal
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from qstore.postgresql.transaction import PostgreSQLTransaction
-from qstore.sqlite.group_commit import GroupCommit
+from qstore.backends.postgresql.transaction import PostgreSQLTransaction
+from qstore.backends.sqlite.group_commit import GroupCommit
 
 __all__ = ["AFTER_A_COMMIT", "POINTS", "REVISION_POINTS", "install", "kill_at"]
 

@@ -1,0 +1,81 @@
+"""The async objects by which a caller specifies the database."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import ClauseElement, Connection, Engine
+from sqlalchemy.orm import Session
+
+from qstore.backends.aio.extra import asynchronous_extra
+from qstore.backends.binds import WRITE
+from qstore.errors import InvalidInput, InvalidType
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import (
+        AsyncConnection,
+        AsyncEngine,
+        AsyncSession,
+        async_scoped_session,
+        async_sessionmaker,
+    )
+
+    AsyncBind = AsyncEngine | async_sessionmaker[Any] | AsyncConnection | AsyncSession | async_scoped_session[Any]
+    """With an engine or sessionmaker, each operation has its own transaction. Otherwise it joins the caller's."""
+else:
+    AsyncBind = Any  # the module cannot be imported without the extra
+
+__all__ = ["AsyncBind", "is_async", "is_scoped_session", "sync_bind"]
+
+
+def is_async(bind: object) -> bool:
+    """Whether a bind is an async one of SQLAlchemy."""
+    # Importing the module is slow, and needs the extra `async`. As long as it is not imported, no such object exists.
+    asyncio_module = sys.modules.get("sqlalchemy.ext.asyncio")
+    return asyncio_module is not None and isinstance(
+        bind,
+        (
+            asyncio_module.AsyncEngine,
+            asyncio_module.AsyncConnection,
+            asyncio_module.AsyncSession,
+            asyncio_module.async_scoped_session,
+            asyncio_module.async_sessionmaker,
+        ),
+    )
+
+
+def is_scoped_session(bind: object) -> bool:
+    """Whether a bind is an `async_scoped_session`, which may have no session before the first call."""
+    asyncio_module = sys.modules.get("sqlalchemy.ext.asyncio")
+    return asyncio_module is not None and isinstance(bind, asyncio_module.async_scoped_session)
+
+
+def sync_bind(bind: AsyncBind, write: ClauseElement = WRITE) -> Engine | Connection | Session:
+    """The sync engine, connection or session inside an async one.
+
+    For a sessionmaker, this is the engine on which its sessions run the statement `write`.
+    """
+    with asynchronous_extra():
+        from sqlalchemy.ext.asyncio import (  # noqa: PLC0415  needs the extra
+            AsyncConnection,
+            AsyncEngine,
+            AsyncSession,
+            async_scoped_session,
+            async_sessionmaker,
+        )
+    if isinstance(bind, async_sessionmaker):
+        found: Engine | Connection = bind().sync_session.get_bind(clause=write)
+        return found
+    if isinstance(bind, AsyncEngine):
+        return bind.sync_engine
+    if isinstance(bind, AsyncConnection):
+        if bind.sync_connection is None:
+            raise InvalidInput("bind", "expected an AsyncConnection that has begun: await it, or use `async with`")
+        return bind.sync_connection
+    if isinstance(bind, async_scoped_session):
+        session: Session = bind().sync_session
+        return session
+    if isinstance(bind, AsyncSession):
+        return bind.sync_session
+    raise InvalidType.of("bind", bind, "a SQLAlchemy AsyncEngine, AsyncConnection or AsyncSession")

@@ -1,0 +1,291 @@
+"""Databases for the async repositories: `read` and `write` return awaitables.
+
+An async repository calls the method of the sync repository, which checks the arguments and passes the operation to its
+database. Here the operation starts, and the async method awaits its result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any, Never, TypeVar, TypeVarTuple, cast
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.orm import Session
+from sqlalchemy.util import greenlet_spawn
+from typing_extensions import override
+
+from qstore.backends.aio.binds import AsyncBind, is_scoped_session, sync_bind
+from qstore.backends.aio.waiting import take_async
+from qstore.backends.binding import Bind, Database, context_for, database_for, engine_database, join
+from qstore.backends.database.cancellation import finish_if_cancelled, run_cancellable, undo_if_cancelled
+from qstore.backends.database.database import EngineDatabase, waiting_in_transaction_error
+from qstore.backends.database.errors import ERRORS, opened_path
+from qstore.backends.database.transaction import StoreContext, Transaction
+from qstore.backends.database.watcher import Wait
+from qstore.backends.sqlite.database import SQLiteDatabase
+from qstore.backends.sqlite.engine import engine_on
+from qstore.backends.sqlite.pending_write import PendingWrite
+from qstore.clock import Clock
+from qstore.naming import Naming
+
+__all__ = [
+    "AsyncSQLiteDatabase",
+    "GreenletDatabase",
+    "async_database_for",
+    "join_async",
+    "open_database",
+    "run_sync",
+]
+
+Ts = TypeVarTuple("Ts")
+R = TypeVar("R")
+
+READ_THREADS = 4
+
+
+def open_database(bind: AsyncBind | Database, naming: Naming | None, store: str, clock: Clock | None) -> Any:
+    """The database of a new async repository. `open` passes it in place of the bind."""
+    if isinstance(bind, Database):
+        return bind
+    return async_database_for(bind, context_for(sync_bind(bind), naming, store, clock))
+
+
+def async_database_for(bind: AsyncBind, context: StoreContext) -> Any:
+    """The database that runs a store's operations for an async repository."""
+    if not is_scoped_session(bind) and isinstance(sync := sync_bind(bind, context.write_to_store), Engine):
+        if opened_path(sync) is not None:
+            return async_file_database(sync, context)
+        return GreenletDatabase(engine_database(sync, context))
+    if context.clock is not None:
+        database_for(sync_bind(bind), context)  # refuses the clock if the server has its own
+    return CallerSessionDatabase(lambda: cast(Any, sync_bind(bind)), context)
+
+
+def async_file_database(
+    engine: Engine, context: StoreContext
+) -> AsyncSQLiteDatabase | GreenletDatabase | ThreadDatabase:
+    """The same for a file that qstore opened."""
+    database = engine_database(engine, context)
+    if isinstance(database, SQLiteDatabase):
+        return AsyncSQLiteDatabase(database)
+    return GreenletDatabase(database) if engine.dialect.is_async else ThreadDatabase(database)  # with turso
+
+
+def join_async(database: Database, bind: AsyncBind) -> Database:
+    """The same store in the caller's async transaction. InvalidInput if this transaction is on another database."""
+    join(database, cast(Any, sync_bind(bind)))
+    return CallerSessionDatabase(lambda: cast(Any, sync_bind(bind)), database.context)
+
+
+class AsyncDatabase(Database):
+    """A database whose operations are awaited. It runs them on a sync database."""
+
+    def __init__(self, database: EngineDatabase) -> None:
+        self._database = database
+        self.context = database.context
+
+    @property
+    @override
+    def engine(self) -> Engine:
+        return self._database.engine
+
+    def __str__(self) -> str:
+        return str(self._database)
+
+    @property
+    @override
+    def dialect(self) -> str:
+        return self._database.dialect
+
+    @override
+    def take(
+        self,
+        wait: Wait,
+        operation: Callable[[Transaction, *Ts], R],
+        *args: *Ts,
+        undo: Callable[[Transaction, R], object],
+    ) -> R:
+        return cast(R, take_async(self._database, wait, lambda: self.write(operation, *args, undo=undo)))
+
+    @override
+    def end_waiting(self) -> None:
+        self._database.end_waiting()
+
+
+class AsyncSQLiteDatabase(AsyncDatabase):
+    """A store on a file. Writes go into the file's writer queue, and reads run in a few threads."""
+
+    _database: SQLiteDatabase
+
+    @override
+    def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        read = partial(self._database.read, operation, *args)
+        return cast(R, asyncio.get_running_loop().run_in_executor(_read_threads(), read))
+
+    @override
+    def write(
+        self,
+        operation: Callable[[Transaction, *Ts], R],
+        *args: *Ts,
+        undo: Callable[[Transaction, R], object] | None = None,
+    ) -> R:
+        return cast(R, self._write(PendingWrite(self._database.context, operation, args, undo)))
+
+    async def finish(self) -> None:
+        """Wait until the writes that were queued are finished."""
+        await self._database.writer.write_async(PendingWrite(self._database.context, lambda _: None, (), None))
+
+    async def _write(self, write: PendingWrite) -> Any:
+        writer = self._database.writer
+        try:
+            await writer.write_async(write)
+        except BaseException:
+            writer.abandon(write)
+            raise
+        try:
+            if isinstance(write.error, ERRORS):
+                await asyncio.to_thread(self._database.raise_translated, write.error)
+            if write.error is not None:
+                raise write.error
+            return write.result
+        finally:
+            write.error = None  # as in `SQLiteDatabase.write`
+
+
+class ThreadDatabase(AsyncDatabase):
+    """A store on a file that is open with turso: each operation runs in a thread."""
+
+    async def finish(self) -> None:
+        """Do nothing: turso closes the file when its last user has ended."""
+
+    @override
+    def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        return cast(R, asyncio.to_thread(partial(self._database.read, operation, *args)))
+
+    @override
+    def write(
+        self,
+        operation: Callable[[Transaction, *Ts], R],
+        *args: *Ts,
+        undo: Callable[[Transaction, R], object] | None = None,
+    ) -> R:
+        return cast(R, asyncio.to_thread(partial(self._database.write, operation, *args, undo=undo)))
+
+
+class GreenletDatabase(AsyncDatabase):
+    """A store on an engine with an async driver. SQLAlchemy awaits the driver."""
+
+    def __init__(self, database: EngineDatabase) -> None:
+        super().__init__(database)
+        self._commits_each = database.dialect == "postgresql"
+        self._running: set[asyncio.Future[Any]] = set()
+
+    async def finish(self) -> None:
+        """Wait until cancelled calls have given back the messages that they took."""
+        if self._running:
+            await asyncio.wait(self._running)
+
+    @override
+    def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        return cast(R, _run(self._database, self._database.read, operation, args))
+
+    @override
+    def write(
+        self,
+        operation: Callable[[Transaction, *Ts], R],
+        *args: *Ts,
+        undo: Callable[[Transaction, R], object] | None = None,
+    ) -> R:
+        if undo is None:
+            return cast(R, _run(self._database, self._database.write, operation, args))
+
+        def give_back(result: R) -> Coroutine[Any, Any, object]:
+            return greenlet_spawn(self._database.write, cast(Any, undo), result)
+
+        write = self._database.write
+        running = run_cancellable(
+            write, operation, *args, commits_each=self._commits_each, undo=give_back, tasks=self._running
+        )
+        return cast(R, running)
+
+
+class CallerSessionDatabase(Database):
+    """A store in the caller's async transaction. Several asyncio tasks may use it: their calls wait for each other."""
+
+    is_callers = True
+    can_change_dialect = True
+
+    def __init__(self, bind: Callable[[], Connection | Session], context: StoreContext) -> None:
+        self._bind = bind
+        self.context = context
+
+    def __str__(self) -> str:
+        return "the caller's transaction"
+
+    @property
+    @override
+    def engine(self) -> Engine:
+        return database_for(self._bind(), self.context).engine
+
+    @property
+    @override
+    def dialect(self) -> str:
+        return self.engine.dialect.name
+
+    @override
+    def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        return cast(R, self._run("read", operation, args))
+
+    @override
+    def write(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: Any = None) -> R:
+        run = partial(self._run, "write")
+        return cast(R, run(operation, args) if undo is None else undo_if_cancelled(run, operation, args, undo))
+
+    @override
+    def take(self, wait: Wait, operation: Callable[..., R], *args: object, undo: object) -> Never:
+        raise waiting_in_transaction_error(wait)
+
+    async def _run(self, method: str, operation: Callable[..., R], args: tuple[Any, ...]) -> R:
+        bind = self._bind()
+        database = database_for(bind, self.context)
+        async with _locks.setdefault(bind, asyncio.Lock()):
+            return await _run(database, getattr(database, method), operation, args)
+
+
+_locks: WeakKeyDictionary[object, asyncio.Lock] = WeakKeyDictionary()
+
+
+async def _run(database: Database, method: Callable[..., R], operation: Callable[..., R], args: tuple[Any, ...]) -> R:
+    if database.dialect == "sqlite":
+        return await run_cancellable(method, operation, *args)
+    return await greenlet_spawn(method, operation, *args)  # a cancelled statement is cancelled at the server
+
+
+async def run_sync(bind: AsyncBind | Engine, function: Callable[[Bind], R]) -> R:
+    """Run a longer sync function, such as a migration, in a thread or through the async driver."""
+    sync = bind if isinstance(bind, Engine) else sync_bind(bind)
+    if isinstance(sync, Engine) and (file := sync.get_execution_options().get("qstore_file")) is not None:
+        sync = engine_on(file)
+        try:
+            return await finish_if_cancelled(asyncio.to_thread(function, sync))
+        finally:
+            sync.dispose()
+    if sync is bind:
+        return await finish_if_cancelled(asyncio.to_thread(function, sync))
+    return await finish_if_cancelled(greenlet_spawn(function, sync))
+
+
+_executors: dict[int, ThreadPoolExecutor] = {}
+
+
+def _read_threads() -> ThreadPoolExecutor:
+    """The threads of this process that read. A forked child needs its own."""
+    process = os.getpid()
+    return _executors.get(process) or _executors.setdefault(
+        process, ThreadPoolExecutor(READ_THREADS, thread_name_prefix="qstore-read")
+    )

@@ -1,0 +1,263 @@
+"""Choose how a store's operations run, from what the caller passes: an Engine, a Connection or a Session."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Never, TypeVar, TypeVarTuple
+from urllib.parse import urlencode
+
+from sqlalchemy import Connection, Engine, TwoPhaseTransaction
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.pool import SingletonThreadPool, StaticPool
+from typing_extensions import override
+
+from qstore.backends.binds import Bind, CallerTransaction, same_database, without_sessionmaker
+from qstore.backends.database.database import (
+    ClosedDatabase,
+    Database,
+    EngineDatabase,
+    missing_revision_error,
+    missing_tables_error,
+    waiting_in_transaction_error,
+)
+from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.database.errors import ERRORS, display_name, opened_path, translate
+from qstore.backends.database.transaction import ConnectionTransaction, StoreContext, Transaction
+from qstore.backends.database.watcher import Wait
+from qstore.backends.postgresql.database import PostgreSQLDatabase
+from qstore.backends.postgresql.engine import commits_each_statement
+from qstore.backends.postgresql.notifier import notify_listeners
+from qstore.backends.postgresql.opened_database import OpenedPostgreSQLDatabase
+from qstore.backends.postgresql.transaction import PostgreSQLTransaction, server_error
+from qstore.backends.sqlite.database import SQLiteDatabase
+from qstore.backends.sqlite.host_engine import HostEngineDatabase
+from qstore.backends.sqlite.host_transaction import begin_if_needed, is_in_transaction, write_in_savepoint
+from qstore.backends.sqlite.probe import TURSO, check_version, on_turso
+from qstore.clock import Clock
+from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
+from qstore.naming import Naming, default_naming
+
+__all__ = [
+    "Bind",
+    "ClosedDatabase",
+    "Database",
+    "check_back_end",
+    "context_for",
+    "database_for",
+    "engine_database",
+    "in_memory",
+    "join",
+]
+
+Ts = TypeVarTuple("Ts")
+R = TypeVar("R")
+
+
+def context_for(bind: Bind, naming: Naming | None, store: str, clock: Clock | None) -> StoreContext:
+    """Return the context of a store. Without a naming, the tables have the names that `open` gives them."""
+    if naming is None:
+        bind = without_sessionmaker(bind)
+        bound = bind.get_bind() if isinstance(bind, (Session, scoped_session)) else bind
+        naming = default_naming(bound.dialect.name if isinstance(bound, (Engine, Connection)) else "sqlite")
+    return StoreContext(naming, store, clock)
+
+
+def database_for(bind: Bind, context: StoreContext) -> Database:
+    """The database that runs a store's operations."""
+    if isinstance(bind, sessionmaker):
+        bind = without_sessionmaker(bind, context.write_to_store)
+    if isinstance(bind, Engine):
+        return engine_database(bind, context)
+    if isinstance(bind, (Session, Connection, scoped_session)):
+        database = CallerTransactionDatabase(bind, context)
+        if context.clock is not None:  # otherwise, a scoped_session needs no database before the first call
+            _check_clock(context, database.dialect)
+        return database
+    raise InvalidType.of("bind", bind, "a SQLAlchemy Engine, Connection or Session (for an async one: the Async class)")
+
+
+def _check_clock(context: StoreContext, dialect: str) -> None:
+    if context.clock is not None and dialect == "postgresql":
+        raise InvalidInput("clock", "expected none on PostgreSQL, where all clients use the clock of the server")
+
+
+def engine_database(engine: Engine, context: StoreContext) -> EngineDatabase:
+    """The database that runs a store's operations, each in its own transaction."""
+    context = context.on(engine)
+    check_back_end(engine, context.names.naming)
+    _check_clock(context, engine.name)
+    if isinstance(engine.pool, (StaticPool, SingletonThreadPool)) or in_memory(engine):
+        where = "a database in memory" if engine.name == "sqlite" else "one connection for all transactions"
+        raise InvalidInput(
+            "bind",
+            f"expected an engine that gives each transaction a connection of its own, found one with {where}"
+            f" ({type(engine.pool).__name__}). Bind to a Session or a Connection of it, or use a file",
+        )
+    if engine.name == "postgresql":
+        is_opened = engine.get_execution_options().get("qstore_opened", False)
+        return (OpenedPostgreSQLDatabase if is_opened else PostgreSQLDatabase)(engine, context)
+    is_opened = opened_path(engine) is not None and not on_turso(engine.url)
+    return (SQLiteDatabase if is_opened else HostEngineDatabase)(engine, context)
+
+
+def join(database: Database, bind: CallerTransaction) -> Database:
+    """The same store in the caller's transaction. InvalidInput if this transaction is on another database."""
+    if not isinstance(bind, (Session, Connection, scoped_session)):
+        raise InvalidType.of("session_or_connection", bind, "a SQLAlchemy Session or Connection")
+    engine = database.engine
+    joined = CallerTransactionDatabase(bind, database.context)
+    if not same_database(joined.engine, engine):
+        raise InvalidInput(
+            "session_or_connection",
+            f"expected a transaction on {display_name(engine)}, where this store is, found one on"
+            f" {display_name(joined.engine)}. For the store in that database, use stores.{database.context.names.store}"
+            "(session)",
+        )
+    return joined
+
+
+def check_back_end(engine: Engine, naming: Naming) -> None:
+    """Refuse a back end that cannot do what the stores need."""
+    if has_one_writer(engine.dialect):
+        check_version(lambda: display_name(engine))
+        if engine.dialect.driver in ("turso", "aioturso", "turso_sync"):
+            raise BackendUnsupported(
+                "expected qstore's own dialect on turso, found pyturso's, with which processes lose others' writes:"
+                f" create_engine('{TURSO}:///…'), or qstore.open_engine('sqlite+turso:///…')"
+            )
+        if naming.schema is not None:
+            raise BackendUnsupported(
+                f"expected no schema on {engine.name}, where it is another file and a transaction over two files is not"
+                f" kept whole, found schema={naming.schema!r}"
+            )
+
+
+def in_memory(engine: Engine) -> bool:
+    """Whether each connection of the engine has a SQLite database of its own, in memory."""
+    name = f"{engine.url.database or ''}?{urlencode(engine.url.query)}"
+    private = name.startswith(("?", ":memory:")) or ":memory:" in name or "mode=memory" in name
+    return engine.name == "sqlite" and private and "cache=shared" not in name
+
+
+class CallerTransactionDatabase(Database):
+    """Joins the caller's transaction, and never begins, commits, rolls back or closes it."""
+
+    is_callers = True
+
+    def __init__(self, bind: Connection | Session | scoped_session[Session], context: StoreContext) -> None:
+        self._bind = bind
+        self.context = context
+        self.can_change_dialect = isinstance(bind, scoped_session)
+
+    def __str__(self) -> str:
+        return "the caller's transaction"
+
+    @property
+    @override
+    def engine(self) -> Engine:
+        bind = self._bind
+        return (bind if isinstance(bind, Connection) else bind.get_bind(clause=self.context.write_to_store)).engine
+
+    @property
+    @override
+    def dialect(self) -> str:
+        bind = self._bind
+        return (
+            bind if isinstance(bind, Connection) else bind.get_bind(clause=self.context.write_to_store)
+        ).dialect.name
+
+    @override
+    def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        connection, context = self._connection()
+        if connection.dialect.name == "postgresql":
+            return self._run_on_server(connection, context, operation, args)
+        try:
+            begin_if_needed(connection)
+            return operation(ConnectionTransaction(connection, context, is_own=False), *args)
+        except ERRORS as error:
+            self._raise(error, connection)
+
+    @override
+    def write(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: object = None) -> R:
+        connection, context = self._connection()
+        if connection.dialect.name == "postgresql":
+            # An operation with `undo` takes messages. All others can make some available.
+            notifies = undo is None and self.context.names.store != "localkv"
+            return self._run_on_server(connection, context, operation, args, notifies=notifies)
+        try:
+            with write_in_savepoint(connection):
+                return operation(ConnectionTransaction(connection, context, is_own=False), *args)
+        except ERRORS as error:
+            self._raise(error, connection)
+
+    @override
+    def take(self, wait: Wait, operation: Callable[..., R], *args: object, undo: object) -> Never:
+        raise waiting_in_transaction_error(wait)
+
+    def _run_on_server(
+        self,
+        connection: Connection,
+        context: StoreContext,
+        operation: Callable[[Transaction, *Ts], R],
+        args: tuple[*Ts],
+        *,
+        notifies: bool = False,
+    ) -> R:
+        """Run an operation without a savepoint, which would take two more round trips.
+
+        So after an SQL error, the caller has to roll back. Refusals such as StaleLease are not SQL errors.
+        """
+        is_autocommit = commits_each_statement(connection)
+        try:
+            transaction = PostgreSQLTransaction(connection, context, is_own=is_autocommit, is_callers_connection=True)
+            result = operation(transaction, *args)
+            if notifies and not isinstance(connection.get_transaction(), TwoPhaseTransaction):  # it allows no NOTIFY
+                notify_listeners(connection.engine, connection.exec_driver_sql, commits=is_autocommit)
+            return result
+        except ERRORS as error:
+            target = display_name(connection.engine)
+            translated = (
+                translate(error, target)
+                or missing_revision_error(error, context, connection.engine)
+                or server_error(error, context, target, is_rolled_back=not is_autocommit)
+            )
+            if translated is None:
+                raise
+            raise translated from error
+
+    def _connection(self) -> tuple[Connection, StoreContext]:
+        """The caller's connection, in a transaction, and the context of the store on it."""
+        bind = self._bind
+        try:
+            connection = (
+                bind
+                if isinstance(bind, Connection)
+                else bind.connection(bind_arguments={"clause": self.context.write_to_store})
+            )
+            context = self.context
+            if "schema_translate_map" in connection.get_execution_options():  # usually saves two calls
+                context = context.on(connection)
+            if connection.dialect is not context.checked_dialect:
+                check_back_end(connection.engine, context.names.naming)
+                context.checked_dialect = connection.dialect
+            if not connection.in_transaction():
+                connection.begin()  # as SQLAlchemy does before the first statement
+        except ERRORS as error:
+            if (translated := translate(error, "the caller's database")) is None:
+                raise
+            raise translated from error
+        return connection, context
+
+    def _raise(self, error: Exception, connection: Connection) -> Never:
+        translated = translate(error, display_name(connection.engine))
+        if translated is None:
+            with suppress(*ERRORS):
+                translated = missing_revision_error(error, self.context, connection.engine) or missing_tables_error(
+                    connection, self.context.on(connection)
+                )
+        elif has_one_writer(connection.dialect) and not is_in_transaction(connection):
+            translated.add_note("SQLite has rolled back your whole transaction, with everything that was done in it.")
+        if translated is None:
+            raise error
+        raise translated from error

@@ -1,0 +1,253 @@
+"""The interface that runs the operations of a store on any database."""
+
+from __future__ import annotations
+
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from threading import Lock
+from typing import Never, TypeVar, TypeVarTuple
+
+from sqlalchemy import Connection, Engine
+from typing_extensions import override
+
+from qstore.backends.database.errors import (
+    ERRORS,
+    display_name,
+    in_one_line,
+    is_commit_outcome_unknown,
+    is_read_only,
+    opened_path,
+    sqlstate,
+    translate,
+)
+from qstore.backends.database.inspection import find_other_names, inspect_store
+from qstore.backends.database.transaction import StoreContext, Transaction
+from qstore.backends.database.watcher import Wait, WaitingCall, Watcher, release
+from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, StoreBusy
+from qstore.formats import FORMATS, REVISIONS
+
+UNDEFINED_TABLE = "42P01"
+
+Ts = TypeVarTuple("Ts")
+R = TypeVar("R")
+
+
+class Database(ABC):
+    """Runs the operations of one store. Each operation takes effect completely or not at all."""
+
+    context: StoreContext
+    _is_closed = False
+
+    is_callers = False
+    """Whether the operations run in the transactions of the caller's session or connection."""
+
+    can_change_dialect = False
+    """Whether each call can be on another database, as with a `scoped_session` of Flask-SQLAlchemy."""
+
+    @property
+    @abstractmethod
+    def engine(self) -> Engine:
+        """The engine of the database."""
+
+    @property
+    @abstractmethod
+    def dialect(self) -> str:
+        """`sqlite` or `postgresql`: the name of the module with the store's operations."""
+
+    @abstractmethod
+    def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        """Run an operation that only reads. It never takes SQLite's write lock."""
+
+    @abstractmethod
+    def write(
+        self,
+        operation: Callable[[Transaction, *Ts], R],
+        *args: *Ts,
+        undo: Callable[[Transaction, R], object] | None = None,
+    ) -> R:
+        """Run an operation that writes. On SQLite, take the write lock first.
+
+        `undo`: called if the operation was committed, but the caller was cancelled and cannot receive its result. It
+        can return a claimed message to the queue.
+        """
+
+    @abstractmethod
+    def take(
+        self,
+        wait: Wait,
+        operation: Callable[[Transaction, *Ts], R],
+        *args: *Ts,
+        undo: Callable[[Transaction, R], object],
+    ) -> R:
+        """Run an operation that takes messages. If there are none, wait for them."""
+
+    def end_waiting(self) -> None:
+        """Let the calls that wait for messages return without one. The repository was closed."""
+        self._is_closed = True
+
+
+class ClosedDatabase(Database):
+    """The database of a closed repository."""
+
+    dialect = "sqlite"
+
+    def __init__(self, repository: str) -> None:
+        self._repository = repository
+
+    def __str__(self) -> str:
+        return "closed"
+
+    @override
+    def read(self, operation: Callable[..., R], *args: object, **_: object) -> Never:
+        raise QstoreError(f"this {self._repository} is closed. Open a new one")
+
+    write = read
+
+    @override
+    def take(self, wait: Wait, operation: Callable[..., R], *args: object, undo: object) -> Never:
+        self.read(operation, wait, *args, undo)
+
+    @property
+    @override
+    def engine(self) -> Engine:
+        return self.read(lambda _: None)
+
+
+class EngineDatabase(Database):
+    """A store on a SQLAlchemy engine. Each operation has its own transaction."""
+
+    def __init__(self, engine: Engine, context: StoreContext) -> None:
+        self._engine = engine
+        self.context = context
+        self._has_waited = False
+
+    def __str__(self) -> str:
+        return display_name(self._engine)
+
+    @property
+    @override
+    def engine(self) -> Engine:
+        return self._engine
+
+    @property
+    @abstractmethod
+    def watcher(self) -> Watcher:
+        """Wakes the calls that wait for messages in this database."""
+
+    @override
+    def take(
+        self,
+        wait: Wait,
+        operation: Callable[[Transaction, *Ts], R],
+        *args: *Ts,
+        undo: Callable[[Transaction, R], object],
+    ) -> R:
+        # After an operation has taken a message, no other function may be called here. If a signal handler interrupted
+        # it with an exception, the message would be lost until its lease expires.
+        if result := self.write(operation, *args, undo=undo):
+            return result
+        woken = Lock()
+        woken.acquire()
+        call = self.waiting_call(wait, partial(release, woken))
+        try:
+            while True:
+                self.watcher.add(call)
+                if not woken.acquire(timeout=call.seconds_left()) or self._is_closed:
+                    return result
+                try:
+                    if result := self.write(operation, *args, undo=undo):
+                        return result
+                except StoreBusy:
+                    continue  # for example, the server is restarting
+        finally:
+            call.is_finished = True
+
+    def waiting_call(self, wait: Wait, notify: Callable[[], object]) -> WaitingCall:
+        """Return a call that waits for messages."""
+        self._has_waited = True
+        return WaitingCall(wait, self.context, lambda: self._is_closed, notify)
+
+    @override
+    def end_waiting(self) -> None:
+        super().end_waiting()
+        if self._has_waited:
+            self.watcher.end_calls()
+
+    def undo_interrupted(self, undo: Callable[[Transaction, R], object] | None, result: R) -> None:
+        """Return the messages that an operation has taken, if a signal handler raises an exception after the commit."""
+        if undo is not None and result:
+            with suppress(QstoreError, *ERRORS):
+                self.write(undo, result)
+
+    def _connect(self) -> Connection:
+        """Open a connection, to find out the cause of an error."""
+        return self._engine.connect()
+
+    def raise_translated(self, error: Exception) -> Never:
+        """Raise the qstore error for a database error. An unknown error is raised unchanged."""
+        engine = self._engine
+        translated = translate(error, display_name(engine)) or missing_revision_error(error, self.context, engine)
+        if translated is None and not is_commit_outcome_unknown(error):  # a qstore error means that nothing was changed
+            with suppress(QstoreError, *ERRORS), self._connect() as connection:
+                translated = missing_tables_error(connection, self.context)
+        if translated is None:
+            raise error
+        can_reconnect = engine.name == "postgresql" or (opened_path(engine) and not is_read_only(engine))
+        if isinstance(translated, BackendUnsupported) and can_reconnect:
+            # A connection stays read-only if the file or the server was read-only when it was opened, for example
+            # because the name of the server led to a replica during a failover. The next call opens another one.
+            engine.dispose()
+        raise translated from error
+
+
+def waiting_in_transaction_error(wait: Wait) -> InvalidInput:
+    """Return the error for a call that would wait for messages in the caller's transaction."""
+    return InvalidInput(
+        "wait",
+        f"expected 0 in your own transaction, found {wait.seconds:g} seconds. Your transaction would stay open while"
+        " the call waits, and could block other transactions. Use a repository on the engine",
+    )
+
+
+def missing_revision_error(error: Exception, context: StoreContext, engine: Engine) -> FormatError | None:
+    """Return an error if a statement has failed because the table of a later revision is missing."""
+    names, message = context.names, in_one_line(error)
+    if "no such table" not in message and sqlstate(error) != UNDEFINED_TABLE:
+        return None
+    for revision in REVISIONS[names.store]:
+        if any(re.search(rf"\b{names.naming.name(names.store, table.name)}\b", message) for table in revision.tables):
+            return FormatError(
+                f"this call needs the revision {revision.id}. If your application's revisions have created the store,"
+                " run `alembic revision --autogenerate` and `alembic upgrade head`. Otherwise, run"
+                " `qstore migrate upgrade PLACE`, or call qstore.migrate.upgrade()",
+                found=message,
+                supported=revision.id,
+                target=display_name(engine),
+            )
+    return None
+
+
+def missing_tables_error(connection: Connection, context: StoreContext) -> QstoreError | None:
+    """Return an error if a statement failed because the database lacks a feature, or tables of the store."""
+    names = context.names
+    try:
+        state = inspect_store(connection, names.naming, names.store)
+    except (BackendUnsupported, FormatError) as error:
+        return error
+    if state.is_complete:
+        return None
+    absent = state.missing or state.missing_extras
+    found = f"no {', no '.join(sorted(absent))}" if absent else ", ".join(sorted(state.leftovers))
+    if others := find_other_names(connection, names):
+        found += f"; but the tables {', '.join(others)}"
+    return FormatError(
+        f"tables, indexes or triggers of the {names.store} are missing. Run your migrations. If they are up to date,"
+        " call qstore.migrate.upgrade() with the same naming. If the tables have other names, pass"
+        " naming=Naming(prefix), or use the object that mount() returned",
+        found=found,
+        supported=FORMATS[names.store].marker,
+        target=display_name(connection.engine),
+    )

@@ -1,0 +1,88 @@
+"""Wakes calls that wait for messages in a database of the application's engine."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, ClassVar
+from weakref import WeakKeyDictionary, ref
+
+from sqlalchemy import Connection, Engine, create_engine
+from sqlalchemy.util import greenlet_spawn
+from typing_extensions import override
+
+from qstore.backends.database.transaction import ConnectionTransaction, StoreContext
+from qstore.backends.database.watcher import Available, CountAvailable, WaitingCalls, Watcher
+
+__all__ = ["EngineWatcher"]
+
+
+class EngineWatcher(Watcher):
+    """Polls the store, on a connection that it opens as the engine does, but outside of its pool."""
+
+    slow_poll = 0.01
+    linger = 0.1
+    transaction: ClassVar[type[ConnectionTransaction]] = ConnectionTransaction
+    _of_engines: ClassVar[WeakKeyDictionary[Engine, EngineWatcher]] = WeakKeyDictionary()
+
+    def __init__(self, engine: Engine) -> None:
+        super().__init__()
+        self._is_async = engine.dialect.is_async
+        self._engine = ref(engine)  # otherwise, the engine and its connections would never be collected
+
+    @classmethod
+    def of(cls, engine: Engine) -> EngineWatcher:
+        """Return the watcher of an engine. All its stores share it."""
+        return cls._of_engines.get(engine) or cls._of_engines.setdefault(engine, cls(engine))
+
+    @override
+    @contextmanager
+    def connect(self) -> Iterator[None]:
+        own = _similar_engine(self._engine())
+        try:
+            with own.connect() as self._connection:
+                try:
+                    yield
+                except Exception:
+                    self._connection.invalidate()  # it may be lost, so the pool must not reset it
+                    raise
+                finally:
+                    del self._connection
+        finally:
+            own.dispose()
+
+    @override
+    def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
+        with self._connection.begin():
+            return operation(self.transaction(self._connection, context, is_own=True), *args)
+
+    @override
+    def wait_for_change(self, timeout: float) -> None:
+        self._change.acquire(timeout=timeout)
+
+    @override
+    def watch(self, calls: WaitingCalls) -> bool:
+        if not self._is_async:
+            return super().watch(calls)
+        with asyncio.Runner() as runner:
+            return self.watch_in(runner, calls)
+
+    def watch_in(self, runner: asyncio.Runner, calls: WaitingCalls) -> bool:
+        """Run `watch` in an event loop that only this thread uses, if the engine has an async driver."""
+        watch = super().watch
+        return runner.run(greenlet_spawn(watch, calls)) if self._is_async else watch(calls)
+
+    _connection: Connection
+
+
+def _similar_engine(engine: Engine | None) -> Engine:
+    """Return an engine that opens connections in the same way, with the same event listeners, in a pool of its own."""
+    if engine is None:
+        raise ReferenceError("the engine was dropped, so no call waits any more")
+    arguments: dict[str, Any] = {"pool": engine.pool.recreate(), "isolation_level": "AUTOCOMMIT"}
+    if not engine.dialect.is_async:
+        return create_engine(engine.url, **arguments)
+    from sqlalchemy.ext.asyncio import create_async_engine  # noqa: PLC0415  needs the extra
+
+    return create_async_engine(engine.url, **arguments).sync_engine

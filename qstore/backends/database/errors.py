@@ -1,0 +1,283 @@
+"""Translates errors of drivers and of SQLAlchemy to qstore errors, by SQLite's result codes and by SQLSTATE."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from sqlalchemy import URL, Engine
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from sqlalchemy.exc import TimeoutError as PoolTimeout
+
+from qstore.backends.sql import LOCK_TIMEOUT
+from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, StoreBusy, StoreFull
+
+__all__ = [
+    "BUSY_TIMEOUT",
+    "ERRORS",
+    "SNAPSHOT_LOST",
+    "display_name",
+    "file_replaced_error",
+    "in_one_line",
+    "is_busy",
+    "is_commit_outcome_unknown",
+    "is_conflict_error",
+    "is_read_only",
+    "lock_timeout_error",
+    "nested_write_error",
+    "opened_path",
+    "primary_code",
+    "sqlstate",
+    "translate",
+    "translating_errors",
+    "translating_probe_errors",
+    "unreadable_file_error",
+    "without_passwords",
+]
+
+BUSY_TIMEOUT = LOCK_TIMEOUT
+"""Seconds that a writer waits for the write lock."""
+
+SNAPSHOT_LOST = (
+    "{target}: another connection has written since this transaction first read, so this transaction can no longer"
+    " write. Nothing was changed: roll back and repeat the whole transaction. To avoid this error, take the write lock"
+    " before you read (qstore.write_session or BEGIN IMMEDIATE) ({name})"
+)
+
+DISK_FULL_CODES = (
+    sqlite3.SQLITE_FULL,
+    sqlite3.SQLITE_IOERR_WRITE,
+    sqlite3.SQLITE_IOERR_SHMSIZE,
+    sqlite3.SQLITE_IOERR_TRUNCATE,
+)
+"""The result codes if a disk is full, or a limit of the file size is reached."""
+
+CONFLICTS = ("40001", "40P01")
+"""The SQLSTATEs of a serialization failure and a deadlock."""
+
+ERRORS = (sqlite3.Error, SQLAlchemyError)
+"""The errors that a statement, a transaction or the connection pool can raise."""
+
+
+@contextmanager
+def translating_errors(target: str) -> Iterator[None]:
+    """Translate the database errors that are raised inside. Unknown errors are raised unchanged."""
+    try:
+        yield
+    except ERRORS as error:
+        if (known := translate(error, target)) is None:
+            raise
+        raise known from error
+
+
+def translate(error: BaseException, target: str) -> QstoreError | None:
+    """Return the qstore error for an error of a driver or of SQLAlchemy. None if qstore does not know the error."""
+    if isinstance(error, DBAPIError):
+        return None if error.orig is None else translate(error.orig, target)
+    if isinstance(error, PoolTimeout):
+        return StoreBusy(f"{target}: the connection pool timed out. Nothing was changed: repeat the call. {error}")
+    if isinstance(error, sqlite3.Error):
+        return _translate_sqlite(error, target)
+    return _translate_postgresql(error, target)
+
+
+def severity(error: BaseException) -> str | None:
+    """Return the severity that PostgreSQL reports for an error, in English, such as ERROR or PANIC."""
+    for raised in (error, error.__cause__):  # with asyncpg, SQLAlchemy wraps the driver's error
+        if (found := getattr(raised, "severity_en", None) or getattr(raised, "diag", None)) is not None:
+            return str(getattr(found, "severity_nonlocalized", found))
+    return None
+
+
+def sqlstate(error: BaseException) -> str | None:
+    """Return the SQLSTATE of an error, or None if it has none."""
+    orig = error.orig if isinstance(error, DBAPIError) else error
+    found: str | None = getattr(orig, "sqlstate", None) or getattr(orig, "pgcode", None)  # psycopg2: pgcode
+    return found
+
+
+def is_conflict_error(error: BaseException) -> bool:
+    """Whether PostgreSQL reported a deadlock or a serialization failure. The transaction can then be repeated."""
+    return sqlstate(error) in CONFLICTS
+
+
+def _translate_postgresql(error: BaseException, target: str) -> QstoreError | None:
+    match state := sqlstate(error):
+        case "40001" | "40P01" | "55P03":
+            return StoreBusy(
+                f"{target}: conflict with another transaction. Nothing was changed: repeat the call. If it is part of"
+                f" your own transaction, roll back and repeat the whole transaction (SQLSTATE {state})"
+            )
+        case "53300":
+            return StoreBusy(
+                f"{target}: the server has reached its limit of connections. Nothing was changed: repeat the call later"
+                f" (SQLSTATE {state})"
+            )
+        # If the disk is full while the server writes its log, it panics. Then the transaction may be committed or not.
+        case "53100" if severity(error) != "PANIC":
+            return StoreFull(f"{target}: the server's disk is full. Nothing was written: free disk space and retry")
+        case "53200":
+            return StoreFull(
+                f"{target}: the server has no memory left for this call. Nothing was written. Each group that you"
+                " publish to needs a lock: publish fewer messages at once, or increase max_locks_per_transaction"
+                " (SQLSTATE 53200)"
+            )
+        case "25006":
+            return BackendUnsupported(f"{target}: expected a writable database, found a read-only one ({state})")
+        case _:
+            return None
+
+
+def _translate_sqlite(error: sqlite3.Error, target: str) -> QstoreError | None:
+    code = getattr(error, "sqlite_errorcode", None)
+    name = getattr(error, "sqlite_errorname", "")
+    match primary_code(error):
+        case None:
+            return None
+        case sqlite3.SQLITE_BUSY if code == sqlite3.SQLITE_BUSY_SNAPSHOT:
+            return StoreBusy(SNAPSHOT_LOST.format(target=target, name=name))
+        case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_LOCKED:
+            return lock_timeout_error(target, name)
+        # If the write-ahead log or its index cannot grow, SQLite reports an I/O error and not SQLITE_FULL.
+        case sqlite3.SQLITE_FULL | sqlite3.SQLITE_IOERR if code in DISK_FULL_CODES:
+            return StoreFull(
+                f"{target}: the disk is full, or the file has reached a size limit. Nothing was written: free some"
+                f" space and repeat the call ({name})"
+            )
+        case sqlite3.SQLITE_NOTADB | sqlite3.SQLITE_CORRUPT:
+            return unreadable_file_error(f"{error} ({name})", target)
+        case sqlite3.SQLITE_READONLY if code == sqlite3.SQLITE_READONLY_DBMOVED:
+            return file_replaced_error(target)
+        case sqlite3.SQLITE_READONLY if code == sqlite3.SQLITE_READONLY:
+            return BackendUnsupported(f"{target}: expected a writable store, found a read-only one ({name})")
+        case sqlite3.SQLITE_TOOBIG:
+            return InvalidInput(
+                "payload", f"larger than SQLite's limit for a value or row in {target}. Nothing was written ({name})"
+            )
+        case sqlite3.SQLITE_CANTOPEN | sqlite3.SQLITE_READONLY:
+            return FormatError(
+                "the file cannot be opened. The file must be readable, and its directory must exist and be writable"
+                " for the -wal and -shm files beside it",
+                found=f"{error} ({name})",
+                supported="a file in a writable directory on a local disk; to read it, open_view(path, immutable=True)",
+                target=target,
+            )
+        case _:
+            return None
+
+
+def unreadable_file_error(found: str, target: str) -> FormatError:
+    """Return the error for a file that SQLite cannot read."""
+    return FormatError(
+        "the file is not a readable SQLite database. If it was one, it is damaged: restore a backup, or save its rows"
+        " with SQLite's command .recover",
+        found=found,
+        supported="a SQLite database, or an absent or empty file",
+        target=target,
+    )
+
+
+@contextmanager
+def translating_probe_errors(target: str) -> Iterator[None]:
+    """Translate the errors of the first statements on a file. Their SQL is valid, so an error points to the file.
+
+    For a file in an unknown format, SQLite reports SQLITE_ERROR, as for a mistake in a statement. For a schema that is
+    not UTF-8, the driver raises an error without a code.
+    """
+    try:
+        yield
+    except UnicodeDecodeError as error:  # the driver cannot decode SQLite's error message
+        raise unreadable_file_error(f"a schema that is not UTF-8: {error}", target) from error
+    except sqlite3.Error as error:
+        if primary_code(error) not in (None, sqlite3.SQLITE_ERROR):
+            raise
+        raise unreadable_file_error(f"{error} ({getattr(error, 'sqlite_errorname', '')})", target) from error
+
+
+def lock_timeout_error(target: str, name: str = "SQLITE_BUSY") -> StoreBusy:
+    """Return the error for a write lock that did not become free in time."""
+    return StoreBusy(
+        f"{target}: another connection holds the write lock. Nothing was changed: repeat the call. If it is part of"
+        " your own transaction, roll back and repeat the whole transaction, and take the lock before you read"
+        f" (qstore.write_session). If your own session holds the lock, call repository.within(session) ({name})"
+    )
+
+
+def nested_write_error(target: str) -> StoreBusy:
+    """Return the error for a write from a signal handler or `__del__` that interrupts a write of the same thread."""
+    return StoreBusy(
+        f"{target}: this thread is already writing to the store. The call came from a signal handler or from __del__."
+        " Nothing was changed: repeat the call later"
+    )
+
+
+def file_replaced_error(target: str) -> FormatError:
+    """Return the error for a file that was emptied, deleted or replaced while it was open."""
+    return FormatError(
+        "the file was emptied, deleted or replaced while this engine had it open. Close the engine and open the store"
+        " again",
+        found="another file, an empty file, or no file",
+        supported="the file that was opened",
+        target=target,
+    )
+
+
+def encoding_error(engine: Engine, encoding: str) -> BackendUnsupported:
+    """Return the error for a PostgreSQL database whose encoding is not UTF8."""
+    return BackendUnsupported(
+        f"{display_name(engine)}: expected a database with the encoding UTF8, found {encoding}. Create a new database"
+        " with CREATE DATABASE … ENCODING 'UTF8' TEMPLATE template0"
+    )
+
+
+def is_busy(error: BaseException) -> bool:
+    """Whether the error is SQLITE_BUSY: another connection has a lock."""
+    return isinstance(error, sqlite3.Error) and primary_code(error) == sqlite3.SQLITE_BUSY
+
+
+def is_commit_outcome_unknown(error: BaseException | None) -> bool:
+    """Whether a commit that failed with this error may have taken effect, because data may have reached the disk."""
+    if isinstance(error, DBAPIError):
+        return error.connection_invalidated or is_commit_outcome_unknown(error.orig)
+    return (
+        isinstance(error, sqlite3.Error)
+        and primary_code(error) == sqlite3.SQLITE_IOERR
+        and getattr(error, "sqlite_errorcode", None) not in DISK_FULL_CODES
+    )
+
+
+def primary_code(error: sqlite3.Error) -> int | None:
+    """Return SQLite's primary result code. None if the driver itself raised the error."""
+    code: int | None = getattr(error, "sqlite_errorcode", None)
+    return None if code is None else code & 0xFF
+
+
+def is_read_only(engine: Engine) -> bool:
+    """Whether the engine was opened with `read_only=True`."""
+    file: Any = engine.get_execution_options().get("qstore_file")
+    return file is not None and file.read_only
+
+
+def in_one_line(error: BaseException) -> str:
+    """Return the message of an error in one line, without the statement and its values."""
+    said = error.orig if isinstance(error, DBAPIError) and error.orig is not None else error
+    return f"{' '.join(str(said).split())} ({type(said).__name__})"
+
+
+def opened_path(engine: Engine) -> str | None:
+    """Return the path of the file if qstore opened the engine, otherwise None."""
+    file: Any = engine.get_execution_options().get("qstore_file")
+    return None if file is None else str(file.path)
+
+
+def display_name(engine: Engine) -> str:
+    """Return the name of a database for messages: the path of the file, or the URL without passwords."""
+    return opened_path(engine) or without_passwords(engine.url)
+
+
+def without_passwords(url: URL) -> str:
+    """Return a URL for messages. Passwords are hidden, also those in parameters."""
+    hidden = {name: "..." for name in url.query if "password" in name.lower()}
+    return url.update_query_dict(hidden).render_as_string(hide_password=True)

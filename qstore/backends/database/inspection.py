@@ -1,0 +1,221 @@
+"""What a database contains of a store. Another application's database, or another format, is refused."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from sqlalchemy import ColumnClause, Connection, column, inspect, select, table
+from sqlalchemy.exc import NoSuchTableError
+
+from qstore.backends.database.errors import display_name, encoding_error
+from qstore.errors import FormatError
+from qstore.formats import FORMATS, Revision, newest, revisions_up_to, table_names
+from qstore.naming import PREFIX, SERVER, TURSO_INTERNAL, Names, Naming
+
+MARKER = "format marker"
+
+
+@dataclass(frozen=True, slots=True)
+class StoreState:
+    """What a database contains of a store. Names are in lower case."""
+
+    tables: frozenset[str]
+    """The format's own tables that exist, as the format names them."""
+    missing: frozenset[str]
+    """The format's own tables that are missing, and `MARKER`."""
+    missing_extras: frozenset[str]
+    """The indexes, triggers, side tables and added columns that are missing."""
+    revision: str | None
+    """The store's revision in the version table."""
+    leftovers: frozenset[str]
+    """The tables, indexes, triggers and columns of the revision `*.v1.1` that `*.v1.2` removes."""
+    lacking: tuple[Revision, ...]
+    """The revisions up to the newest one of which a table is missing. The store works without their features."""
+
+    @property
+    def exists(self) -> bool:
+        """Whether the database has any of the format's own tables."""
+        return bool(self.tables)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the operations of the format work: nothing is missing, and nothing is left over."""
+        return not (self.missing or self.missing_extras or self.leftovers)
+
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether the store also has the tables of all later revisions, whatever the version table says."""
+        return self.is_complete and not self.lacking
+
+
+def mounted_prefixes(tables: Iterable[str]) -> list[str]:
+    """Return the prefixes of mounted stores, by the names of the tables in a database."""
+    last = [f"{store}_{fmt.tables[-1]}" for store, fmt in FORMATS.items()]
+    prefixes = {name.removesuffix(table) for name in tables for table in last if name.endswith(table)}
+    return sorted(prefix for prefix in prefixes if PREFIX.fullmatch(prefix))
+
+
+def find_other_names(connection: Connection, names: Names) -> list[str]:
+    """Return the tables in a database that can belong to the same store under another naming."""
+    tables = FORMATS[names.store].tables
+    wanted = {names.naming.name(names.store, table) for table in tables}
+    endings = tuple(f"{names.store}_{table}" for table in tables)
+    found = inspect(connection).get_table_names(schema=names.naming.schema)
+    return sorted(name for name in found if name not in wanted and (name in tables or name.endswith(endings)))
+
+
+def find_earlier_naming(connection: Connection, naming: Naming, store: str) -> Naming | None:
+    """Return other names under which the first release created a store that the version table of a naming has.
+
+    On PostgreSQL, that release used no prefix by default, and ignored a `schema_translate_map`.
+    """
+    if connection.dialect.name != "postgresql" or _Inspection(connection, naming, store, None).revision() is None:
+        return None
+    is_translated = naming.schema in (connection.get_execution_options().get("schema_translate_map") or {}).values()
+    prefixes = (naming.prefix, None) if naming.prefix == SERVER.prefix else (naming.prefix,)
+    for earlier in (Naming(prefix, None if is_translated else naming.schema) for prefix in prefixes):
+        with suppress(FormatError):  # an application can have a table `messages`
+            if earlier != naming and not inspect_store(connection, earlier, store).missing:
+                return earlier
+    return None
+
+
+def inspect_store(connection: Connection, naming: Naming, store: str, *, target: str | None = None) -> StoreState:
+    """Return what a database contains of a store.
+
+    FormatError if a table has other columns than the format's, if the format marker is another one, or if a native file
+    belongs to another application. `target`: the name of the database in the error.
+    """
+    return _Inspection(connection, naming, store, target).run()
+
+
+class _Inspection:
+    def __init__(self, connection: Connection, naming: Naming, store: str, target: str | None) -> None:
+        self.connection, self.names = connection, naming.of(store)
+        self.format = FORMATS[store]
+        self.schema = self.format.schemas[connection.dialect.name]
+        self.v1_1 = self.format.v1_1.get(connection.dialect.name)
+        self.target = target
+        self.inspector = inspect(connection)
+        self.is_sqlite = connection.dialect.name == "sqlite"
+        self.tables = self.inspector.get_table_names(schema=naming.schema)
+        self.views = self.inspector.get_view_names(schema=naming.schema)
+
+    def run(self) -> StoreState:
+        self.check_encoding()
+        marker = self.marker()
+        if marker not in (None, self.format.marker):
+            raise self.refusal("the store has another format", str(marker))
+        missing_extras = set[str]()
+        tables, leftovers = set[str](), set[str]()
+        for name in {**self.format.columns, **self.schema.extra_columns}:
+            if found := self.columns(name):
+                old = found & self.old_columns(name)
+                leftovers |= {f"{self.name(name)}.{column}" for column in old}
+                missing_extras |= self.missing_columns(name, found - old)
+                tables.add(name)
+        own_tables = tables & self.format.columns.keys()
+        if self.names.naming.native and marker is None and own_tables <= {"meta"}:
+            self.refuse_other_application()
+        missing = {self.name(table) for table in self.format.columns.keys() - own_tables}
+        if "meta" in self.format.columns and marker is None:
+            missing.add(MARKER)
+        wanted, objects = self.schema.objects(self.names), self.objects(tables)
+        missing_extras |= {name for name, _ in wanted - objects}
+        if self.v1_1 is not None:
+            leftovers |= {name for name, _ in (self.v1_1.objects(self.names) - wanted) & objects}
+        return StoreState(
+            frozenset(own_tables),
+            frozenset(missing),
+            frozenset(missing_extras - missing),
+            self.revision(),
+            frozenset(leftovers),
+            tuple(each for each in revisions_up_to(newest(self.names.store)) if not self.has_tables_of(each)),
+        )
+
+    def has_tables_of(self, revision: Revision) -> bool:
+        return all(self.columns(table.name) for table in revision.tables)
+
+    def old_columns(self, table: str) -> set[str]:
+        """The columns that only the revision `*.v1.1` has added to a table."""
+        old = () if self.v1_1 is None else self.v1_1.extra_columns.get(table, ())
+        return set(old) - set(self.schema.extra_columns.get(table, ()))
+
+    def name(self, table: str) -> str:
+        return self.names.naming.name(self.names.store, table).lower()
+
+    def refusal(self, message: str, found: str) -> FormatError:
+        target = self.target or display_name(self.connection.engine)
+        return FormatError(message, found=found, supported=self.format.marker, target=target)
+
+    def check_encoding(self) -> None:
+        if not self.is_sqlite:
+            if (encoding := self.connection.exec_driver_sql("SHOW server_encoding").scalar_one()) != "UTF8":
+                raise encoding_error(self.connection.engine, encoding)
+        elif (encoding := self.connection.exec_driver_sql("PRAGMA encoding").scalar_one()) != "UTF-8":
+            raise self.refusal("the database stores text in an encoding other than UTF-8", encoding)
+
+    def columns(self, table: str) -> set[str]:
+        """The columns of a table; none if it does not exist."""
+        name = self.names.naming.name(self.names.store, table)
+        if self.is_sqlite:  # SQLite ignores the case of names, SQLAlchemy does not.
+            name = next((each for each in (*self.tables, *self.views) if each.lower() == name.lower()), name)
+        if name in self.views:
+            raise self.refusal("a view has the name of a table of the store", f"view {name}")
+        try:
+            return {column["name"] for column in self.inspector.get_columns(name, schema=self.names.naming.schema)}
+        except NoSuchTableError:
+            return set()
+
+    def missing_columns(self, table: str, found: set[str]) -> set[str]:
+        own, added = set(self.format.columns.get(table, ())), set(self.schema.extra_columns.get(table, ()))
+        if not (own or added) <= found <= own | added:
+            raise self.refusal(
+                f"the table {self.name(table)} does not belong to the store, where it has the columns"
+                f" {', '.join(sorted(own | added))}",
+                f"the columns {', '.join(sorted(found))}",
+            )
+        return {f"{self.name(table)}.{column}" for column in added - found}
+
+    def marker(self) -> object:
+        """The format marker. In a native file, it can be the marker of another store."""
+        if "meta" not in self.format.columns and not self.names.naming.native:
+            return None
+        if self.columns("meta") != {"key", "value"}:
+            return None
+        query = f"SELECT value FROM {self.names['meta']} WHERE key = 'format'"  # noqa: S608  a quoted name
+        return self.connection.exec_driver_sql(query).scalar()
+
+    def refuse_other_application(self) -> None:
+        known = {*table_names(self.names.store), self.names.naming.version_table}
+        others = {name for name in (*self.tables, *self.views) if name.lower() not in known}
+        if others := {name for name in others if not name.startswith(TURSO_INTERNAL)}:
+            raise self.refusal(
+                "the database belongs to another application, and a native file contains a single store. If the store"
+                " is mounted in this database, pass the naming that it was mounted with",
+                f"the tables {', '.join(sorted(others))}",
+            )
+
+    def objects(self, tables: set[str]) -> set[tuple[str, str]]:
+        """The tables, indexes and triggers that exist, each with its table."""
+        if self.is_sqlite:
+            rows = self.connection.exec_driver_sql("SELECT lower(name), lower(tbl_name) FROM sqlite_master")
+            return {(name, table) for name, table in rows}
+        schema = self.names.naming.schema
+        indexes = {
+            (str(index["name"]).lower(), self.name(table))
+            for table in tables
+            for index in self.inspector.get_indexes(self.names.naming.name(self.names.store, table), schema=schema)
+        }
+        return indexes | {(self.name(table), self.name(table)) for table in tables}
+
+    def revision(self) -> str | None:
+        naming = self.names.naming
+        if not self.inspector.has_table(naming.version_table, schema=naming.schema):
+            return None
+        version_num: ColumnClause[str] = column("version_num")
+        versions = select(version_num).select_from(table(naming.version_table, schema=naming.schema))
+        noted = map(str, self.connection.scalars(versions))
+        return next((revision for revision in noted if revision.startswith(f"{self.names.store}.")), None)

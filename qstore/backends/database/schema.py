@@ -1,0 +1,113 @@
+"""Create what is missing of a store, and rebuild its side tables from its messages."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from sqlalchemy import Connection
+
+from qstore.backends.database.errors import display_name
+from qstore.backends.database.inspection import StoreState, find_earlier_naming, inspect_store
+from qstore.errors import FormatError
+from qstore.formats import FORMATS, Revision, later_tables, revisions_by_id, revisions_up_to
+from qstore.naming import Naming
+
+_log = logging.getLogger("qstore.migrate")
+
+
+def create_missing(connection: Connection, naming: Naming, store: str) -> frozenset[str]:
+    """Create all tables, indexes, triggers and columns of a format that are missing. Returns their names.
+
+    What the revision `*.v1.1` has left is removed first.
+    """
+    state = inspect_store(connection, naming, store)
+    names, schema = naming.of(store), FORMATS[store].schemas[connection.dialect.name]
+    if state.leftovers:
+        for statement in FORMATS[store].v1_1[connection.dialect.name].give_way_to(schema, names):
+            connection.exec_driver_sql(statement)
+        state = inspect_store(connection, naming, store)
+    if state.is_complete:
+        return frozenset()
+    if not state.exists:
+        refuse_second_store(connection, naming, store)
+    if connection.dialect.name == "sqlite" and state.exists:  # They can belong to a table that was renamed.
+        for statement in schema.drop_extras(names, kinds=("TRIGGER", "INDEX")):
+            connection.exec_driver_sql(statement)
+    side_tables = schema.extra_columns.keys() - FORMATS[store].columns.keys()
+    existing = {table for table in side_tables if naming.name(store, table).lower() not in state.missing_extras}
+    for statement in schema.create(names, existing=state.tables | existing):
+        connection.exec_driver_sql(statement)
+    _rebuild(connection, naming, store)
+    return state.missing | state.missing_extras
+
+
+def create_tables(connection: Connection, naming: Naming, revisions: Iterable[Revision]) -> None:
+    """Create the tables that later revisions add, unless they exist."""
+    for revision in revisions:
+        for statement in revision.create_tables(naming, connection.dialect):
+            connection.exec_driver_sql(statement)
+
+
+def lost_revisions(state: StoreState) -> list[Revision]:
+    """The revisions that have run according to the version table, but whose tables are missing."""
+    done = revisions_up_to(revisions_by_id().get(state.revision or ""))
+    return [revision for revision in state.lacking if revision in done]
+
+
+def refuse_second_store(connection: Connection, naming: Naming, store: str) -> None:
+    """FormatError if a store that is about to be created exists under the names that the first release gave it."""
+    if (earlier := find_earlier_naming(connection, naming, store)) is None:
+        return
+    remedy = (
+        "Rename them with qstore.migrate.upgrade(engine) or `qstore migrate upgrade URL`, or pass naming=qstore.NATIVE"
+        if earlier.schema == naming.schema
+        else f"Move them with ALTER TABLE … SET SCHEMA {naming.schema}, or use an engine without schema_translate_map"
+    )
+    raise FormatError(
+        f"an earlier release has created the tables of the {store} under other names. {remedy}",
+        found=", ".join(map(earlier.of(store).__getitem__, FORMATS[store].tables)),
+        supported=", ".join(map(naming.of(store).__getitem__, FORMATS[store].tables)),
+        target=display_name(connection.engine),
+    )
+
+
+def repair_store(connection: Connection, naming: Naming, store: str) -> list[str]:
+    """Create what is missing, and rebuild the side tables if they differ from the messages. Returns what was done.
+
+    Also correct what another program or an incomplete restore has left out.
+    """
+    done = []
+    if (state := inspect_store(connection, naming, store)).exists:
+        if state.leftovers:
+            done.append(f"{store}: removed {', '.join(sorted(state.leftovers))}")
+        create_tables(connection, naming, lost := lost_revisions(state))
+        later = {naming.name(store, table) for table in later_tables(lost)}
+        if created := create_missing(connection, naming, store) | later:
+            done.append(f"{store}: created {', '.join(sorted(created))}")
+        if restore := FORMATS[store].schemas[connection.dialect.name].restore:
+            what, statement = restore
+            if connection.exec_driver_sql(naming.of(store).render(statement)).all():
+                done.append(f"{store}: {what}")
+        if differences := count_differences(connection, naming, store):
+            _rebuild(connection, naming, store)
+            done.append(f"{store}: rebuilt the side tables, which differed from the messages in {differences}")
+    return done
+
+
+def count_differences(connection: Connection, naming: Naming, store: str) -> str | None:
+    """In how many groups or messages the side tables differ from the messages, or None. This reads all messages."""
+    query = FORMATS[store].schemas[connection.dialect.name].differences
+    if query is None:
+        return None
+    counted = f"SELECT count(*) FROM ({naming.of(store).render(query)}) AS d"  # noqa: S608  the format's own text
+    count = connection.exec_driver_sql(counted).scalar_one()
+    return f"{count:,} {'groups' if store == 'transport' else 'messages'}" if count else None
+
+
+def _rebuild(connection: Connection, naming: Naming, store: str) -> None:
+    """Fill the side tables and added columns from the messages. This reads all messages."""
+    if statements := FORMATS[store].schemas[connection.dialect.name].backfill:
+        _log.info("%s: filling the side tables of the %s", display_name(connection.engine), store)
+    for statement in statements:
+        connection.exec_driver_sql(naming.of(store).render(statement))

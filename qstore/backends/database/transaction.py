@@ -1,0 +1,167 @@
+"""The transactions that operations run in."""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from copy import copy
+from typing import Any, cast
+
+from sqlalchemy import Connection, CursorResult, Delete, Dialect, Engine, delete, table
+from typing_extensions import override
+
+from qstore.backends.sql import Statement, sql_texts
+from qstore.clock import Clock
+from qstore.errors import FormatError, InvalidInput, InvalidType, short_repr
+from qstore.formats import FORMATS, Format
+from qstore.naming import Naming
+from qstore.validation import LATEST
+
+__all__ = ["ConnectionTransaction", "Row", "StoreContext", "Transaction"]
+
+Row = Sequence[Any]
+Cleanup = tuple[Callable[..., object], tuple[Any, ...]]
+
+SCHEMA = Statement("SELECT lower(name), lower(tbl_name) FROM sqlite_master")
+FILE = Statement("SELECT file FROM pragma_database_list WHERE name = 'main'")
+
+
+class StoreContext:
+    """The names of a store's tables, its SQL and its clock. All transactions of a store share it.
+
+    Mounted stores keep it, so that it is cheap to create a repository for each call.
+    """
+
+    __slots__ = ("checked_dialect", "clock", "names", "naming", "now", "sql", "write_to_store")
+
+    def __init__(self, naming: Naming, store: str, clock: Clock | None) -> None:
+        if not isinstance(naming, Naming):
+            raise InvalidType.of("naming", naming, "a Naming")
+        if clock is not None and not callable(clock):
+            raise InvalidType.of("clock", clock, "a callable that returns epoch seconds")
+        self.naming = naming
+        self.names = naming.of(store)
+        """The names in the schema of the engine or connection. A `schema_translate_map` can change it."""
+        self.clock = clock
+        self.now: Callable[[], float] = time.time if clock is None else self._time_of_clock
+        """Returns the time in epoch seconds."""
+        self.write_to_store = self._write_to_store()
+        self.checked_dialect: Dialect | None = None
+        """The dialect of the last engine that passed the check for required features."""
+        self.sql = sql_texts(self.names)
+
+    def on(self, bind: Engine | Connection) -> StoreContext:
+        """Return the context of the store on an engine or connection, whose `schema_translate_map` can move it."""
+        naming = self.naming.translated(bind.get_execution_options())
+        if naming.schema == self.names.naming.schema:
+            return self
+        moved = copy(self)
+        moved.names = naming.of(self.names.store)
+        moved.sql = sql_texts(moved.names)
+        moved.checked_dialect = None
+        return moved
+
+    def _write_to_store(self) -> Delete:
+        """Return a DELETE on the store. A session with several engines or a replica chooses the engine by it."""
+        naming, store = self.names.naming, self.names.store
+        name = naming.name(store, FORMATS[store].tables[-1])
+        key = name if naming.schema is None else f"{naming.schema}.{name}"
+        mapped = None if naming.metadata is None else naming.metadata.tables.get(key)
+        return delete(table(name) if mapped is None else mapped)
+
+    def _time_of_clock(self) -> float:
+        """Return the time of the caller's clock. InvalidInput if it returns something else than epoch seconds."""
+        now = cast(Clock, self.clock)()
+        if not isinstance(now, (int, float)) or not abs(now) <= LATEST:
+            raise InvalidInput("clock", f"expected it to return epoch seconds, found {short_repr(now)}")
+        return now
+
+
+class Transaction(ABC):
+    """Runs the statements of an operation. Each result is read completely before it is returned."""
+
+    __slots__ = ("cleanup", "context", "last_group", "now")
+
+    is_own = True
+    """Whether qstore began the transaction and ends it after the operation. False in a caller's transaction."""
+
+    def __init__(self, context: StoreContext) -> None:
+        self.context = context
+        self.now = context.now
+        """Returns the time in epoch seconds. An operation that writes already has the write lock at this time."""
+        self.cleanup: Cleanup | None = None
+        self.last_group: str | None = None
+        """The group to which the transport has just published. It exists, so the next publish need not add it."""
+
+    def clean_up_later(self, operation: Callable[..., object], *args: Any) -> None:
+        """Run a best-effort write after this read, such as deleting an expired key. Its errors are ignored."""
+        if self.is_own:
+            self.cleanup = operation, args
+
+    def atomic(self) -> AbstractContextManager[None]:
+        """Run several statements in one transaction. On PostgreSQL, each statement otherwise commits by itself."""
+        return nullcontext()
+
+    @abstractmethod
+    def row(self, statement: Statement, **binds: Any) -> Row | None:
+        """Run a statement. Returns its first row, or None."""
+
+    @abstractmethod
+    def rows(self, statement: Statement, **binds: Any) -> Sequence[Row]:
+        """Run a statement. Returns all its rows."""
+
+    @abstractmethod
+    def change(self, statement: Statement, **binds: Any) -> int:
+        """Run an INSERT, UPDATE or DELETE without RETURNING. Returns the number of rows that it changed."""
+
+    @abstractmethod
+    def insert(self, statement: Statement, **binds: Any) -> int:
+        """Run an INSERT of one row without RETURNING. Returns the id of the row."""
+
+    def require_schema(self, fmt: Format) -> None:
+        """FormatError if a table, index or trigger of a store is missing (SQLite)."""
+        missing = fmt.schemas["sqlite"].objects(self.context.names) - {tuple(row) for row in self.rows(SCHEMA)}
+        if missing:
+            raise FormatError(
+                f"tables, indexes or triggers of the {fmt.store} are missing, for example because a migration has"
+                " rebuilt a table. Create them with qstore.migrate.upgrade(), with the same naming",
+                found=f"{len(missing)} missing: {', '.join(sorted(name for name, _ in missing))}",
+                supported=fmt.marker,
+                target=self.rows(FILE)[0][0] or "the database",
+            )
+
+
+class ConnectionTransaction(Transaction):
+    """A transaction on a SQLAlchemy connection. The engine's event listeners see the statements."""
+
+    __slots__ = ("_connection", "is_own")
+
+    def __init__(self, connection: Connection, context: StoreContext, *, is_own: bool) -> None:
+        self.context = context
+        self.now = context.now
+        self.cleanup = None
+        self.last_group = None
+        self.is_own = is_own
+        self._connection = connection
+
+    @override
+    def row(self, statement: Statement, **binds: Any) -> Row | None:
+        rows = self._execute(statement, binds).fetchall()
+        return rows[0] if rows else None
+
+    @override
+    def rows(self, statement: Statement, **binds: Any) -> Sequence[Row]:
+        return self._execute(statement, binds).fetchall()
+
+    @override
+    def change(self, statement: Statement, **binds: Any) -> int:
+        return self._execute(statement, binds).rowcount
+
+    @override
+    def insert(self, statement: Statement, **binds: Any) -> int:
+        return self._execute(statement, binds).lastrowid
+
+    def _execute(self, statement: Statement, binds: dict[str, Any]) -> CursorResult[Any]:
+        return self._connection.exec_driver_sql(self.context.sql[statement], binds)

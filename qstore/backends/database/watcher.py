@@ -1,0 +1,296 @@
+"""Wakes the calls that wait for messages.
+
+A call that waits sleeps in its own thread or task. One background thread for each database finds out when messages are
+available, and wakes as many calls. Each of them then claims a message as if it had just been called.
+"""
+
+from __future__ import annotations
+
+import _thread  # unlike `threading`, it starts a thread in one C call, which a signal handler cannot interrupt
+import atexit
+import os
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, field
+from functools import cache
+from itertools import chain
+from queue import SimpleQueue
+from threading import Lock
+from typing import Any
+from weakref import WeakSet
+
+from qstore.backends.database.transaction import StoreContext
+
+__all__ = ["Available", "CountAvailable", "Wait", "WaitingCall", "WaitingCalls", "Watcher", "release"]
+
+Available = tuple[int, float | None]
+"""How many messages can be taken now, and the seconds until the next one becomes available by time."""
+
+CountAvailable = Callable[..., Available]
+"""An operation that reads this for a store. It counts up to a limit, its first argument after the transaction."""
+
+LONGEST_PAUSE = 0.25
+"""Seconds without being woken for a call that was repeatedly woken in vain."""
+
+CLAIM_TIME = 0.1
+"""Seconds after which another call is woken, if a woken call has neither returned nor waits again."""
+
+RETRY = 0.005
+"""Seconds after which the thread looks again while woken calls claim messages."""
+
+SHORTEST_REST, LONGEST_REST = 0.002, 0.015
+"""After a look that woke no call, the thread rests. Each rest is twice as long, within these limits of seconds."""
+
+ERROR_PAUSE = 0.5
+"""Seconds until the thread connects again after an error."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """How long a call waits, and for which messages."""
+
+    seconds: float
+    count_available: CountAvailable
+    args: tuple[Any, ...] = ()
+
+
+@dataclass(slots=True, eq=False)
+class WaitingCall:
+    """A claim or receive that waits for a message."""
+
+    wait: Wait
+    context: StoreContext
+    is_closed: Callable[[], bool]
+    """Whether the repository was closed, so that the call ends."""
+    notify: Callable[[], object]
+    """Wakes the call. It can be called more than once."""
+    is_known: bool = False
+    """Whether the watcher has the call."""
+    is_finished: bool = False
+    woken_at: float | None = None
+    """When the call was woken. None while it sleeps."""
+    pause: float = 0.0
+    """Seconds for which it is not woken again, because it was woken in vain."""
+    paused_until: float = 0.0
+    ends: float = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.ends = time.monotonic() + self.wait.seconds
+
+    def seconds_left(self) -> float:
+        """Return how long the call may still wait."""
+        return max(self.ends - time.monotonic(), 0)
+
+    def wake(self) -> None:
+        """Let the call claim a message."""
+        self.woken_at = time.monotonic()
+        self.pause = min(max(2 * self.pause, 0.001), LONGEST_PAUSE)
+        self.notify()
+
+
+WaitingCalls = dict[object, list[WaitingCall]]
+"""Calls that wait for the same messages have the same key."""
+
+
+class Watcher(ABC):
+    """The waiting calls on one database, and the thread that wakes them. The thread runs only while calls wait.
+
+    Nothing here holds a Python lock while it runs other code: a signal handler can interrupt the calls at any point.
+    """
+
+    slow_poll: float
+    """Seconds between two looks at the messages if nothing announces a change."""
+    linger: float
+    """Seconds for which the thread waits for the next call."""
+
+    def __init__(self) -> None:
+        self.reset()
+        _watchers.add(self)
+        _register_at_fork_and_exit()
+
+    def reset(self) -> None:
+        """Start without a thread and without waiting calls, also in a forked child."""
+        self._new_calls: SimpleQueue[WaitingCall] = SimpleQueue()
+        self.has_calls = False
+        self._lingers = True
+        self._is_running = Lock()  # held by the thread, or by `stop`
+        self._is_held = False  # by `stop`
+        self._is_stopped = False
+        self._rest = SHORTEST_REST
+        self._change = Lock()  # released to wake the thread
+        self._change.acquire()
+
+    @abstractmethod
+    def connect(self) -> AbstractContextManager[None]:
+        """Open a connection that only the thread uses."""
+
+    @abstractmethod
+    def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
+        """Run an operation on this connection."""
+
+    @abstractmethod
+    def wait_for_change(self, timeout: float) -> None:
+        """Wait until the database may have changed or `wake` was called, at most for some seconds."""
+
+    def add(self, call: WaitingCall) -> None:
+        """Wake a call when a message may be available. The call has just found none, and sleeps now."""
+        call.paused_until = time.monotonic() + call.pause
+        call.woken_at = None
+        if not call.is_known:
+            call.is_known = True
+            self._new_calls.put(call)
+            self.wake()
+            self._start()
+
+    def end_calls(self) -> None:
+        """End the calls of repositories that were closed. If no other call waits, the connection is closed."""
+        self._lingers = False
+        self.wake()
+
+    def wake(self) -> None:
+        """End `wait_for_change`. A writer calls it if `has_calls`, because messages may be available."""
+        release(self._change)
+
+    def stop(self) -> None:
+        """End the thread, so that its connection is closed. The calls go on waiting until `resume`."""
+        self._is_stopped = True
+        self.wake()
+        if self._is_running.acquire(timeout=1):
+            self._is_held = True
+
+    def resume(self) -> None:
+        """Start the thread again, if calls wait."""
+        self._is_stopped = False
+        if self._is_held:
+            self._is_held = False
+            self._is_running.release()
+        with suppress(MemoryError, RuntimeError):  # the next call that waits tries again
+            self._start()
+
+    def _start(self) -> None:
+        if not self._new_calls.empty() and not self._is_running.locked():
+            _thread.start_new_thread(self._run, ())  # if several callers start a thread, all but one end at once
+
+    def _run(self) -> None:
+        while not self._is_stopped and not self._new_calls.empty() and self._is_running.acquire(blocking=False):
+            calls: WaitingCalls = {}
+            try:
+                while not self._is_stopped and self._watch_or_pause(calls):
+                    pass
+            finally:
+                self.has_calls = False
+                for call in chain(*calls.values()):
+                    self._new_calls.put(call)
+                self._is_running.release()
+
+    def _watch_or_pause(self, calls: WaitingCalls) -> bool:
+        try:
+            return self.watch(calls)
+        except OSError:  # the process has no file descriptor left for an event loop
+            time.sleep(ERROR_PAUSE)
+            return True
+
+    def watch(self, calls: WaitingCalls) -> bool:
+        """Wake calls until none is left. Returns False then, and True after an error."""
+        self._update(calls)
+        if not calls:
+            return False
+        try:
+            with self.connect():
+                ends = 0.0
+                while not self._is_stopped:
+                    self._update(calls)
+                    now = time.monotonic()
+                    if calls:
+                        ends = now + self.linger
+                        self.wait_for_change(self._look(calls))
+                    elif now < ends and self._lingers:
+                        self.wait_for_change(ends - now)
+                    else:
+                        break
+                return False
+        except Exception:  # noqa: BLE001  the calls get the error when they try to claim a message
+            for call in chain(*calls.values()):
+                call.wake()
+            self._change.acquire(timeout=ERROR_PAUSE)
+            return True
+
+    def _update(self, calls: WaitingCalls) -> None:
+        """Add the new calls, and remove those that are finished, or whose time is over."""
+        while not self._new_calls.empty():
+            call = self._new_calls.get_nowait()
+            calls.setdefault((call.context.names, id(call.context.clock), call.wait.args), []).append(call)
+            self._lingers = True
+        now = time.monotonic()
+        for key, same in list(calls.items()):
+            same[:] = [call for call in same if not call.is_finished and call.ends > now]
+            if not same:
+                del calls[key]
+        self.has_calls = bool(calls)  # from now on, changes are announced
+
+    def _look(self, calls: WaitingCalls) -> float:
+        """Wake as many calls as there are messages. Returns the seconds after which to look again."""
+        pause, is_woken = self.slow_poll, False
+        for call in chain(*calls.values()):
+            if call.is_closed():
+                call.wake()
+                pause = RETRY  # the call ends soon, and then the thread may end
+        for same in calls.values():
+            context, wait = same[0].context, same[0].wait
+            count, next_in = self.read(context, wait.count_available, len(same), *wait.args)
+            if count:
+                is_woken = _wake(same, count) or is_woken
+                pause = min(pause, RETRY)  # woken calls may take other messages than those that were counted
+            else:
+                for call in same:
+                    call.pause = call.paused_until = 0.0
+            if next_in is not None:
+                pause = min(pause, max(next_in, 0.001))
+        if is_woken:
+            self._rest = SHORTEST_REST
+        else:  # publishers should not have to share the CPU with looks in vain
+            time.sleep(self._rest)
+            self._rest = min(2 * self._rest, LONGEST_REST)
+        return pause
+
+
+def release(lock: Lock) -> None:
+    """Release a lock, if it is not released yet."""
+    if lock.locked():
+        with suppress(RuntimeError):  # another thread was faster
+            lock.release()
+
+
+def _wake(calls: list[WaitingCall], count: int) -> bool:
+    """Wake calls for some messages, not counting calls that were woken just now. Returns whether there were any."""
+    now = time.monotonic()
+    count -= sum(call.woken_at is not None and now < call.woken_at + CLAIM_TIME for call in calls)
+    sleeping = [call for call in calls if call.woken_at is None and call.paused_until <= now]
+    for call in sleeping[: max(count, 0)]:
+        call.wake()
+    return count > 0 and bool(sleeping)
+
+
+_watchers: WeakSet[Watcher] = WeakSet()
+
+
+def _for_each_watcher(method: Callable[[Watcher], None]) -> None:
+    for watcher in list(_watchers):
+        method(watcher)
+
+
+@cache
+def _register_at_fork_and_exit() -> None:
+    """Close the connections before the process forks, because a child must not inherit them, and before it exits.
+
+    Before 3.14, Python ends threads that still run at its exit. If such a thread is in a greenlet, the process crashes.
+    """
+    atexit.register(_for_each_watcher, Watcher.stop)
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(
+            before=lambda: _for_each_watcher(Watcher.stop),
+            after_in_parent=lambda: _for_each_watcher(Watcher.resume),
+            after_in_child=lambda: _for_each_watcher(Watcher.reset),
+        )

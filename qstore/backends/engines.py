@@ -1,0 +1,136 @@
+"""Open engines with the settings that the stores need, and control SQLite's write-ahead log."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import URL, Engine, create_engine
+
+from qstore.backends.aio.extra import asynchronous_extra
+from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.database.errors import display_name, is_read_only, opened_path, translating_errors
+from qstore.backends.postgresql import engine as postgresql
+from qstore.backends.sqlite import engine as sqlite
+from qstore.backends.sqlite.file import Durability, shared_file
+from qstore.backends.sqlite.probe import check_version, on_turso
+from qstore.backends.turso import engine as turso
+from qstore.backends.urls import Target, of_file
+from qstore.errors import BackendUnsupported, InvalidType
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+__all__ = [
+    "Checkpoint",
+    "checkpoint",
+    "log_size",
+    "open_application",
+    "open_async_engine",
+    "open_engine",
+    "open_file",
+]
+
+
+def open_engine(
+    target: Target, *, read_only: bool = False, durability: Durability = "full", fair: bool = True
+) -> Engine:
+    """Open a SQLAlchemy engine with the settings that the stores need.
+
+    `target`: the path of a file, or a URL. SQLite creates the file with the first connection. The engine uses a
+    write-ahead log, checks foreign keys, and waits up to 5 seconds for the write lock. FormatError if the file is not a
+    database.
+    `read_only`: never create or change the file.
+    `durability`: with "full", a commit survives a power cut. With "normal", it survives a crash of the process, but a
+    power cut can undo the last commits. "normal" is faster.
+    `fair`: processes that wait for the write lock get it in turn. For this they create an empty file `-waiting` beside
+    the database.
+    """
+    url = of_file(target)
+    if url.get_backend_name() == "postgresql":
+        return postgresql.create(url, read_only=read_only)
+    return open_file(url, read_only=read_only, durability=durability, fair=fair)
+
+
+def open_application(target: Target) -> Engine:
+    """Open the database of an application for writing. Its journal mode stays as it is.
+
+    `open_engine` would switch a SQLite file to a write-ahead log.
+    """
+    url = of_file(target)
+    if url.get_backend_name() != "sqlite" or on_turso(url):
+        return open_engine(url)
+    check_version(lambda: url.database or "")
+    return create_engine(url)
+
+
+def open_file(
+    url: URL, *, read_only: bool = False, durability: Durability = "full", fair: bool = True, exists: bool = False
+) -> Engine:
+    """Open a file with SQLite or turso, depending on the URL.
+
+    `exists`: the file exists already. If it is replaced before the first connection, that connection raises an error.
+    """
+    create = turso.create if on_turso(url) else sqlite.create
+    return create(url.database or "", read_only=read_only, durability=durability, fair=fair, exists=exists)
+
+
+def open_async_engine(
+    target: Target, *, read_only: bool = False, durability: Durability = "full", fair: bool = True
+) -> AsyncEngine:
+    """Open an async engine. The arguments are those of `open_engine`. BackendUnsupported without the extra `async`.
+
+    Async repositories on a SQLite file do not use the async driver of the engine. They use threads, and share the
+    connections with all other stores on the file.
+    """
+    with asynchronous_extra():
+        from qstore.backends.sqlite import async_engine  # noqa: PLC0415  needs the extra
+    url = of_file(target)
+    if url.get_backend_name() == "postgresql":
+        return postgresql.create_async(url, read_only=read_only)
+    if on_turso(url):
+        return async_engine.create(
+            turso.file(url.database or "", read_only=read_only, durability=durability, fair=fair)
+        )
+    return async_engine.create(
+        shared_file(url.database or "", read_only=read_only, durability=durability, fair=fair, exists=False)
+    )
+
+
+def log_size(engine: Engine) -> int:
+    """Return the size of SQLite's write-ahead log in bytes. It grows until a checkpoint truncates it."""
+    _check_engine(engine)
+    path = opened_path(engine) or engine.url.database or ""
+    try:
+        return os.stat(os.path.realpath(path) + "-wal").st_size
+    except FileNotFoundError:
+        return 0
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """The result of a checkpoint. `busy`: a reader blocked it, so that a part of the log remains."""
+
+    busy: bool
+    log_pages: int
+    done_pages: int
+
+
+def checkpoint(engine: Engine) -> Checkpoint:
+    """Write SQLite's write-ahead log into the database file and truncate it. Waits up to 5 seconds for readers."""
+    _check_engine(engine)
+    with engine.connect() as connection:
+        driver: Any = connection.connection.driver_connection
+        if not has_one_writer(engine.dialect):
+            raise BackendUnsupported(f"expected a SQLite engine, found {engine.name}, which needs no checkpoint() call")
+        if is_read_only(engine):
+            raise BackendUnsupported(f"{display_name(engine)}: expected a writable engine, found a read-only one")
+        with translating_errors(display_name(engine)):
+            busy, log_pages, done_pages = driver.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+    return Checkpoint(bool(busy), int(log_pages), int(done_pages))
+
+
+def _check_engine(engine: Engine) -> None:
+    if not isinstance(engine, Engine):
+        raise InvalidType.of("engine", engine, "a SQLAlchemy Engine")

@@ -1,0 +1,50 @@
+"""What a file contains of a store. The file is read without opening it for writing."""
+
+from __future__ import annotations
+
+import os
+
+from sqlalchemy import Connection
+
+from qstore.backends.database.inspection import StoreState, inspect_store
+from qstore.backends.sqlite.probe import probe
+from qstore.backends.turso.engine import probe_shared
+from qstore.errors import FormatError
+from qstore.formats import FORMATS
+from qstore.naming import NATIVE, Naming
+from qstore.validation import check_text
+
+
+def inspect_file(path: str, naming: Naming, store: str, *, turso: bool = False) -> StoreState | None:
+    """Return what a SQLite file contains of a store, without changing anything; None if there is no file.
+
+    FormatError as in `inspect_store`, or if the file is not a database. `turso`: the file may be open in turso.
+    """
+    return (probe_shared if turso else probe)(
+        path, lambda connection: inspect_store(connection, naming, store, target=path)
+    )
+
+
+def store_in_file(path: str, *, turso: bool = False) -> str | None:
+    """Return the store that a native file contains, or else the store that the file is named after, or None.
+
+    FormatError if the file belongs to another application. `turso`: the file may be open in turso.
+    """
+    check_text("path", path, or_empty=True)
+    refusals: list[FormatError] = []
+
+    def find(connection: Connection) -> str | None:
+        for store in FORMATS:
+            try:
+                if inspect_store(connection, NATIVE, store, target=path).exists:
+                    return store
+            except FormatError as error:
+                refusals.append(error)
+        return None
+
+    if (found := (probe_shared if turso else probe)(path, find)) is not None:
+        return found
+    name = os.path.splitext(os.path.basename(path))[0]
+    if refusals and name not in FORMATS:
+        raise refusals[0]
+    return name if name in FORMATS else None

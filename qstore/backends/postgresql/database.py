@@ -1,0 +1,130 @@
+"""Runs the operations of a store on a PostgreSQL engine. An operation is one statement, which commits by itself."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, TypeVar, TypeVarTuple
+
+from sqlalchemy import Engine
+from sqlalchemy.exc import DBAPIError
+from typing_extensions import override
+
+from qstore.backends.database.database import EngineDatabase
+from qstore.backends.database.errors import ERRORS, is_conflict_error, sqlstate
+from qstore.backends.database.transaction import StoreContext, Transaction
+from qstore.backends.database.watcher import Watcher
+from qstore.backends.postgresql.engine import autocommit, connected, sleep
+from qstore.backends.postgresql.listener import Listener
+from qstore.backends.postgresql.notifier import notify_listeners
+from qstore.backends.postgresql.transaction import PostgreSQLTransaction
+from qstore.backends.sql import server_sql_texts
+from qstore.errors import QstoreError
+
+__all__ = ["PostgreSQLDatabase"]
+
+Ts = TypeVarTuple("Ts")
+R = TypeVar("R")
+
+RETRY_DELAYS = tuple(0.002 * 2 ** min(attempt, 6) for attempt in range(20))
+"""Exponential backoff after a deadlock or serialization failure: the upper limits of the random delays, in seconds."""
+
+
+ADMIN_SHUTDOWN = "57P01"
+"""The SQLSTATE if the server ends a session. It has rolled back the statement that was running."""
+
+
+class PostgreSQLDatabase(EngineDatabase):
+    """Runs the statements on connections of the engine's pool, in autocommit mode."""
+
+    dialect = "postgresql"
+
+    def __init__(self, engine: Engine, context: StoreContext) -> None:
+        super().__init__(engine, context)
+        self._sql = server_sql_texts(context.names, engine.dialect)
+
+    @property
+    @override
+    def watcher(self) -> Watcher:
+        return Listener.of(self._engine)
+
+    @contextmanager
+    def _transaction(self) -> Iterator[PostgreSQLTransaction]:
+        with connected(self._engine) as connection, autocommit(connection):
+            try:
+                yield PostgreSQLTransaction(connection, self.context, self._sql, is_own=True)
+            except (QstoreError, *ERRORS):
+                raise
+            except BaseException:  # a signal handler has interrupted a statement, which may still be running
+                connection.invalidate()
+                raise
+
+    @override
+    def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        return self._run(operation, args, _is_read_repeatable, None, notifies=False)
+
+    @override
+    def write(
+        self,
+        operation: Callable[[Transaction, *Ts], R],
+        *args: *Ts,
+        undo: Callable[[Transaction, R], object] | None = None,
+    ) -> R:
+        # Operations with `undo` take messages. All others can make some available.
+        return self._run(operation, args, _is_write_repeatable, undo, notifies=undo is None)
+
+    def _run(
+        self,
+        operation: Callable[..., R],
+        args: tuple[Any, ...],
+        is_repeatable: Callable[[Exception], bool],
+        undo: Callable[[Transaction, R], object] | None,
+        *,
+        notifies: bool,
+    ) -> R:
+        is_done = False
+        for delay in (*RETRY_DELAYS, None):
+            try:
+                with self._transaction() as transaction:
+                    result = operation(transaction, *args)
+                    is_done = True
+                    if notifies and self.context.names.store != "localkv":
+                        notify_listeners(self._engine, transaction.execute, commits=True)
+                break
+            except ERRORS as error:
+                if is_done:  # committed: the connection was lost afterwards
+                    break
+                if delay is None or not is_repeatable(error):
+                    self.raise_translated(error)
+            except BaseException:
+                if is_done:
+                    self.undo_interrupted(undo, result)
+                raise
+            sleep(self._engine.dialect, random.uniform(0, delay))  # noqa: S311  avoids a second conflict
+        if transaction.cleanup is not None:
+            cleanup, values = transaction.cleanup
+            with suppress(QstoreError, *ERRORS):
+                self.write(cleanup, *values)
+        return result
+
+
+def _is_write_repeatable(error: Exception) -> bool:
+    """Whether nothing was changed, and the same call can succeed.
+
+    If a connection breaks without an error message, the server may have committed the statement.
+    """
+    return is_conflict_error(error) or sqlstate(error) == ADMIN_SHUTDOWN or _was_not_sent(error)
+
+
+def _is_read_repeatable(error: Exception) -> bool:
+    return _is_write_repeatable(error) or (isinstance(error, DBAPIError) and error.connection_invalidated)
+
+
+def _was_not_sent(error: Exception) -> bool:
+    """Whether asyncpg has refused a statement, because it has read that the server ends the session.
+
+    It notices a little later that the connection is closed. Then the next call gets another connection.
+    """
+    cause = getattr(error, "orig", error).__cause__
+    return type(cause).__name__ == "InternalClientError"

@@ -1,0 +1,264 @@
+"""Creates PostgreSQL engines."""
+
+from __future__ import annotations
+
+import asyncio
+import select
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from traceback import walk_tb
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import Connection, Dialect, PoolProxiedConnection, event
+from sqlalchemy import create_engine as create_sync_engine
+from sqlalchemy.engine import URL, Engine
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.util import await_only
+
+from qstore.backends.database.errors import display_name, encoding_error, in_one_line, sqlstate, translate
+from qstore.backends.database.fork import Sockets, renew_pool_after_fork, socket_fd
+from qstore.backends.postgresql.event_loop import renew_in_other_loops, use_running_loop
+from qstore.backends.postgresql.pooler import is_pooled, load_array_types, pooled_engine_arguments, without_parameter
+from qstore.backends.sql import SERVER_LOCK_TIMEOUT
+from qstore.errors import BackendUnsupported, StoreBusy
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+__all__ = [
+    "EXTRAS",
+    "autocommit",
+    "commits_each_statement",
+    "connected",
+    "create",
+    "create_async",
+    "driver_extra",
+    "sleep",
+    "uses_autocommit",
+]
+
+EXTRAS = {"psycopg": "postgres", "asyncpg": "asyncpg"}
+"""The extra that installs each driver."""
+
+_SETTINGS = {"lock_timeout": SERVER_LOCK_TIMEOUT}
+
+# A plan that was made while a table was empty and vacuumed scans the whole table, also after the table has grown.
+# The statements are written for a plan that does not depend on the values, so the server need not plan each call.
+_PLANNER_SETTINGS = {"enable_seqscan": "off", "jit": "off", "plan_cache_mode": "force_generic_plan"}
+
+
+def create(url: URL, *, read_only: bool, for_store: bool = False) -> Engine:
+    """Create an engine. It connects when it is first used.
+
+    `for_store`: only qstore uses it. Then the planner gets settings that suit the statements of the stores.
+    """
+    if url.get_driver_name() != "psycopg":
+        raise BackendUnsupported(
+            f"expected a sync driver, found {url.drivername}. Use postgresql+psycopg, open_async_engine or an Async"
+            " repository"
+        )
+    arguments = _engine_arguments(url, read_only=read_only, for_store=for_store)
+    if for_store:  # each operation is one statement, so there is no transaction to roll back afterwards
+        arguments |= {"isolation_level": "AUTOCOMMIT", "pool_reset_on_return": None}
+    with driver_extra(url):
+        engine = create_sync_engine(**arguments)
+    engine.update_execution_options(qstore_opened=for_store)
+    renew_pool_after_fork(engine, forget=Sockets(engine.pool).close_in_child)
+    return engine
+
+
+def create_async(url: URL, *, read_only: bool, for_store: bool = False) -> AsyncEngine:
+    """As `create`, with an async driver."""
+    from sqlalchemy.ext.asyncio import create_async_engine  # noqa: PLC0415  needs the extra
+
+    with driver_extra(url):
+        engine = create_async_engine(**_engine_arguments(url, read_only=read_only, for_store=for_store))
+    if is_pooled(url) and url.get_driver_name() == "asyncpg":
+        event.listen(engine.sync_engine, "connect", load_array_types)
+    renew_pool_after_fork(engine.sync_engine, forget=Sockets(engine.sync_engine.pool).close_in_child)
+    renew_in_other_loops(engine.sync_engine)
+    return engine
+
+
+def _engine_arguments(url: URL, *, read_only: bool, for_store: bool) -> dict[str, Any]:
+    if is_pooled(url):
+        return pooled_engine_arguments(url, read_only=read_only)
+    return {"url": without_parameter(url), "connect_args": _connect_args(url, read_only=read_only, for_store=for_store)}
+
+
+def _connect_args(url: URL, *, read_only: bool, for_store: bool) -> dict[str, Any]:
+    """Return the arguments that set the settings of a session when it starts."""
+    settings = _SETTINGS | (_PLANNER_SETTINGS if for_store else {})
+    if read_only:
+        settings["default_transaction_read_only"] = "on"
+    if url.get_driver_name() != "psycopg":
+        return {"server_settings": settings}
+    given = url.query.get("options", ())  # of several values for a setting, the server takes the last one
+    options = [f"-c {name}={value}" for name, value in settings.items()]
+    arguments: dict[str, Any] = {"options": " ".join([*options, *([given] if isinstance(given, str) else given)])}
+    return arguments | ({"prepare_threshold": 1} if for_store else {})
+
+
+@contextmanager
+def connected(engine: Engine) -> Iterator[Connection]:
+    """Open a connection. On PostgreSQL, the server has not closed it.
+
+    StoreBusy if a server cannot be reached, but could be reached before. BackendUnsupported if the encoding of the
+    database is SQL_ASCII.
+    """
+    if engine.dialect.is_async:
+        use_running_loop(engine)
+    try:
+        connection = _connect(engine)
+    except TypeError as error:
+        raise _unreadable(engine, error) from error
+    with connection:
+        yield connection
+
+
+def _connect(engine: Engine) -> Connection:
+    for is_repeated in (False, True):
+        try:
+            connection = _checked_out(engine)
+            break
+        except (DBAPIError, OSError) as error:
+            # SQLAlchemy stores the version when it connects for the first time.
+            is_known = engine.dialect.server_version_info is not None
+            if not is_known or engine.name != "postgresql" or translate(error, ""):
+                raise
+            if is_repeated:  # otherwise the server has ended the session while it began
+                raise StoreBusy(
+                    f"{display_name(engine)}: cannot connect to the server, which may be starting. Nothing was changed:"
+                    f" repeat the call later. {in_one_line(error)}"
+                ) from error
+    return connection
+
+
+def _checked_out(engine: Engine) -> Connection:
+    try:
+        connection = engine.connect()
+        if engine.name == "postgresql":
+            _replace_closed(connection)
+        return connection
+    except Exception as error:
+        # SQLAlchemy 2.0 does not wrap the errors that asyncpg raises when it connects.
+        if isinstance(error, DBAPIError) or sqlstate(error) is None:
+            raise
+        raise DBAPIError(None, None, error) from error
+
+
+def _replace_closed(connection: Connection) -> None:
+    try:
+        while _is_closed_by_server(connection.connection, connection.dialect):
+            connection.invalidate()  # the next use gets another connection from the pool
+    except BaseException:
+        connection.close()
+        raise
+
+
+def _is_closed_by_server(pooled: PoolProxiedConnection, dialect: Dialect) -> bool:
+    """Whether the server has ended an idle session, for example because it was restarted.
+
+    An idle connection has nothing to read, unless the server has closed it. So this needs no round trip.
+    """
+    number = socket_fd(pooled.driver_connection)
+    if number >= 0 and not _has_input(number):
+        return False
+    try:
+        return number < 0 or not dialect.do_ping(pooled.dbapi_connection)  # type: ignore[arg-type]  # it is checked out
+    except dialect.loaded_dbapi.Error:
+        return True
+
+
+def _has_input(number: int) -> bool:
+    if not hasattr(select, "poll"):  # Windows
+        return bool(select.select([number], [], [], 0)[0])
+    polling = select.poll()
+    polling.register(number, select.POLLIN)
+    return bool(polling.poll(0))
+
+
+@contextmanager
+def autocommit(connection: Connection) -> Iterator[None]:
+    """Let each statement commit by itself, which takes one round trip. Restores the connection afterwards.
+
+    This does not use SQLAlchemy's isolation level AUTOCOMMIT. Afterwards, SQLAlchemy would set its own default
+    isolation level, and not the one that an event listener of the application has set.
+    """
+    driver: Any = connection.connection.dbapi_connection
+    was_autocommit = driver.autocommit
+    if not was_autocommit:
+        if connection.dialect.get_readonly(driver):  # type: ignore[attr-defined]  # PostgreSQL's dialects have it
+            yield
+            return
+        driver.commit()  # an event listener may have begun a transaction
+        driver.autocommit = True
+    try:
+        _end_manual_transactions(connection)
+        yield
+    finally:
+        if not was_autocommit and not connection.invalidated:
+            driver.autocommit = False
+
+
+def _end_manual_transactions(connection: Connection) -> None:
+    """End a transaction that the application has begun with the statement BEGIN. Nothing else would commit it."""
+    try:
+        if not connection.in_transaction():  # otherwise, a listener for "engine_connect" has run a statement
+            if not commits_each_statement(connection):  # the driver has ignored the pool's rollback
+                with connection.begin():
+                    connection.exec_driver_sql("ROLLBACK")
+            connection.begin()
+        if not commits_each_statement(connection):  # a listener for "begin" has run BEGIN
+            connection.exec_driver_sql("COMMIT")
+    except BaseException:
+        connection.invalidate()
+        raise
+
+
+def _unreadable(engine: Engine, error: TypeError) -> BackendUnsupported:
+    # With SQL_ASCII, psycopg returns bytes for text. SQLAlchemy then fails when it parses the server's version with
+    # a function of `re`. Other errors come from the driver, for example for an option in the URL.
+    functions = [frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)]
+    if functions[-2:-1] != ["_get_server_version_info"]:
+        raise error
+    return encoding_error(engine, "SQL_ASCII")
+
+
+def uses_autocommit(connection: Connection) -> bool:
+    """Whether a connection is in AUTOCOMMIT. Some drivers then ignore `commit()` and `rollback()`."""
+    driver: Any = connection.connection.dbapi_connection
+    return bool(driver.autocommit)
+
+
+def commits_each_statement(connection: Connection) -> bool:
+    """Whether each statement is a transaction: the connection is in AUTOCOMMIT, and no BEGIN has run on it."""
+    pooled: Any = connection.connection
+    if not pooled.dbapi_connection.autocommit:
+        return False
+    if connection.dialect.driver == "asyncpg":
+        return not pooled.driver_connection.is_in_transaction()
+    return not pooled.driver_connection.info.transaction_status  # 0 means idle
+
+
+def sleep(dialect: Dialect, seconds: float) -> None:
+    """Sleep. With an async driver, this does not block the event loop."""
+    if dialect.is_async:
+        await_only(asyncio.sleep(seconds))
+    else:
+        time.sleep(seconds)
+
+
+@contextmanager
+def driver_extra(url: URL) -> Iterator[None]:
+    """Raise an ImportError inside as a BackendUnsupported that names the extra to install."""
+    try:
+        yield
+    except ImportError as error:
+        driver = url.get_driver_name()
+        extra = EXTRAS.get(driver, driver)
+        raise BackendUnsupported(
+            f"the package {error.name} for the driver {driver} is not installed. Install it with:"
+            f" pip install 'qstore[{extra}]'"
+        ) from error

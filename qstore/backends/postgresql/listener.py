@@ -1,0 +1,110 @@
+"""Wakes calls that wait for messages in a PostgreSQL database. `notifier` describes how it learns of them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from sqlalchemy import Engine
+from sqlalchemy.util import await_only
+from typing_extensions import override
+
+from qstore.backends.database.engine_watcher import EngineWatcher
+from qstore.backends.database.watcher import WaitingCalls
+from qstore.backends.postgresql.notifier import CHANNEL, CHECK_INTERVAL, HOLD_LOCK, NOTIFY_INTERVAL
+from qstore.backends.postgresql.transaction import PostgreSQLTransaction
+
+__all__ = ["Listener"]
+
+POLL_INTERVAL = 0.05
+"""Seconds between two looks at the messages without notifications."""
+
+
+class Listener(EngineWatcher):
+    """Looks for messages after each notification, and otherwise every two seconds: other programs send none.
+
+    Through PgBouncer and with psycopg2, it only polls.
+    """
+
+    slow_poll = 2.0
+    linger = 1.0
+    transaction = PostgreSQLTransaction
+    _loop: asyncio.AbstractEventLoop | None = None
+    """The event loop of the thread."""
+
+    def __init__(self, engine: Engine) -> None:
+        super().__init__(engine)
+        # psycopg2 reports notifications in another way, and has few users.
+        self._only_polls = engine.driver == "psycopg2" or bool(engine.get_execution_options().get("qstore_pooled"))
+
+    @override
+    def watch(self, calls: WaitingCalls) -> bool:
+        self._woken = asyncio.Event()
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+            self._loop, self._await = runner.get_loop(), runner.run
+            return self.watch_in(runner, calls)
+
+    @override
+    def wake(self) -> None:
+        super().wake()
+        if self._loop is not None:
+            with suppress(RuntimeError):  # the thread has ended
+                self._loop.call_soon_threadsafe(self._woken.set)
+
+    @override
+    @contextmanager
+    def connect(self) -> Iterator[None]:
+        with super().connect():
+            # Publishers notice within a second that this process listens. Until then, look often.
+            self._notified_at = time.monotonic() + CHECK_INTERVAL
+            self._driver: Any = self._connection.connection.driver_connection
+            # With psycopg, applications that connect through PgBouncer turn prepared statements off.
+            if getattr(self._driver, "prepare_threshold", 0) is None:
+                self._only_polls = True
+            if not self._only_polls:
+                self._listen()
+            yield
+
+    def _listen(self) -> None:
+        def notified(*_: object) -> None:
+            self._notified_at = time.monotonic()
+            self._woken.set()
+
+        if hasattr(self._driver, "pgconn"):  # psycopg
+            self._driver.add_notify_handler(notified)
+            self._connection.exec_driver_sql(f"LISTEN {CHANNEL}")
+        else:  # asyncpg
+            self._driver.add_termination_listener(notified)
+            await_only(self._driver.add_listener(CHANNEL, notified))
+        self._connection.exec_driver_sql(HOLD_LOCK)
+        self._connection.commit()
+
+    @override
+    def wait_for_change(self, timeout: float) -> None:
+        # Look again soon after a notification: not every message has one of its own.
+        again = max((time.monotonic() - self._notified_at) / 2, 1.2 * NOTIFY_INTERVAL)
+        waiting = self._wait(min(timeout, POLL_INTERVAL if self._only_polls else again))
+        await_only(waiting) if self._is_async else self._await(waiting)
+
+    async def _wait(self, seconds: float) -> None:
+        """Wait for a notification or for `wake`."""
+        connection = getattr(self._driver, "pgconn", None)  # asyncpg reads from its socket by itself
+        loop = asyncio.get_running_loop()
+        if connection is not None:
+            socket = connection.socket
+            loop.add_reader(socket, self._woken.set)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await self._woken.wait()
+        finally:
+            self._woken.clear()
+            if connection is not None:
+                loop.remove_reader(socket)
+        if connection is not None:
+            connection.consume_input()
+            while connection.notifies():
+                self._notified_at = time.monotonic()

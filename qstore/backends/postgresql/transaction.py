@@ -1,0 +1,97 @@
+"""Transactions on PostgreSQL, through SQLAlchemy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError
+from typing_extensions import override
+
+from qstore.backends.database.errors import in_one_line, sqlstate
+from qstore.backends.database.transaction import ConnectionTransaction, StoreContext
+from qstore.backends.sql import ServerSQLTexts, Statement, server_sql_texts
+from qstore.errors import FormatError, QstoreError, StoreBusy
+from qstore.formats import FORMATS
+
+__all__ = ["PostgreSQLTransaction", "server_error"]
+
+
+class PostgreSQLTransaction(ConnectionTransaction):
+    """A transaction on PostgreSQL. With `is_own`, the connection commits each statement."""
+
+    __slots__ = ("_is_callers_connection", "_sql")
+
+    def __init__(
+        self,
+        connection: Connection,
+        context: StoreContext,
+        sql: ServerSQLTexts | None = None,
+        *,
+        is_own: bool,
+        is_callers_connection: bool = False,
+    ) -> None:
+        super().__init__(connection, context, is_own=is_own)
+        self._is_callers_connection = is_callers_connection
+        self._sql = server_sql_texts(context.names, connection.dialect) if sql is None else sql
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the connection was closed by an error."""
+        return self._connection.invalidated
+
+    def execute(self, sql: str, binds: Any = None) -> Any:
+        """Run an SQL text of the driver. Returns its cursor, or a result with the same methods."""
+        return self._connection.exec_driver_sql(sql, binds)
+
+    @override
+    @contextmanager
+    def atomic(self) -> Iterator[None]:
+        if not self.is_own:
+            yield
+            return
+        self.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+        try:
+            yield
+        except BaseException:
+            if not self.is_lost:
+                with suppress(Exception):  # a signal handler has interrupted a statement, and the server still runs it
+                    self.execute("ROLLBACK")
+            raise
+        self.execute("COMMIT")
+
+    @override
+    def insert(self, statement: Statement, **binds: Any) -> int:
+        """Not available. On PostgreSQL, the INSERT statements return the id."""
+        raise NotImplementedError
+
+    @override
+    def _execute(self, statement: Statement, binds: dict[str, Any]) -> Any:
+        sql, order = self._sql[statement]
+        binds["is_own"] = self.is_own
+        binds["is_callers_connection"] = self._is_callers_connection
+        return self.execute(sql, binds if order is None else tuple(binds[name] for name in order))
+
+
+def server_error(error: Exception, context: StoreContext, target: str, *, is_rolled_back: bool) -> QstoreError | None:
+    """Return the qstore error for an SQL error on a caller's connection. None if qstore does not know it.
+
+    `is_rolled_back`: the server has rolled back the caller's transaction. With autocommit, this is not certain.
+    """
+    if is_rolled_back and isinstance(error, DBAPIError) and error.connection_invalidated:
+        return StoreBusy(
+            f"{target}: the server has closed the connection, so your transaction was rolled back. Nothing was changed:"
+            f" roll back and repeat the whole transaction. {in_one_line(error)}"
+        )
+    if sqlstate(error) in ("42P01", "42703"):  # no such table or column
+        store = context.names.store
+        return FormatError(
+            f"tables or columns of the {store} are missing. Roll back. Then run your migrations, or"
+            " qstore.migrate.upgrade() with the same naming, or pass the naming that they were mounted with",
+            found=in_one_line(error),
+            supported=FORMATS[store].marker,
+            target=target,
+        )
+    return None

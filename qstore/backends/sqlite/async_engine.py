@@ -1,0 +1,38 @@
+"""An async SQLAlchemy engine on one SQLite file, through aiosqlite. This needs the extra `async`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import aiosqlite
+from sqlalchemy import URL, AsyncAdaptedQueuePool
+from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
+
+from qstore.backends.sqlite.engine import prepare
+from qstore.backends.sqlite.file import StoreFile
+
+__all__ = ["create", "threaded_connection"]
+
+
+def create(file: StoreFile) -> AsyncEngine:
+    """An async engine on a file."""
+    engine = create_async_engine(
+        URL.create(file.async_driver, database=file.path),
+        async_creator=partial(threaded_connection, file.connect),
+        poolclass=AsyncAdaptedQueuePool,
+        execution_options={"qstore_file": file},
+    )
+    prepare(engine.sync_engine, file)
+    return engine
+
+
+def threaded_connection(connect: Callable[[], Any], *_: Any, **__: Any) -> aiosqlite.Connection:
+    """A connection in a thread of its own."""
+    connection = aiosqlite.Connection(connect, 64)
+    # aiosqlite has no public name for the thread. If it is no daemon, a program that does not close its engine never
+    # ends. Before aiosqlite 0.22 the connection is the thread.
+    thread: Any = getattr(connection, "_thread", connection)
+    thread.daemon = True
+    return connection

@@ -1,0 +1,310 @@
+"""SQLite's write lock and savepoints on SQLAlchemy connections, however the application runs its transactions.
+
+By default Python's driver begins a transaction only before the first INSERT, UPDATE or DELETE. With SQLAlchemy's
+documented BEGIN recipe, or with `autocommit=False`, the driver is in a transaction whenever SQLAlchemy is. With
+AUTOCOMMIT it never is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+from sqlalchemy import Connection, Engine, Transaction
+from sqlalchemy.exc import OperationalError
+from sqlalchemy.util import await_only
+
+from qstore.backends.database.cancellation import raise_if_cancelled
+from qstore.backends.database.errors import display_name, is_busy
+from qstore.backends.sqlite.write_lock import WriteLock
+from qstore.errors import BackendUnsupported, StoreBusy
+
+__all__ = [
+    "TAKE_WRITE_LOCK",
+    "begin_if_needed",
+    "busy_timeout",
+    "is_in_transaction",
+    "rolled_back_if_commit_fails",
+    "savepoint_can_commit",
+    "take_write_lock",
+    "write_in_savepoint",
+]
+
+TAKE_WRITE_LOCK = "PRAGMA incremental_vacuum(1)"
+"""The only statement that takes the write lock without naming a table.
+
+(With auto_vacuum=INCREMENTAL it also frees a page.)
+"""
+
+
+def begin_if_needed(connection: Connection) -> None:
+    """Begin the transaction that SQLAlchemy reports, so that what qstore reads is part of it.
+
+    Otherwise two transactions could read the same value and both overwrite it.
+    """
+    if not is_in_transaction(connection) and not _is_autocommit(connection):
+        connection.exec_driver_sql("BEGIN")
+
+
+def take_write_lock(connection: Connection) -> None:
+    """Take the write lock, and hold it until the connection's transaction ends."""
+    driver: Any = connection.connection.driver_connection or _driver(connection)  # usually saves a call
+    statement = TAKE_WRITE_LOCK if driver.in_transaction else "BEGIN IMMEDIATE"
+    is_async = connection.dialect.is_async  # a sync driver shows its setting, which saves a call
+    autocommit = _autocommit_setting(connection, driver) if is_async else getattr(driver, "autocommit", None)
+    if autocommit is True:
+        raise BackendUnsupported(
+            f"{display_name(connection.engine)}: with autocommit=True, Python's sqlite3 driver ignores commit(), so"
+            " this write would be lost. Nothing was written. Create the engine without this argument, or with"
+            " isolation_level='AUTOCOMMIT'"
+        )
+    if is_async:
+        _take_write_lock_async(connection, statement)
+        return
+    file: Any = connection.engine.get_execution_options().get("qstore_file")
+    if file is None or file.writer is None or statement == TAKE_WRITE_LOCK:
+        try:
+            connection.exec_driver_sql(statement)
+        except OperationalError as error:
+            if error.orig is None or statement == TAKE_WRITE_LOCK or not is_busy(error.orig):
+                raise
+            # SQLite sleeps up to 100 ms between two attempts, and other threads can take the lock each time.
+            with busy_timeout(connection, 0) as (cursor, timeout):
+                _frequent_attempts.begin(cursor.execute, timeout=timeout / 10)
+        return
+    with busy_timeout(connection, 0) as (cursor, timeout):  # wait in the same queue as the stores on this file
+        file.writer.lock.begin(cursor.execute, timeout=timeout)
+
+
+_frequent_attempts = WriteLock("", fair=False)
+"""Asks SQLite for the write lock every millisecond. It uses no file, because the processes form no queue."""
+
+_begun: WeakSet[Transaction] = WeakSet()
+"""Transactions that `_begin_below_savepoints` has handled. The end of a savepoint does not commit them."""
+
+
+@contextmanager
+def write_in_savepoint(connection: Connection) -> Iterator[None]:
+    """Write in the caller's transaction, with the write lock. If the block fails, only its own changes are undone.
+
+    With AUTOCOMMIT there is no transaction to join. Then the block is a transaction.
+    """
+    driver: Any = connection.connection.driver_connection or _driver(connection)  # usually saves a call
+    if connection.in_nested_transaction() and driver.in_transaction and savepoint_can_commit(connection):
+        _begin_below_savepoints(connection)
+    is_joined = driver.isolation_level is not None or driver.in_transaction
+    take_write_lock(connection)
+    execute = connection.exec_driver_sql
+    if is_joined:
+        execute("SAVEPOINT qstore_operation")
+    try:
+        yield
+        execute("RELEASE qstore_operation" if is_joined else "COMMIT")
+    except BaseException:
+        if _can_roll_back(connection):
+            execute("ROLLBACK TO qstore_operation" if is_joined else "ROLLBACK")
+            if is_joined:
+                execute("RELEASE qstore_operation")
+        raise
+
+
+@contextmanager
+def rolled_back_if_commit_fails(connection: Connection) -> Iterator[None]:
+    """Roll back if a commit fails, because of a deferred constraint or a reader.
+
+    SQLAlchemy takes the transaction for ended then. The next user of the connection would commit it.
+    """
+    driver: Any = connection.connection.dbapi_connection
+    try:
+        yield
+    except BaseException:
+        if _can_roll_back(connection):
+            driver.rollback()
+        raise
+
+
+@contextmanager
+def busy_timeout(connection: Connection, milliseconds: int) -> Iterator[tuple[Any, float]]:
+    """Change how long SQLite waits for a lock on this connection. Gives a cursor, and the normal timeout in seconds."""
+    # On the driver's connection: SQLAlchemy would begin a transaction first.
+    cursor: Any = connection.connection.cursor()
+    with closing(cursor):
+        cursor.execute("PRAGMA busy_timeout")
+        [timeout] = cursor.fetchone()
+        cursor.execute(f"PRAGMA busy_timeout = {milliseconds}")
+        try:
+            yield cursor, timeout / 1000
+        finally:
+            if not connection.invalidated:
+                try:
+                    cursor.execute(f"PRAGMA busy_timeout = {timeout}")
+                except BaseException:  # the next user of the connection would not wait for locks
+                    connection.invalidate()
+                    raise
+
+
+def is_in_transaction(connection: Connection) -> bool:
+    """Whether the driver, not only SQLAlchemy, is in a transaction."""
+    try:
+        return bool(_driver(connection).in_transaction)
+    except AttributeError as error:
+        raise BackendUnsupported(
+            f"the SQLite driver {connection.dialect.driver} does not tell whether it is in a transaction. Use the"
+            " standard library's sqlite3, or aiosqlite"
+        ) from error
+
+
+_waiting: WeakKeyDictionary[Engine, list[Connection]] = WeakKeyDictionary()
+"""The async connections of each engine that wait for the write lock, in the order in which they began to wait."""
+
+
+def _take_write_lock_async(connection: Connection, statement: str) -> None:
+    """Wait for the lock in the event loop. In SQLite, the driver's thread would wait, and could not be cancelled.
+
+    Only the first connection in the queue asks SQLite for the lock. If all did, they would slow down the writer.
+    """
+    queue = _waiting.setdefault(connection.engine, [])
+    with busy_timeout(connection, 0) as (cursor, timeout):
+        deadline = time.monotonic() + timeout
+        queue.append(connection)
+        # A transaction that has begun may already have the lock, for which the others in the queue wait.
+        may_ask = statement == TAKE_WRITE_LOCK or queue[0] is connection
+        try:
+            while True:
+                is_late = time.monotonic() >= deadline
+                if may_ask or is_late:
+                    try:
+                        cursor.execute(statement)
+                        return
+                    except sqlite3.OperationalError as error:
+                        if not is_busy(error) or is_late or error.sqlite_errorcode == sqlite3.SQLITE_BUSY_SNAPSHOT:
+                            raise
+                await_only(asyncio.sleep(0.001))
+                raise_if_cancelled()
+                may_ask = queue[0] is connection
+        finally:
+            queue.remove(connection)
+
+
+def savepoint_can_commit(connection: Connection) -> bool:
+    """Whether the driver lets a savepoint begin the transaction. The end of this savepoint then commits."""
+    if "qstore_file" in connection.engine.get_execution_options():
+        return False
+    driver = _driver(connection)
+    return driver.isolation_level is not None and not isinstance(_autocommit_setting(connection, driver), bool)
+
+
+def _begin_below_savepoints(connection: Connection) -> None:
+    """Put a transaction below the open savepoints, so that their end does not commit and a rollback undoes the write.
+
+    This ends the savepoints and opens them again, which is possible only while nothing is written. After a write there
+    is either a transaction below them, or the driver commits the application's rows together with those of qstore.
+    """
+    transaction = connection.get_transaction()
+    if transaction is None or transaction in _begun or _has_written(connection):
+        return
+    names = _savepoint_names(connection)
+    take_write_lock(connection)  # waits for other writers, and fails if what the application has read is outdated
+    version = _data_version(connection)
+    connection.exec_driver_sql(f"RELEASE {names[0]}")
+    try:
+        take_write_lock(connection)
+    finally:
+        for name in names:
+            connection.exec_driver_sql(f"SAVEPOINT {name}")
+    _begun.add(transaction)
+    if _data_version(connection) != version:
+        raise StoreBusy(
+            f"{display_name(connection.engine)}: another connection has written since the savepoint began, so what it"
+            " has read may be outdated. Nothing was written. Roll back, and repeat the transaction"
+        )
+
+
+def _savepoint_names(connection: Connection) -> list[str]:
+    """The names of the open savepoints, the outermost first. Neither SQLite nor SQLAlchemy has a public way to them."""
+    names: list[str] = []
+    nested: Any = connection.get_nested_transaction()
+    while nested is not None:
+        names.insert(0, nested._savepoint)
+        nested = nested._previous_nested
+    return names
+
+
+def _data_version(connection: Connection) -> object:
+    """A number that changes with each commit of another connection. Reading it takes the read lock."""
+    return connection.exec_driver_sql("PRAGMA data_version").scalar_one()
+
+
+def _has_written(connection: Connection) -> bool:
+    """Whether the transaction may have written. Python has no `sqlite3_txn_state`, but SQLite refuses a backup then."""
+    if not hasattr(_driver(connection), "backup"):
+        return True
+    if not _refuses_backup(connection):
+        return False
+    _data_version(connection)  # without the read lock, the cause can also be the commit of another connection
+    return _refuses_backup(connection)
+
+
+class _BackupStopped(Exception):
+    """Ends a backup after its first step, with the status of this step."""
+
+
+def _refuses_backup(connection: Connection) -> bool:
+    """Try to copy one page of each attached database."""
+
+    def stop(status: int, _remaining: int, _total: int) -> None:
+        raise _BackupStopped(status)
+
+    is_async = connection.dialect.is_async
+    module: Any = sqlite3 if is_async else connection.dialect.dbapi
+    with closing(module.connect(":memory:", check_same_thread=False)) as target:
+        for _, name, _ in connection.exec_driver_sql("PRAGMA database_list").all():
+            try:
+                backup = _driver(connection).backup(target, pages=1, progress=stop, name=name)
+                if is_async:
+                    await_only(backup)
+            except _BackupStopped as stopped:
+                if stopped.args == (sqlite3.SQLITE_BUSY,):
+                    return True
+    return False
+
+
+def _can_roll_back(connection: Connection) -> bool:
+    """Whether there is still a transaction. SQLAlchemy discards a connection that Ctrl-C interrupted."""
+    return not connection.closed and not connection.invalidated and is_in_transaction(connection)
+
+
+def _is_autocommit(connection: Connection) -> bool:
+    driver = _driver(connection)
+    return driver.isolation_level is None or _autocommit_setting(connection, driver) is True
+
+
+def _autocommit_setting(connection: Connection, driver: Any) -> object:
+    """Return the `autocommit` attribute that sqlite3's connections have since Python 3.12.
+
+    With True, commit() and rollback() do nothing. With False, the connection is always in a transaction.
+    """
+    if connection.dialect.driver != "aiosqlite" or not hasattr(sqlite3.Connection, "autocommit"):
+        return getattr(driver, "autocommit", None)
+    known = connection.connection.info
+    if "qstore_autocommit" not in known:
+        known["qstore_autocommit"] = await_only(_autocommit_setting_of_aiosqlite(driver))
+    return known["qstore_autocommit"]
+
+
+async def _autocommit_setting_of_aiosqlite(driver: Any) -> object:
+    """Read the attribute in a row factory: aiosqlite does not show it, and sqlite3 can refuse other threads."""
+    async with driver.execute("SELECT 1") as cursor:
+        cursor.row_factory = lambda sqlite3_cursor, _row: sqlite3_cursor.connection.autocommit
+        return await cursor.fetchone()
+
+
+def _driver(connection: Connection) -> Any:
+    """The driver's connection, also if it was detached from its pool. SQLAlchemy's `driver_connection` is then None."""
+    dbapi_connection: Any = connection.connection.dbapi_connection
+    return connection.dialect.get_driver_connection(dbapi_connection)

@@ -1,0 +1,94 @@
+"""Finds out when a SQLite file changes: one thread of the process polls `PRAGMA data_version`."""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from abc import abstractmethod
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from typing_extensions import override
+
+from qstore.backends.database.engine_watcher import EngineWatcher
+from qstore.backends.database.transaction import StoreContext
+from qstore.backends.database.watcher import Available, CountAvailable, Watcher
+from qstore.backends.sqlite.group_commit import GroupCommit, SQLiteTransaction
+
+__all__ = ["FileWatcher", "HostEngineWatcher"]
+
+SHORTEST_INTERVAL, LONGEST_INTERVAL = 0.001, 0.018
+"""Seconds between two polls: a tenth of the time since the last change, within these limits."""
+
+
+class DataVersionWatcher(Watcher):
+    """Polls a number that SQLite changes with each commit of another connection."""
+
+    slow_poll = 0.5  # a clock can jump at any time, and this is as long as a message then waits
+    linger = 0.1
+    _version: Any = None
+    _changed_at = 0.0
+
+    @abstractmethod
+    def cursor(self) -> Any:
+        """Return a cursor of the driver, on the connection of the thread."""
+
+    @override
+    def wait_for_change(self, timeout: float) -> None:
+        now = time.monotonic()
+        ends = now + timeout
+        cursor = self.cursor()
+        while True:
+            interval = min(max((now - self._changed_at) / 10, SHORTEST_INTERVAL), LONGEST_INTERVAL)
+            is_announced = self._change.acquire(timeout=min(interval, timeout))
+            cursor.execute("PRAGMA data_version")
+            last, self._version = self._version, cursor.fetchone()
+            now = time.monotonic()
+            if is_announced or self._version != last:
+                self._changed_at = now
+                return
+            if now >= ends:
+                return
+
+
+class FileWatcher(DataVersionWatcher):
+    """Wakes the calls that wait for messages in a file that qstore opened.
+
+    Writers of the same process announce their changes. Polling finds those of other processes and of sessions.
+    """
+
+    def __init__(self, writer: GroupCommit) -> None:
+        super().__init__()
+        self._writer = writer
+
+    @override
+    @contextmanager
+    def connect(self) -> Iterator[None]:
+        self._cursor = self._writer.acquire()
+        try:
+            yield
+        except sqlite3.Error:
+            failed, self._cursor = self._cursor, self._cursor.connection.cursor()  # as in `GroupCommit._write_now`
+            failed.close()
+            raise
+        finally:
+            self._writer.release(self._cursor)
+            del self._cursor
+
+    @override
+    def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
+        self._writer.file.check(self._cursor.connection)  # an error if the file was deleted or replaced
+        return operation(SQLiteTransaction(self._cursor, context), *args)
+
+    @override
+    def cursor(self) -> sqlite3.Cursor:
+        return self._cursor
+
+
+class HostEngineWatcher(DataVersionWatcher, EngineWatcher):
+    """Wakes the calls that wait for messages in a file that the application's engine opens."""
+
+    @override
+    def cursor(self) -> Any:
+        return self._connection.connection.cursor()
