@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-__all__ = ["Clock", "milliseconds"]
-
 Clock = Callable[[], float]
 """A function that returns the seconds since the Unix epoch. The default is `time.time`."""
 

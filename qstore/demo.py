@@ -24,8 +24,6 @@ from qstore.backends.engines import open_engine
 from qstore.errors import InvalidInput
 from qstore.mounting import mount
 
-__all__ = ["APPLICATION", "Progress", "Result", "prepare_directory", "run_calls", "run_workers"]
-
 CALLS = """
 queue = LocalQueueRepository.open(directory)
 queue.send({"resize": "cat.png"})

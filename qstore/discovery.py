@@ -26,8 +26,6 @@ from qstore.mounting import CLASSES, mount
 from qstore.naming import NATIVE, Naming
 from qstore.transport import TransportRepository
 
-__all__ = ["StoreLocation", "create_stores", "display_target", "find_stores", "mounted_in", "open_stores", "urls_at"]
-
 REPOSITORIES: dict[str, Any] = {
     "transport": TransportRepository,
     "localkv": LocalKvRepository,

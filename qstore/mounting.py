@@ -13,7 +13,8 @@ from sqlalchemy.orm import DeclarativeBase, Session, registry, scoped_session, s
 from qstore import autogenerate, models
 from qstore.backends.aio.binds import AsyncBind, is_async
 from qstore.backends.aio.database import async_database_for
-from qstore.backends.binding import Bind, database_for
+from qstore.backends.binding import database_for
+from qstore.backends.binds import Bind
 from qstore.backends.database.transaction import StoreContext
 from qstore.clock import Clock
 from qstore.errors import InvalidInput, InvalidType, short_repr
@@ -25,8 +26,6 @@ from qstore.naming import Naming
 from qstore.transport import AsyncTransportRepository, Event, TransportRepository
 from qstore.transport.records import EventT
 from qstore.validation import check_list
-
-__all__ = ["MountedStores", "mount"]
 
 SYNC_BINDS = (Session, Connection, Engine, scoped_session, sessionmaker)
 

@@ -11,8 +11,6 @@ from sqlalchemy import MetaData
 
 from qstore.errors import InvalidInput, InvalidType, short_repr
 
-__all__ = ["NATIVE", "SERVER", "TURSO_INTERNAL", "Names", "Naming", "default_naming"]
-
 TURSO_INTERNAL = "__turso_internal_"
 """Prefix of turso's internal tables. turso creates one for each AUTOINCREMENT."""
 

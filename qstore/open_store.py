@@ -31,8 +31,6 @@ from qstore.migrate.lock import unless_forbidden
 from qstore.naming import NATIVE, SERVER
 from qstore.repository import AsyncRepository
 
-__all__ = ["open_async", "open_store"]
-
 A = TypeVar("A", bound=AsyncRepository)
 
 

@@ -12,15 +12,14 @@ from sqlalchemy import Engine
 
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.aio.database import join_async
-from qstore.backends.binding import Bind, ClosedDatabase, Database, context_for, database_for, join
-from qstore.backends.binds import CallerTransaction
+from qstore.backends.binding import context_for, database_for, join
+from qstore.backends.binds import Bind, CallerTransaction
+from qstore.backends.database.database import ClosedDatabase, Database
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import CountAvailable, Wait
 from qstore.clock import Clock
 from qstore.naming import Naming
 from qstore.validation import Seconds, seconds
-
-__all__ = ["AsyncRepository", "Opening", "Repository", "close_with", "joins_transaction"]
 
 P = ParamSpec("P")
 Ts = TypeVarTuple("Ts")

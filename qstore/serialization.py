@@ -14,8 +14,6 @@ from pydantic_core import PydanticSerializationError, from_json
 
 from qstore.errors import InvalidInput, InvalidType, UndecodablePayload, short_repr
 
-__all__ = ["as_text", "decode", "decode_json", "dump", "dump_json"]
-
 T = TypeVar("T")
 
 SHORT_JSON = 400

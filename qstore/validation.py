@@ -12,19 +12,6 @@ from pydantic import BaseModel, TypeAdapter
 
 from qstore.errors import InvalidInput, InvalidType, short_repr
 
-__all__ = [
-    "HIGHEST_INTEGER",
-    "LATEST",
-    "Seconds",
-    "adapter_for",
-    "check_choice",
-    "check_int",
-    "check_list",
-    "check_text",
-    "seconds",
-    "ttl_milliseconds",
-]
-
 T = TypeVar("T")
 
 HIGHEST_INTEGER = 2**63 - 1

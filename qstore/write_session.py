@@ -21,8 +21,6 @@ from qstore.errors import InvalidInput, InvalidType
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session, async_sessionmaker
 
-__all__ = ["async_write_session", "write_session"]
-
 
 @contextmanager
 def write_session(

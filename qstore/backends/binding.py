@@ -14,7 +14,6 @@ from typing_extensions import override
 
 from qstore.backends.binds import Bind, CallerTransaction, same_database, without_sessionmaker
 from qstore.backends.database.database import (
-    ClosedDatabase,
     Database,
     EngineDatabase,
     missing_revision_error,
@@ -37,18 +36,6 @@ from qstore.backends.sqlite.probe import TURSO, check_version, on_turso
 from qstore.clock import Clock
 from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
 from qstore.naming import Naming, default_naming
-
-__all__ = [
-    "Bind",
-    "ClosedDatabase",
-    "Database",
-    "check_back_end",
-    "context_for",
-    "database_for",
-    "engine_database",
-    "in_memory",
-    "join",
-]
 
 Ts = TypeVarTuple("Ts")
 R = TypeVar("R")

@@ -14,8 +14,6 @@ from qstore.backends.database.errors import translating_errors
 from qstore.backends.postgresql.engine import connected
 from qstore.errors import InvalidType
 
-__all__ = ["WRITE", "Bind", "CallerTransaction", "engine_of", "reading", "same_database", "without_sessionmaker"]
-
 CallerTransaction = Connection | Session | scoped_session[Any]
 """With one of these, qstore joins the caller's transaction."""
 

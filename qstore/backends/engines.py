@@ -22,16 +22,6 @@ from qstore.errors import BackendUnsupported, InvalidType
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-__all__ = [
-    "Checkpoint",
-    "checkpoint",
-    "log_size",
-    "open_application",
-    "open_async_engine",
-    "open_engine",
-    "open_file",
-]
-
 
 def open_engine(
     target: Target, *, read_only: bool = False, durability: Durability = "full", fair: bool = True

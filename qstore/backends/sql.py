@@ -11,23 +11,6 @@ from sqlalchemy import Dialect, TextClause, text
 
 from qstore.naming import Names
 
-__all__ = [
-    "COMMIT_WITHOUT_SYNC",
-    "LIMIT_LOCK_WAIT",
-    "LOCK_TIMEOUT",
-    "NO_LIMIT",
-    "READ_SCHEMA_VERSION",
-    "SCHEMA_VERSION",
-    "SERVER_LOCK_TIMEOUT",
-    "SERVER_MILLISECONDS",
-    "SERVER_NOW",
-    "SQLTexts",
-    "ServerSQLTexts",
-    "Statement",
-    "server_sql_texts",
-    "sql_texts",
-]
-
 SCHEMA_VERSION = "(SELECT schema_version FROM pragma_schema_version)"
 """A number that SQLite changes with each change of the schema. `READ_SCHEMA_VERSION` is faster than this expression."""
 

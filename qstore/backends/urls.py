@@ -15,8 +15,6 @@ from qstore.backends.sqlite.probe import ASYNC_TURSO, TURSO
 from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
 from qstore.validation import check_choice, check_text
 
-__all__ = ["FileBackend", "Target", "of_file", "of_store"]
-
 Target = str | os.PathLike[str] | URL
 """A path, a SQLAlchemy URL in a string, or a URL object."""
 

@@ -15,8 +15,6 @@ from rich.table import Table
 
 from qstore import demo as demonstration
 
-__all__ = ["add_to"]
-
 
 def add_to(app: typer.Typer) -> None:
     """Register the command."""

@@ -33,8 +33,6 @@ from qstore.explore.doctor import doctor as examine
 from qstore.explore.explanation import count_dead_letters
 from qstore.explore.summary import HEADINGS, Summary, cells
 
-__all__ = ["add_to"]
-
 FULL_WIDTH = 110
 """Width of a terminal, in characters, from which `stats` shows all its columns."""
 

@@ -15,8 +15,6 @@ from qstore.backends.urls import of_store
 from qstore.cli.messages import Create
 from qstore.cli.output import Json, Place, Prefix, Schema, naming_of, open_repository, print_json
 
-__all__ = ["add_to"]
-
 Key = Annotated[str, typer.Argument(metavar="KEY")]
 
 kv = typer.Typer(help="Read and write keys.", no_args_is_help=True, rich_markup_mode=None)

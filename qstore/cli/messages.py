@@ -13,8 +13,6 @@ from qstore.cli.output import Json, Place, Prefix, Schema, open_repository, prin
 from qstore.discovery import display_target
 from qstore.errors import InvalidInput, UndecodablePayload
 
-__all__ = ["add_to"]
-
 Create = Annotated[bool, typer.Option("--create", help="Create the store if it does not exist.")]
 
 

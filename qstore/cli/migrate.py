@@ -21,8 +21,6 @@ from qstore.formats import FORMATS, revisions_by_id
 from qstore.naming import NATIVE, Naming, default_naming
 from qstore.validation import check_choice
 
-__all__ = ["add_to"]
-
 migrate = typer.Typer(help="Create, upgrade and check stores.", no_args_is_help=True, rich_markup_mode=None)
 
 

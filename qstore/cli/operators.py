@@ -25,8 +25,6 @@ from qstore.discovery import display_target
 from qstore.errors import InvalidInput
 from qstore.explore.explanation import escape
 
-__all__ = ["add_to"]
-
 
 class Queue(StrEnum):
     """The stores that have messages."""

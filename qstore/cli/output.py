@@ -26,19 +26,6 @@ from qstore.explore.explanation import escape
 from qstore.formats import FORMATS
 from qstore.naming import Naming
 
-__all__ = [
-    "Json",
-    "Place",
-    "Prefix",
-    "Schema",
-    "naming_of",
-    "open_repository",
-    "print_json",
-    "rows_table",
-    "shell_commands",
-    "table",
-]
-
 R = TypeVar("R")
 
 Place = Annotated[str, typer.Argument(help="A file, a data directory or a database URL.", metavar="PLACE")]

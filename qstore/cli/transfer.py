@@ -16,8 +16,6 @@ from qstore.cli.output import Json, Place, Prefix, Schema, naming_of, print_json
 from qstore.discovery import open_stores
 from qstore.errors import InvalidInput
 
-__all__ = ["add_to"]
-
 T = TypeVar("T")
 
 _EMPTY = "A file, a data directory or a database URL. Its stores must have no rows."

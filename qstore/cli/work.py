@@ -16,8 +16,6 @@ from qstore.errors import QstoreError
 from qstore.validation import check_int
 from qstore.worker import AsyncWorker, Worker
 
-__all__ = ["add_to"]
-
 EXIT_TIME = 10
 """Seconds after which the process ends, although threads of the application are still running."""
 

@@ -9,8 +9,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal
 
-__all__ = ["Column", "Kind", "Rows", "expanded", "plain", "transposed"]
-
 Rows = Sequence[Sequence[Any]]
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

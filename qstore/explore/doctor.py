@@ -35,8 +35,6 @@ from qstore.formats.format import DEAD_LETTERS
 from qstore.formats.postgresql import ids_behind
 from qstore.naming import NATIVE, Naming
 
-__all__ = ["Finding", "doctor"]
-
 LONG = timedelta(hours=1)
 """The time for which a group can be blocked before `doctor` reports it."""
 

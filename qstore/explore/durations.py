@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-__all__ = ["format_duration", "format_time"]
-
 _UNITS = (("d", 86_400), ("h", 3_600), ("min", 60))
 
 

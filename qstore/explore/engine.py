@@ -18,8 +18,6 @@ from qstore.backends.sqlite.probe import check_version, log_waits, on_turso
 from qstore.backends.turso import engine as turso
 from qstore.errors import InvalidInput
 
-__all__ = ["create", "define"]
-
 
 def create(url: URL, *, immutable: bool = False) -> Engine:
     """Create a read-only engine in autocommit mode. It does not connect yet.

@@ -21,8 +21,6 @@ from qstore.explore.explanation import (
 from qstore.explore.reading import Reader
 from qstore.validation import HIGHEST_INTEGER, check_int, check_text
 
-__all__ = ["explain_group", "explain_key", "explain_message"]
-
 MANY_IDS = 20
 """The number of ids that a printed command contains at most."""
 

@@ -9,8 +9,6 @@ from qstore.explore.explanation import Explanation, explain_dead_letter, fetch_r
 from qstore.explore.reading import Reader
 from qstore.validation import HIGHEST_INTEGER, check_int
 
-__all__ = ["explain_queued"]
-
 MANY_ATTEMPTS = 5
 """The number of attempts after which the handler of a message probably always fails."""
 

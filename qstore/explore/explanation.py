@@ -11,17 +11,6 @@ from qstore.backends.sql import Statement
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.reading import Reader
 
-__all__ = [
-    "Explanation",
-    "count_dead_letters",
-    "count_messages",
-    "escape",
-    "explain_dead_letter",
-    "fetch_row",
-    "time_until",
-    "to_seconds",
-]
-
 _ESCAPES = {code: repr(chr(code))[1:-1] for code in (*range(32), *range(127, 160))}
 
 

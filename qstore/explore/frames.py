@@ -14,8 +14,6 @@ from qstore.explore.pages import PAGE, Payload, columns_of, pages_of
 from qstore.explore.reading import Reader
 from qstore.validation import check_int
 
-__all__ = ["Library", "Payload", "check", "frame", "frames", "records", "values_of"]
-
 Library = Literal["pandas", "polars"]
 
 LIBRARIES = ("pandas", "polars")

@@ -21,8 +21,6 @@ from qstore.explore.view import View
 from qstore.formats import FORMATS
 from qstore.naming import NATIVE, Naming
 
-__all__ = ["open_view"]
-
 
 def open_view(
     target: Target | Bind, *, naming: Naming | None = None, clock: Clock | None = None, immutable: bool = False

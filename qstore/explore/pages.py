@@ -20,8 +20,6 @@ from qstore.localkv.interface import first_after
 from qstore.naming import Names
 from qstore.validation import check_text
 
-__all__ = ["PAGE", "Payload", "columns_of", "pages_of", "temporary_views"]
-
 Payload = Literal["bytes", "text", "json"]
 
 PAGE = 10_000

@@ -12,8 +12,6 @@ from matplotlib.ticker import MaxNLocator
 
 from qstore.explore.summary import Summary
 
-__all__ = ["age", "depth", "groups"]
-
 COLOURS = {
     "ready": "#0072B2",
     "live": "#009E73",

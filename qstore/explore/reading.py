@@ -11,8 +11,6 @@ from qstore.backends.database.dialects import has_one_writer
 from qstore.clock import Clock, milliseconds
 from qstore.discovery import StoreLocation
 
-__all__ = ["Reader"]
-
 
 @dataclass(frozen=True, slots=True)
 class Reader:

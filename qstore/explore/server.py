@@ -8,8 +8,6 @@ from sqlalchemy import Connection
 
 from qstore.explore.durations import format_duration
 
-__all__ = ["checks", "locked_tables"]
-
 Check = Callable[[Connection], Iterator[str]]
 
 OLDEST = 140_000

@@ -17,8 +17,6 @@ from qstore.backends.sqlite.file import CHECKPOINT
 from qstore.backends.sqlite.host_transaction import is_in_transaction, savepoint_can_commit
 from qstore.backends.sqlite.probe import FLOOR, on_turso
 
-__all__ = ["HINTS", "IN_MEMORY", "checks", "writers"]
-
 Check = Callable[[Connection], Iterator[str]]
 
 IN_MEMORY = (

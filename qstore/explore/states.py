@@ -1,7 +1,5 @@
 """SQL expressions for the state of a row, for SQLite and PostgreSQL. `:now` is in the time unit of the store."""
 
-__all__ = ["KEY", "MESSAGE", "QUEUED", "STORED", "between", "microseconds"]
-
 STORED = """CASE WHEN locked_by IS NULL THEN 'ready' WHEN lock_expiry IS NULL THEN 'stuck'
       WHEN lock_expiry < :now THEN 'ready' WHEN locked_by = '__parked__' THEN 'delayed' ELSE 'in flight' END"""
 """The state of a message in the transport, without its group. stuck: locked without an expiry, so no worker can claim

@@ -21,8 +21,6 @@ from qstore.explore.durations import format_duration
 from qstore.explore.reading import Reader
 from qstore.formats import FORMATS
 
-__all__ = ["HEADINGS", "Summary", "as_html", "as_text", "cells", "summarise", "summarise_each"]
-
 _COUNTS = {
     "transport": Statement(f"""
         SELECT state, count(*), NULL, (SELECT count(*) FROM {{groups}}), min(claimable), min(orphaned)

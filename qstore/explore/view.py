@@ -17,7 +17,8 @@ from qstore.explore import frames
 from qstore.explore.explain import explain_group, explain_key, explain_message
 from qstore.explore.explain_queued import explain_queued
 from qstore.explore.explanation import Explanation
-from qstore.explore.frames import Library, Payload
+from qstore.explore.frames import Library
+from qstore.explore.pages import Payload
 from qstore.explore.reading import Reader
 from qstore.explore.summary import Summary, as_html, as_text, summarise_each
 from qstore.formats import FORMATS
@@ -27,7 +28,6 @@ from qstore.validation import HIGHEST_INTEGER, check_int
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-__all__ = ["View"]
 
 Text = Literal["text", "json"]
 

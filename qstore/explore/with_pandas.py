@@ -10,8 +10,6 @@ import pandas as pd
 
 from qstore.explore.columns import Column, Kind
 
-__all__ = ["frame", "joined"]
-
 NOT_A_TIME = np.iinfo(np.int64).min
 
 

@@ -10,8 +10,6 @@ import polars as pl
 
 from qstore.explore.columns import Column, Kind
 
-__all__ = ["frame", "joined"]
-
 TYPES: dict[Kind, Any] = {
     "integer": pl.Int64,
     "number": pl.Float64,

@@ -9,8 +9,6 @@ from functools import cache
 
 from qstore.naming import Names
 
-__all__ = ["DEAD_LETTERS", "META_TABLE", "Format", "Schema"]
-
 META_TABLE = "CREATE TABLE IF NOT EXISTS {meta} (\nkey TEXT PRIMARY KEY,\nvalue TEXT NOT NULL\n)"
 """The table for the format marker (SQLite)."""
 

@@ -2,8 +2,6 @@
 
 from qstore.formats.format import DEAD_LETTERS, Schema
 
-__all__ = ["LOCALKV", "LOCALQUEUE", "TRANSPORT", "ids_behind"]
-
 # Queue tables are small and change all the time, so dead rows slow them down. Autovacuum therefore starts after a
 # number of dead rows, not after a share of the table, and does not pause. Pages keep room for the next version of a
 # row.

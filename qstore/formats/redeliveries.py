@@ -18,8 +18,6 @@ SQLite deletes all rows of a table one by one. So `redeliveries` can name messag
 and removes these rows.
 """
 
-__all__ = ["BACKFILL", "COLUMNS", "DIFFERENCES", "EXTRAS"]
-
 COLUMNS = {
     "redeliveries": ("id", "enqueued_at"),
     "redelivery_watermark": ("id", "visible_at", "schema_version"),

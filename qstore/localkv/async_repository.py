@@ -18,8 +18,6 @@ from qstore.open_store import open_async
 from qstore.repository import AsyncRepository, Opening
 from qstore.validation import Seconds
 
-__all__ = ["AsyncLocalKvRepository"]
-
 
 class AsyncLocalKvRepository(AsyncRepository):
     """The async twin of `LocalKvRepository`: the same methods, awaited, with the same arguments and errors.

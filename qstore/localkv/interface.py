@@ -9,8 +9,6 @@ from typing import Protocol
 from qstore.backends.database.transaction import Transaction
 from qstore.errors import InvalidInput
 
-__all__ = ["NUMBER", "Items", "LocalKvOperations", "first_after", "not_a_number_error"]
-
 Items = list[tuple[bytes, bytes]]
 """Keys and values. Keys are bytes, because other programs can store keys that are not UTF-8."""
 

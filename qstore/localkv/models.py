@@ -6,9 +6,6 @@ from sqlalchemy import BigInteger, Integer, LargeBinary, Text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.types import TypeEngine
 
-__all__ = ["KvBase", "KvEntry", "KvMeta"]
-
-
 # With this collation, PostgreSQL compares keys by their bytes, as SQLite does.
 KEY: TypeEngine[str] = Text().with_variant(Text(collation="C"), "postgresql")
 

@@ -8,23 +8,6 @@ from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, Statement
 from qstore.localkv.interface import Items, first_after, not_a_number_error
 
-__all__ = [
-    "delete",
-    "delete_expired",
-    "delete_if_value",
-    "exists",
-    "get",
-    "get_many",
-    "increment",
-    "purge_expired",
-    "put",
-    "put_if_absent",
-    "put_if_value",
-    "put_many",
-    "scan",
-    "scan_after",
-]
-
 GET = Statement(f"""
     SELECT value, coalesce(expires_at <= {SERVER_MILLISECONDS}, false) FROM {{kv}} WHERE key = CAST(:key AS text)
 """)

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import ClassVar, Self
 
-from qstore.backends.binding import Bind
+from qstore.backends.binds import Bind
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sqlite.file import Durability
 from qstore.backends.urls import FileBackend, Target, of_store
@@ -20,8 +20,6 @@ from qstore.naming import Naming
 from qstore.open_store import open_store
 from qstore.repository import Repository, close_with
 from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_list, check_text, ttl_milliseconds
-
-__all__ = ["LocalKvRepository", "Value", "decode_keys"]
 
 LONGEST_KEY = 512
 """Bytes of UTF-8."""

@@ -11,23 +11,6 @@ from qstore.clock import milliseconds
 from qstore.localkv.interface import NUMBER, Items, first_after, not_a_number_error
 from qstore.validation import HIGHEST_INTEGER
 
-__all__ = [
-    "delete",
-    "delete_expired",
-    "delete_if_value",
-    "exists",
-    "get",
-    "get_many",
-    "increment",
-    "purge_expired",
-    "put",
-    "put_if_absent",
-    "put_if_value",
-    "put_many",
-    "scan",
-    "scan_after",
-]
-
 # Other programs can store text in place of a number. SQLite sorts text after every number, so such a key never expires.
 _EXPIRES_AT = "CASE WHEN expires_at < '' THEN expires_at END"
 

@@ -18,8 +18,6 @@ from qstore.open_store import open_async
 from qstore.repository import AsyncRepository, Opening
 from qstore.validation import Seconds
 
-__all__ = ["AsyncLocalQueueRepository"]
-
 
 class AsyncLocalQueueRepository(AsyncRepository):
     """The async twin of `LocalQueueRepository`: the same methods, awaited, with the same arguments and errors.

@@ -10,8 +10,6 @@ from qstore.backends.database.watcher import Available
 from qstore.errors import StaleReceipt
 from qstore.localqueue.records import ReceivedMessage
 
-__all__ = ["LocalQueueOperations", "Receipt", "gone_error", "stale_receipt_error"]
-
 Receipt = tuple[int, str]
 """The two parts of a receipt handle: the id of the message, and the UUID of a delivery."""
 

@@ -6,8 +6,6 @@ from sqlalchemy import BigInteger, Index, Integer, Text, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.types import TypeEngine
 
-__all__ = ["QueueBase", "QueueDeadLetter", "QueueMessage", "QueueMeta"]
-
 BIG = BigInteger().with_variant(Integer(), "sqlite")
 
 

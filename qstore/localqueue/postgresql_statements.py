@@ -4,29 +4,6 @@ from __future__ import annotations
 
 from qstore.backends.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, NO_LIMIT, SERVER_MILLISECONDS, Statement
 
-__all__ = [
-    "ACK",
-    "ACK_MANY",
-    "COUNT_AVAILABLE",
-    "DEAD_LETTER",
-    "DELETE",
-    "DELETE_DEAD_LETTERS",
-    "EXISTS",
-    "HIDE",
-    "LOCK",
-    "MAX_RELEASED",
-    "PURGE",
-    "RECEIVE",
-    "RECEIVE_LAPSED",
-    "REDRIVE",
-    "RELEASE",
-    "RELEASE_EXPIRED",
-    "SEND",
-    "SEND_MANY",
-    "UNDO_RECEIVE",
-    "UNLOCK",
-]
-
 MAX_RELEASED = 1000
 """The maximum number of messages that one statement makes available again."""
 

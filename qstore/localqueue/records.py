@@ -9,8 +9,6 @@ from qstore.deprecated import old_pickles
 from qstore.errors import UndecodablePayload
 from qstore.serialization import as_text, decode_json
 
-__all__ = ["ReceivedMessage"]
-
 
 @old_pickles(previous_lease_expired=False)
 @dataclass(frozen=True, slots=True)

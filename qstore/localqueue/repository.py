@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Self
 
 from pydantic import BaseModel
 
-from qstore.backends.binding import Bind
+from qstore.backends.binds import Bind
 from qstore.backends.sqlite.file import Durability
 from qstore.backends.urls import FileBackend, Target, of_store
 from qstore.clock import Clock
@@ -21,8 +21,6 @@ from qstore.open_store import open_store
 from qstore.repository import Repository, close_with
 from qstore.serialization import dump, dump_json
 from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_list, check_text, seconds, ttl_milliseconds
-
-__all__ = ["LocalQueueRepository", "Payload"]
 
 LARGEST_PAYLOAD = 65_536
 """Bytes of UTF-8, as stored."""

@@ -19,24 +19,6 @@ from qstore.localqueue.interface import Receipt, gone_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage
 from qstore.validation import HIGHEST_INTEGER
 
-__all__ = [
-    "ack",
-    "ack_many",
-    "count_available",
-    "dead_letter",
-    "delete",
-    "delete_dead_letters",
-    "extend",
-    "nack",
-    "purge",
-    "receive",
-    "redrive",
-    "release",
-    "send",
-    "send_many",
-    "undo_receive",
-]
-
 
 def send(tx: Transaction, payload_type: str, payload_data: str, delay: int) -> int:
     """Add a message that can be received after a delay. Returns its id."""

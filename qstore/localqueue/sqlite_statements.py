@@ -4,32 +4,6 @@ from __future__ import annotations
 
 from qstore.backends.sql import SCHEMA_VERSION, Statement
 
-__all__ = [
-    "ACK",
-    "ADVANCE_WATERMARK",
-    "DEAD_LETTER",
-    "DELETE",
-    "DELETE_DEAD_LETTERS",
-    "DUE",
-    "EXISTS",
-    "FORGET_DELETED",
-    "FORGET_GIVEN_BACK",
-    "FORGET_OUTDATED",
-    "HIDE",
-    "MARK_GIVEN_BACK",
-    "NEEDS_REFRESH",
-    "NEXT_VISIBLE",
-    "PURGE",
-    "PURGE_SIDE_TABLES",
-    "RECEIVE",
-    "REDRIVE",
-    "RELEASE",
-    "REWIND_WATERMARK",
-    "SCHEMA_CHECKED",
-    "SEND",
-    "UNDO_RECEIVE",
-]
-
 SEND = Statement("""
     INSERT INTO {messages} (payload_type, payload_data, enqueued_at, visible_at, attempt)
     VALUES (:payload_type, :payload_data, :now, :visible_at, 0)

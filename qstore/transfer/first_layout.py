@@ -13,8 +13,6 @@ from typing import Any
 from qstore.transfer.rows import Line, Summary
 from qstore.transfer.tables import TABLES
 
-__all__ = ["Highest", "parse", "rows_of", "summarize"]
-
 _ADDED = {(store, table.name): table.added.name for store in TABLES for table in TABLES[store] if table.added}
 
 

@@ -18,9 +18,6 @@ from qstore.transfer import first_layout
 from qstore.transfer.rows import Line, Source, Summary, Track
 from qstore.transfer.tables import TABLES
 
-__all__ = ["new_file", "read_file", "write_file"]
-
-
 _COLUMNS = {(store, table.name): set(table.fields) for store, tables in TABLES.items() for table in tables}
 
 

@@ -24,8 +24,6 @@ from qstore.formats.format import DEAD_LETTERS
 from qstore.naming import Naming
 from qstore.transfer.tables import TABLES, Table
 
-__all__ = ["Line", "Source", "Summary", "Track", "read_stores", "write_stores"]
-
 BATCH = 10
 """Rows that are read or written at a time. Only a few, because a row can have 16 MiB or more."""
 

@@ -9,8 +9,6 @@ from sqlalchemy.orm import DeclarativeBase
 
 from qstore.models import KvEntry, QueueDeadLetter, QueueMessage, TransportDeadLetter, TransportGroup, TransportMessage
 
-__all__ = ["TABLES", "Table"]
-
 
 @dataclass(frozen=True, slots=True)
 class SideValue:

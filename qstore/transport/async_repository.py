@@ -20,8 +20,6 @@ from qstore.transport.records import Event, EventT, Lease
 from qstore.transport.repository import TransportRepository
 from qstore.validation import Seconds
 
-__all__ = ["AsyncTransportRepository"]
-
 
 class AsyncTransportRepository(AsyncRepository, Generic[EventT]):
     """The async twin of `TransportRepository`: the same methods, awaited, with the same arguments and errors.

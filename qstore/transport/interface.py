@@ -12,8 +12,6 @@ from qstore.backends.database.watcher import Available
 from qstore.errors import StaleLease, short_repr
 from qstore.transport.records import EventT, Lease
 
-__all__ = ["PARKED", "TransportOperations", "gone_error", "overtaken_error", "stale_error"]
-
 PARKED = "__parked__"
 """What `locked_by` holds, in place of a worker id, while a message is delayed."""
 

@@ -11,8 +11,6 @@ from sqlalchemy import REAL, BigInteger, Double, Integer, Text, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.types import TypeEngine
 
-__all__ = ["TransportBase", "TransportDeadLetter", "TransportGroup", "TransportMessage"]
-
 # The file format defines the types on SQLite. On PostgreSQL, INTEGER is too small for an id, and REAL would round a
 # time to 128 seconds.
 BIG = BigInteger().with_variant(Integer(), "sqlite")

@@ -27,24 +27,6 @@ from qstore.transport.postgresql_leases import HOLDERS, as_float, check_message_
 from qstore.transport.postgresql_tidy import tidy, tidy_sometimes
 from qstore.transport.records import EventT, Lease
 
-__all__ = [
-    "ack",
-    "ack_many",
-    "claim",
-    "claim_many",
-    "count_available",
-    "dead_letter",
-    "delete",
-    "delete_dead_letters",
-    "extend",
-    "nack",
-    "publish",
-    "publish_many",
-    "redrive",
-    "release",
-    "undo_claim",
-]
-
 MAX_REPEATS = 20
 """How often a claim or publish is repeated because its group was changed at the same time."""
 

@@ -3,17 +3,6 @@
 from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_NOW, Statement
 from qstore.transport.postgresql_leases import HAS_LEASE
 
-__all__ = [
-    "DEAD_LETTER",
-    "DELETE",
-    "DELETE_DEAD_LETTERS",
-    "FIND_DEAD_LETTERS",
-    "KEEP_GROUPS",
-    "LOCK_MESSAGES",
-    "REDRIVE",
-    "RELEASE",
-]
-
 # `dead_letter`: like ACK, but it moves the message. Its attempts are forgotten. If another program has copied a dead
 # letter to the queue, its seq is in use, and the new dead letter gets another one.
 DEAD_LETTER = Statement(f"""

@@ -12,16 +12,6 @@ from qstore.errors import StoreBusy
 from qstore.transport.interface import overtaken_error, stale_error
 from qstore.transport.records import EventT, Lease
 
-__all__ = [
-    "HAS_LEASE",
-    "HAVE_LEASES",
-    "HAVE_SAME_LEASE",
-    "HOLDERS",
-    "as_float",
-    "check_message_is_gone",
-    "find_leased",
-]
-
 HAS_LEASE = f"""g.group_id = CAST(:group_id AS text) AND g.head = CAST(:seq AS bigint)
          AND g.holder = CAST(:worker_id AS text) AND g.until = CAST(:lock_expiry AS double precision)
          AND {LIMIT_LOCK_WAIT}"""

@@ -21,24 +21,6 @@ from qstore.backends.sql import (
 )
 from qstore.transport.postgresql_leases import HAS_LEASE, HAVE_LEASES, HAVE_SAME_LEASE
 
-__all__ = [
-    "ACK",
-    "ACK_MANY",
-    "ACK_SAME_LEASE",
-    "CLAIMS",
-    "COUNT_AVAILABLE",
-    "COUNT_PRIORITIES",
-    "IS_FREE",
-    "LOCK_GROUPS",
-    "LOCK_KEY",
-    "MAKE_AVAILABLE",
-    "PUBLISH",
-    "PUBLISH_MANY",
-    "SET_PRIORITIES",
-    "UPDATE_LEASE",
-    "claim_statement",
-]
-
 LOCK_KEY = "hashtextextended(i.group_id, CAST(CAST('{messages}' AS regclass) AS bigint))"
 """The number of a group's advisory lock. Publishers of a group take turns: they hold this lock until they commit."""
 

@@ -16,8 +16,6 @@ from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import SERVER_NOW, Statement
 from qstore.transport.postgresql_statements import IS_FREE, LOCK_KEY
 
-__all__ = ["tidy", "tidy_sometimes"]
-
 MAX_GROUPS = 500
 """About how many groups one call of `tidy` handles."""
 

@@ -12,8 +12,6 @@ from typing_extensions import TypeVar
 from qstore.deprecated import old_pickles
 from qstore.serialization import decode
 
-__all__ = ["Event", "EventT", "Lease"]
-
 
 def _new_id() -> str:
     return uuid4().hex

@@ -7,7 +7,7 @@ from typing import ClassVar, Generic, Self
 
 from pydantic import BaseModel, TypeAdapter
 
-from qstore.backends.binding import Bind
+from qstore.backends.binds import Bind
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sqlite.file import Durability
 from qstore.backends.urls import FileBackend, Target, of_store
@@ -22,8 +22,6 @@ from qstore.transport import postgresql, sqlite
 from qstore.transport.interface import PARKED, TransportOperations
 from qstore.transport.records import Event, EventT, Lease
 from qstore.validation import HIGHEST_INTEGER, Seconds, adapter_for, check_int, check_list, check_text, seconds
-
-__all__ = ["TransportRepository"]
 
 LONGEST_ID = 1024
 """Bytes of UTF-8 in a group id or worker id."""

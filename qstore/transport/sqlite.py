@@ -19,24 +19,6 @@ from qstore.transport.interface import PARKED, gone_error, overtaken_error, stal
 from qstore.transport.records import EventT, Lease
 from qstore.validation import HIGHEST_INTEGER
 
-__all__ = [
-    "ack",
-    "ack_many",
-    "claim",
-    "claim_many",
-    "count_available",
-    "dead_letter",
-    "delete",
-    "delete_dead_letters",
-    "extend",
-    "nack",
-    "publish",
-    "publish_many",
-    "redrive",
-    "release",
-    "undo_claim",
-]
-
 
 def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:
     """Add a message, and its group if there is none. Returns the seq."""

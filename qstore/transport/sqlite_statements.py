@@ -8,36 +8,6 @@ from qstore.formats import TRANSPORT
 from qstore.formats.group_schedule import DRAINED, REFRESHED, REMEMBERED, first_deliverable
 from qstore.transport.interface import PARKED
 
-__all__ = [
-    "ACK",
-    "ACK_GROUP",
-    "AVAILABLE",
-    "CLAIM_GROUP",
-    "CLAIM_MESSAGE",
-    "CORRECT_CLOCK",
-    "COUNT_RELEASED",
-    "DEAD_LETTER",
-    "DELETE",
-    "DELETE_DEAD_LETTERS",
-    "ENDED_ATTEMPTS",
-    "FORGET_ATTEMPTS",
-    "GROUP",
-    "HOLDER",
-    "NEEDS_REFRESH",
-    "NEXT",
-    "OTHER_IN_FLIGHT",
-    "PUBLISH",
-    "PUBLISH_GROUP",
-    "REBUILD",
-    "REDRIVE",
-    "REDRIVE_GROUPS",
-    "REFRESH",
-    "RELEASE",
-    "SCHEMA_CHECKED",
-    "SET_ATTEMPTS",
-    "UPDATE_LEASE",
-]
-
 PUBLISH = Statement("INSERT INTO {messages} (group_id, event) VALUES (:group_id, :event)")
 
 # A group that comes back soon after it was drained keeps its last_claimed_at. See `group_schedule`.

@@ -17,8 +17,6 @@ from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.repository import joins_transaction
 from qstore.transport import AsyncTransportRepository, TransportRepository
 
-__all__ = ["check_handler", "check_queue", "check_session", "new_worker_id"]
-
 SYNC = TransportRepository, LocalQueueRepository
 ASYNC = AsyncTransportRepository, AsyncLocalQueueRepository
 

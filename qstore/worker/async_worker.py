@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     S = TypeVar("S", bound=AsyncSession)
 
-__all__ = ["AsyncWorker"]
 
 M = TypeVar("M")
 M_co = TypeVar("M_co", covariant=True)

@@ -12,8 +12,6 @@ from sqlalchemy import Connection
 
 from qstore.backends.database.errors import ERRORS
 
-__all__ = ["Delivery"]
-
 
 class Delivery:
     """A message that a worker holds, and when its lease must be renewed.

@@ -23,8 +23,6 @@ from qstore.worker.reports import Name, logger, report
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
 
-__all__ = ["STALE", "TRANSIENT", "Handling"]
-
 STALE = (StaleLease, StaleReceipt)
 """The errors if the worker no longer has a message."""
 

@@ -9,8 +9,6 @@ from qstore.backends.database.errors import ERRORS, translate
 from qstore.errors import InvalidType, StoreBusy
 from qstore.validation import Seconds, seconds
 
-__all__ = ["Reject", "Retry", "describe", "exponential", "is_conflict"]
-
 LONGEST_REASON = 2000
 """Characters of an error that a dead letter keeps."""
 

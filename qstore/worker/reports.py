@@ -9,8 +9,6 @@ from typing import Any, Literal
 
 from qstore.worker.delivery import Delivery
 
-__all__ = ["WorkerEvent", "logger", "report"]
-
 logger = logging.getLogger("qstore.worker")
 
 Name = Literal["started", "succeeded", "failed", "dead-lettered", "lost"]

@@ -21,8 +21,6 @@ from qstore.worker.reports import logger
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
 
-__all__ = ["Run"]
-
 CLAIM_WAIT = 1.0
 """Seconds that a claim waits for messages. Then the worker checks whether it should stop. If it drains the queue, these
 are the seconds between two claims while a handler is running."""

@@ -22,8 +22,6 @@ from typing_extensions import override
 from qstore.worker.delivery import Delivery
 from qstore.write_session import async_write_session, write_session
 
-__all__ = ["Runtime", "Tasks", "Threads"]
-
 
 class Runtime(ABC):
     """Runs the calls of a worker."""

@@ -12,8 +12,6 @@ from qstore.validation import Seconds, check_int, check_text, seconds
 from qstore.worker.arguments import check_handler, check_queue, check_session, new_worker_id
 from qstore.worker.reports import WorkerEvent
 
-__all__ = ["Settings"]
-
 LONGEST_ID = 1024
 """Bytes of UTF-8 in a worker id."""
 

@@ -20,8 +20,6 @@ from qstore.worker.runtime import Threads
 from qstore.worker.settings import Settings
 from qstore.worker.signals import stop_on_signals
 
-__all__ = ["Worker"]
-
 M = TypeVar("M")
 M_co = TypeVar("M_co", covariant=True)
 S = TypeVar("S", bound=Session)

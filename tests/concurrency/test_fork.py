@@ -23,8 +23,8 @@ getattr(forks, sys.argv[1])(Path(sys.argv[2]), sys.argv[3])
 """
 UNPROTECTED = "import qstore.backends.database.fork as it; it._children.watch = lambda *_: None" + SCENARIO
 INHERITING = (
-    "import qstore.backends.sqlite.file as it; it.StoreFile.close_idle = lambda *_: None; it.FileConnection.is_open = False"
-    + SCENARIO
+    "import qstore.backends.sqlite.file as it; it.StoreFile.close_idle = lambda *_: None;"
+    " it.FileConnection.is_open = False" + SCENARIO
 )
 
 

@@ -26,8 +26,6 @@ if TYPE_CHECKING:
 else:
     AsyncBind = Any  # the module cannot be imported without the extra
 
-__all__ = ["AsyncBind", "is_async", "is_scoped_session", "sync_bind"]
-
 
 def is_async(bind: object) -> bool:
     """Whether a bind is an async one of SQLAlchemy."""

@@ -21,9 +21,10 @@ from typing_extensions import override
 
 from qstore.backends.aio.binds import AsyncBind, is_scoped_session, sync_bind
 from qstore.backends.aio.waiting import take_async
-from qstore.backends.binding import Bind, Database, context_for, database_for, engine_database, join
+from qstore.backends.binding import context_for, database_for, engine_database, join
+from qstore.backends.binds import Bind
 from qstore.backends.database.cancellation import finish_if_cancelled, run_cancellable, undo_if_cancelled
-from qstore.backends.database.database import EngineDatabase, waiting_in_transaction_error
+from qstore.backends.database.database import Database, EngineDatabase, waiting_in_transaction_error
 from qstore.backends.database.errors import ERRORS, opened_path
 from qstore.backends.database.transaction import StoreContext, Transaction
 from qstore.backends.database.watcher import Wait
@@ -32,15 +33,6 @@ from qstore.backends.sqlite.engine import engine_on
 from qstore.backends.sqlite.pending_write import PendingWrite
 from qstore.clock import Clock
 from qstore.naming import Naming
-
-__all__ = [
-    "AsyncSQLiteDatabase",
-    "GreenletDatabase",
-    "async_database_for",
-    "join_async",
-    "open_database",
-    "run_sync",
-]
 
 Ts = TypeVarTuple("Ts")
 R = TypeVar("R")

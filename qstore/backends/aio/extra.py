@@ -8,8 +8,6 @@ from importlib import import_module
 
 from qstore.errors import BackendUnsupported
 
-__all__ = ["asynchronous_extra"]
-
 
 @contextmanager
 def asynchronous_extra() -> Iterator[None]:

@@ -11,8 +11,6 @@ from qstore.backends.database.database import EngineDatabase
 from qstore.backends.database.watcher import Wait
 from qstore.errors import StoreBusy
 
-__all__ = ["take_async"]
-
 
 async def take_async(database: EngineDatabase, wait: Wait, write: Callable[[], Any]) -> Any:
     """Await a write that takes messages. If there are none, wait for them. See `EngineDatabase.take`."""

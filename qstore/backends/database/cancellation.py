@@ -15,15 +15,6 @@ from typing import Any, TypeVar
 
 from sqlalchemy.util import greenlet_spawn
 
-__all__ = [
-    "finish_if_cancelled",
-    "raise_if_cancelled",
-    "run_cancellable",
-    "run_in_background",
-    "undo_if_cancelled",
-    "wait_for",
-]
-
 R = TypeVar("R")
 
 

@@ -6,8 +6,6 @@ from sqlalchemy.engine import Dialect
 
 from qstore.errors import BackendUnsupported
 
-__all__ = ["has_one_writer"]
-
 _HAS_ONE_WRITER = {"sqlite": True, "postgresql": False}
 
 

@@ -15,8 +15,6 @@ from typing_extensions import override
 from qstore.backends.database.transaction import ConnectionTransaction, StoreContext
 from qstore.backends.database.watcher import Available, CountAvailable, WaitingCalls, Watcher
 
-__all__ = ["EngineWatcher"]
-
 
 class EngineWatcher(Watcher):
     """Polls the store, on a connection that it opens as the engine does, but outside of its pool."""

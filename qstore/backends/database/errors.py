@@ -14,29 +14,6 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 from qstore.backends.sql import LOCK_TIMEOUT
 from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, StoreBusy, StoreFull
 
-__all__ = [
-    "BUSY_TIMEOUT",
-    "ERRORS",
-    "SNAPSHOT_LOST",
-    "display_name",
-    "file_replaced_error",
-    "in_one_line",
-    "is_busy",
-    "is_commit_outcome_unknown",
-    "is_conflict_error",
-    "is_read_only",
-    "lock_timeout_error",
-    "nested_write_error",
-    "opened_path",
-    "primary_code",
-    "sqlstate",
-    "translate",
-    "translating_errors",
-    "translating_probe_errors",
-    "unreadable_file_error",
-    "without_passwords",
-]
-
 BUSY_TIMEOUT = LOCK_TIMEOUT
 """Seconds that a writer waits for the write lock."""
 

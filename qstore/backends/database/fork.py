@@ -12,8 +12,6 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Engine, Pool, event
 
-__all__ = ["Sockets", "renew_pool_after_fork", "socket_fd"]
-
 
 def renew_pool_after_fork(
     engine: Engine,

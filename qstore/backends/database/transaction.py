@@ -19,8 +19,6 @@ from qstore.formats import FORMATS, Format
 from qstore.naming import Naming
 from qstore.validation import LATEST
 
-__all__ = ["ConnectionTransaction", "Row", "StoreContext", "Transaction"]
-
 Row = Sequence[Any]
 Cleanup = tuple[Callable[..., object], tuple[Any, ...]]
 

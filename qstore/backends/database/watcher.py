@@ -23,8 +23,6 @@ from weakref import WeakSet
 
 from qstore.backends.database.transaction import StoreContext
 
-__all__ = ["Available", "CountAvailable", "Wait", "WaitingCall", "WaitingCalls", "Watcher", "release"]
-
 Available = tuple[int, float | None]
 """How many messages can be taken now, and the seconds until the next one becomes available by time."""
 

@@ -22,8 +22,6 @@ from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 from qstore.backends.sql import server_sql_texts
 from qstore.errors import QstoreError
 
-__all__ = ["PostgreSQLDatabase"]
-
 Ts = TypeVarTuple("Ts")
 R = TypeVar("R")
 

@@ -26,17 +26,6 @@ from qstore.errors import BackendUnsupported, StoreBusy
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-__all__ = [
-    "EXTRAS",
-    "autocommit",
-    "commits_each_statement",
-    "connected",
-    "create",
-    "create_async",
-    "driver_extra",
-    "sleep",
-    "uses_autocommit",
-]
 
 EXTRAS = {"psycopg": "postgres", "asyncpg": "asyncpg"}
 """The extra that installs each driver."""

@@ -15,7 +15,6 @@ from qstore.errors import QstoreError
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-__all__ = ["dispose", "renew_in_other_loops", "use_running_loop"]
 
 _Loop = tuple[int, ReferenceType[asyncio.AbstractEventLoop]]
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import Statement
 
-__all__ = ["is_snapshot_isolated"]
-
 _IS_SNAPSHOT_ISOLATED = Statement(
     "SELECT current_setting('transaction_isolation') IN ('repeatable read', 'serializable')"
 )

@@ -17,8 +17,6 @@ from qstore.backends.database.watcher import WaitingCalls
 from qstore.backends.postgresql.notifier import CHANNEL, CHECK_INTERVAL, HOLD_LOCK, NOTIFY_INTERVAL
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 
-__all__ = ["Listener"]
-
 POLL_INTERVAL = 0.05
 """Seconds between two looks at the messages without notifications."""
 

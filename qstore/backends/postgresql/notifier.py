@@ -20,8 +20,6 @@ from sqlalchemy import Engine
 
 from qstore.backends.database.errors import ERRORS
 
-__all__ = ["CHANNEL", "CHECK_INTERVAL", "HOLD_LOCK", "NOTIFY_INTERVAL", "notify_listeners"]
-
 CHANNEL = "qstore"
 
 NOTIFY_INTERVAL, TRANSACTION_NOTIFY_INTERVAL = 0.01, 0.2

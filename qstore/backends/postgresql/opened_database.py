@@ -22,8 +22,6 @@ from qstore.backends.postgresql.engine import connected
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 from qstore.backends.sql import server_sql_texts
 
-__all__ = ["OpenedPostgreSQLDatabase"]
-
 
 class DriverTransaction(PostgreSQLTransaction):
     """Runs the statements on a connection of psycopg, which commits each of them."""

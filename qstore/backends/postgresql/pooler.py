@@ -12,8 +12,6 @@ from sqlalchemy import URL
 
 from qstore.errors import InvalidInput, short_repr
 
-__all__ = ["is_pooled", "load_array_types", "pooled_engine_arguments", "pooled_url", "without_parameter"]
-
 PARAMETER = "pgbouncer"
 """The parameter of a URL by which any function recognizes PgBouncer: `postgresql://…/app?pgbouncer=true`."""
 

@@ -16,8 +16,6 @@ from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.pq.abc import PGresult
 from sqlalchemy.dialects import postgresql
 
-__all__ = ["PARAMETERS_BY_NUMBER", "Result", "Statements"]
-
 PARAMETERS_BY_NUMBER: Any = postgresql.asyncpg.dialect()  # type: ignore[no-untyped-call]  # SQLAlchemy has no types here
 """A dialect with parameters such as `$1`, which libpq also expects."""
 

@@ -16,8 +16,6 @@ from qstore.backends.sql import ServerSQLTexts, Statement, server_sql_texts
 from qstore.errors import FormatError, QstoreError, StoreBusy
 from qstore.formats import FORMATS
 
-__all__ = ["PostgreSQLTransaction", "server_error"]
-
 
 class PostgreSQLTransaction(ConnectionTransaction):
     """A transaction on PostgreSQL. With `is_own`, the connection commits each statement."""

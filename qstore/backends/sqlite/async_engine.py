@@ -13,8 +13,6 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from qstore.backends.sqlite.engine import prepare
 from qstore.backends.sqlite.file import StoreFile
 
-__all__ = ["create", "threaded_connection"]
-
 
 def create(file: StoreFile) -> AsyncEngine:
     """An async engine on a file."""

@@ -23,8 +23,6 @@ from qstore.backends.sqlite.probe import retry_while_busy
 from qstore.backends.sqlite.watcher import FileWatcher
 from qstore.errors import QstoreError
 
-__all__ = ["SQLiteDatabase"]
-
 Ts = TypeVarTuple("Ts")
 R = TypeVar("R")
 

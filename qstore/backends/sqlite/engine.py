@@ -11,8 +11,6 @@ from qstore.backends.sqlite.file import Durability, StoreFile, shared_file
 from qstore.backends.sqlite.probe import check_version
 from qstore.errors import InvalidInput
 
-__all__ = ["create", "engine_on", "prepare", "refuse_memory"]
-
 
 def create(path: str, *, read_only: bool, durability: Durability, fair: bool, exists: bool = False) -> Engine:
     """An engine on one file, given by its absolute path. The file is opened with the first connection.

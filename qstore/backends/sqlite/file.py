@@ -19,13 +19,11 @@ from qstore.backends.database.errors import (
     translating_errors,
     translating_probe_errors,
 )
-from qstore.backends.sqlite.file_lock import sqlite_open_lock
+from qstore.backends.sqlite.file_lock import sqlite_open_lock, uri
 from qstore.backends.sqlite.fork import Identity, leave_file_to_parent, used_by_parent
-from qstore.backends.sqlite.probe import log_waits, refuse_other_files, retry_while_busy, uri
+from qstore.backends.sqlite.probe import log_waits, refuse_other_files, retry_while_busy
 from qstore.errors import BackendUnsupported, FormatError
 from qstore.validation import check_choice
-
-__all__ = ["Durability", "FileConnection", "StoreFile", "keep_forever", "shared_file"]
 
 Durability = Literal["full", "normal"]
 

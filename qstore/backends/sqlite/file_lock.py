@@ -25,7 +25,6 @@ try:
 except ImportError:  # Windows, which the turso backend does not support
     fcntl = None  # type: ignore[assignment]  # a module has no other type
 
-__all__ = ["IN_USE", "PATIENCE", "FileLock", "is_open_in_turso", "sqlite_open_lock", "uri"]
 
 IN_USE = "a file in use with turso"
 """`FormatError.found` if a file cannot be opened with SQLite because it is open with turso."""

@@ -10,8 +10,6 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-__all__ = ["Identity", "leave_file_to_parent", "short_connection", "used_by_parent"]
-
 Identity = tuple[int, int]
 """Inode and device."""
 

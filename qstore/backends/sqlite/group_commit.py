@@ -33,8 +33,6 @@ from qstore.backends.sqlite.file import StoreFile
 from qstore.backends.sqlite.pending_write import PendingWrite, finish_writes
 from qstore.backends.sqlite.write_lock import WriteLock
 
-__all__ = ["GroupCommit", "SQLiteTransaction"]
-
 MAX_IDLE = 8
 """Connections that stay open while no operation uses them."""
 

@@ -23,8 +23,6 @@ from qstore.backends.sqlite.watcher import HostEngineWatcher
 from qstore.errors import QstoreError
 from qstore.naming import Names
 
-__all__ = ["HostEngineDatabase"]
-
 Ts = TypeVarTuple("Ts")
 R = TypeVar("R")
 

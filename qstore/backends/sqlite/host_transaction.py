@@ -24,17 +24,6 @@ from qstore.backends.database.errors import display_name, is_busy
 from qstore.backends.sqlite.write_lock import WriteLock
 from qstore.errors import BackendUnsupported, StoreBusy
 
-__all__ = [
-    "TAKE_WRITE_LOCK",
-    "begin_if_needed",
-    "busy_timeout",
-    "is_in_transaction",
-    "rolled_back_if_commit_fails",
-    "savepoint_can_commit",
-    "take_write_lock",
-    "write_in_savepoint",
-]
-
 TAKE_WRITE_LOCK = "PRAGMA incremental_vacuum(1)"
 """The only statement that takes the write lock without naming a table.
 

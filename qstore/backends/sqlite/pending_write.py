@@ -10,8 +10,6 @@ from typing import Any
 
 from qstore.backends.database.transaction import StoreContext, Transaction
 
-__all__ = ["PendingWrite", "finish_writes"]
-
 
 @dataclass(slots=True, eq=False)
 class PendingWrite:

@@ -18,19 +18,6 @@ from qstore.backends.sqlite.file_lock import PATIENCE, sqlite_open_lock, uri
 from qstore.backends.sqlite.fork import short_connection
 from qstore.errors import FormatError
 
-__all__ = [
-    "ASYNC_TURSO",
-    "FLOOR",
-    "TURSO",
-    "check_version",
-    "log_waits",
-    "on_turso",
-    "probe",
-    "refuse_other_files",
-    "retry_while_busy",
-    "uri",
-]
-
 T = TypeVar("T")
 
 FLOOR = (3, 35, 0)

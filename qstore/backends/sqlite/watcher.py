@@ -16,8 +16,6 @@ from qstore.backends.database.transaction import StoreContext
 from qstore.backends.database.watcher import Available, CountAvailable, Watcher
 from qstore.backends.sqlite.group_commit import GroupCommit, SQLiteTransaction
 
-__all__ = ["FileWatcher", "HostEngineWatcher"]
-
 SHORTEST_INTERVAL, LONGEST_INTERVAL = 0.001, 0.018
 """Seconds between two polls: a tenth of the time since the last change, within these limits."""
 

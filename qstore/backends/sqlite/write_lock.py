@@ -25,7 +25,6 @@ try:
 except ImportError:  # Windows: processes wait as SQLite does
     fcntl = None  # type: ignore[assignment]  # a module has no other type
 
-__all__ = ["WriteLock"]
 
 TIME_SLICE = 0.008
 """Seconds for which a process may keep writing while other processes wait."""

@@ -12,8 +12,6 @@ from qstore.backends.sqlite.async_engine import threaded_connection
 from qstore.backends.turso.dbapi import Connection
 from qstore.backends.turso.dialect import Turso
 
-__all__ = ["AsyncTursoDialect"]
-
 
 class AsyncTursoDialect(Turso, SQLiteDialect_aiosqlite):  # type: ignore[misc]  # SQLAlchemy uses literal types
     """The async dialect. It uses the driver in `qstore.backends.turso.dbapi` and the threads of aiosqlite."""

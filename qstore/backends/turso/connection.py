@@ -26,8 +26,6 @@ from qstore.backends.turso.errors import as_sqlite, busy_error
 from qstore.backends.turso.statements import Result, Statements, Values
 from qstore.errors import BackendUnsupported, FormatError
 
-__all__ = ["SharedConnection", "close_shared", "import_turso", "open_shared"]
-
 FEATURES = "multiprocess_wal"
 """Lets several processes share a file. turso silently ignores the name of a feature that it does not know."""
 

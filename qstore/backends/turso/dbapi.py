@@ -14,8 +14,6 @@ from qstore.backends.sqlite.host_transaction import TAKE_WRITE_LOCK
 from qstore.backends.turso.connection import close_shared, open_shared
 from qstore.backends.turso.statements import Result, Values
 
-__all__ = ["Connection", "Cursor"]
-
 _SETTING = re.compile(
     r"\s*PRAGMA\s+(busy_timeout|synchronous|query_only|foreign_keys)\s*=\s*(\w+)\s*;?\s*", re.IGNORECASE
 )

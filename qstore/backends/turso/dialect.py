@@ -10,8 +10,6 @@ from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
 from qstore.backends.turso.dbapi import Connection
 from qstore.naming import TURSO_INTERNAL
 
-__all__ = ["Turso", "TursoDialect"]
-
 
 class Turso:
     """The differences between turso and `sqlite3`, for the sync and the async dialect."""

@@ -23,8 +23,6 @@ from qstore.backends.turso.connection import import_turso
 from qstore.backends.turso.dbapi import Connection
 from qstore.errors import FormatError
 
-__all__ = ["TursoFile", "create", "probe_shared", "view"]
-
 T = TypeVar("T")
 
 # The entry points in pyproject.toml do the same. They are missing if qstore is imported without being installed.
@@ -33,7 +31,7 @@ registry.register(ASYNC_TURSO.replace("+", "."), "qstore.backends.turso.async_di
 
 
 def create(path: str, *, read_only: bool, durability: Durability, fair: bool, exists: bool = False) -> Engine:
-    """As `qstore.backends.sqlite.engine.create`. BackendUnsupported if turso is missing or does not support this system."""
+    """As `sqlite.engine.create`. BackendUnsupported if turso is missing or does not support this system."""
     opened = file(path, read_only=read_only, durability=durability, fair=fair)
     if exists:
         opened.identify()

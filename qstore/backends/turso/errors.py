@@ -10,8 +10,6 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-__all__ = ["as_sqlite", "busy_error"]
-
 _KINDS: dict[str, tuple[type[sqlite3.Error], str]] = {
     "Busy": (sqlite3.OperationalError, "SQLITE_BUSY"),
     "BusySnapshot": (sqlite3.OperationalError, "SQLITE_BUSY_SNAPSHOT"),

@@ -9,8 +9,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-__all__ = ["Result", "Statements", "Values"]
-
 MAX_STATEMENTS = 100
 """Size of the cache."""
 
