@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, Unpack, overload
 
 from sqlalchemy.util import greenlet_spawn
 
@@ -15,11 +15,10 @@ from qstore.backends.aio.extra import asynchronous_extra
 from qstore.backends.database.cancellation import wait_for
 from qstore.errors import QstoreError
 from qstore.validation import Seconds
-from qstore.worker.outcome import exponential
-from qstore.worker.reports import WorkerEvent, logger
+from qstore.worker.reports import logger
 from qstore.worker.run import INTERVAL, Run
 from qstore.worker.runtime import Tasks
-from qstore.worker.settings import Settings
+from qstore.worker.settings import Settings, WorkerOptions
 from qstore.worker.signals import stop_on_signals
 
 if TYPE_CHECKING:
@@ -68,14 +67,7 @@ class AsyncWorker:
         handler: Callable[[M], Awaitable[object]],
         *,
         session: None = None,
-        concurrency: int = 1,
-        visibility: Seconds = 30,
-        timeout: Seconds = 3600,
-        max_attempts: int | None = 12,
-        retry_delay: Callable[[int], Seconds] = exponential,
-        grace: Seconds = 25,
-        worker_id: str | None = None,
-        on_event: Callable[[WorkerEvent], object] | None = None,
+        **options: Unpack[WorkerOptions],
     ) -> None: ...
     @overload
     def __init__(
@@ -84,14 +76,7 @@ class AsyncWorker:
         handler: Callable[[S, M], Awaitable[object]],
         *,
         session: async_sessionmaker[S],
-        concurrency: int = 1,
-        visibility: Seconds = 30,
-        timeout: Seconds = 3600,
-        max_attempts: int | None = 12,
-        retry_delay: Callable[[int], Seconds] = exponential,
-        grace: Seconds = 25,
-        worker_id: str | None = None,
-        on_event: Callable[[WorkerEvent], object] | None = None,
+        **options: Unpack[WorkerOptions],
     ) -> None: ...
     def __init__(
         self,
@@ -99,31 +84,11 @@ class AsyncWorker:
         handler: Callable[..., Awaitable[object]],
         *,
         session: Any = None,
-        concurrency: int = 1,
-        visibility: Seconds = 30,
-        timeout: Seconds = 3600,
-        max_attempts: int | None = 12,
-        retry_delay: Callable[[int], Seconds] = exponential,
-        grace: Seconds = 25,
-        worker_id: str | None = None,
-        on_event: Callable[[WorkerEvent], object] | None = None,
+        **options: Unpack[WorkerOptions],
     ) -> None:
         """Check the arguments. The worker starts with `run`, `drain` or `async with`."""
         with asynchronous_extra():
-            self.settings = Settings.checked(
-                queue,
-                handler,
-                awaited=True,
-                session=session,
-                concurrency=concurrency,
-                visibility=visibility,
-                timeout=timeout,
-                max_attempts=max_attempts,
-                retry_delay=retry_delay,
-                grace=grace,
-                worker_id=worker_id,
-                on_event=on_event,
-            )
+            self.settings = Settings.checked(queue, handler, session, options, awaited=True)
         self._run: Run | None = None
         self._is_stopped = False
         self._background: asyncio.Task[int] | None = None

@@ -7,17 +7,16 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Protocol, TypeVar, overload
+from typing import Any, Protocol, TypeVar, Unpack, overload
 
 from sqlalchemy.orm import Session, sessionmaker
 
 from qstore.errors import QstoreError
 from qstore.validation import Seconds
-from qstore.worker.outcome import exponential
-from qstore.worker.reports import WorkerEvent, logger
+from qstore.worker.reports import logger
 from qstore.worker.run import INTERVAL, Run
 from qstore.worker.runtime import Threads
-from qstore.worker.settings import Settings
+from qstore.worker.settings import Settings, WorkerOptions
 from qstore.worker.signals import stop_on_signals
 
 M = TypeVar("M")
@@ -47,11 +46,17 @@ class Worker:
     the write lock with its first statement: do slow work before that. Do not commit in the handler. Without `session`,
     the handler gets only the message, and may get it again after a crash.
 
-    `concurrency`: the number of threads. `visibility`: seconds after which another worker gets the message if this
-    process dies. The worker renews this time while the handler runs, for at most `timeout` seconds. After an exception,
-    the message is tried again in `retry_delay(attempt)` seconds, and after `max_attempts` it becomes a dead letter
-    (None: never). `grace`: seconds that handlers have to finish after SIGTERM or Ctrl-C. `on_event` gets each
-    `WorkerEvent`.
+    The options, with their defaults:
+
+    - `concurrency=1`: the number of threads.
+    - `visibility=30`: seconds after which another worker gets the message if this process dies.
+    - `timeout=3600`: seconds for which the worker renews this time while the handler runs.
+    - `retry_delay`: a function of the attempt that returns the seconds until the next one. By default 1 s, then twice
+      as long each time, at most 10 minutes.
+    - `max_attempts=12`: after this attempt, the message becomes a dead letter. None: never.
+    - `grace=25`: seconds that handlers have to finish after SIGTERM or Ctrl-C.
+    - `worker_id=None`: the name in leases and logs. By default, it has the host and the process id.
+    - `on_event=None`: a function that gets each `WorkerEvent`.
     """
 
     @overload
@@ -61,14 +66,7 @@ class Worker:
         handler: Callable[[M], object],
         *,
         session: None = None,
-        concurrency: int = 1,
-        visibility: Seconds = 30,
-        timeout: Seconds = 3600,
-        max_attempts: int | None = 12,
-        retry_delay: Callable[[int], Seconds] = exponential,
-        grace: Seconds = 25,
-        worker_id: str | None = None,
-        on_event: Callable[[WorkerEvent], object] | None = None,
+        **options: Unpack[WorkerOptions],
     ) -> None: ...
     @overload
     def __init__(
@@ -77,14 +75,7 @@ class Worker:
         handler: Callable[[S, M], object],
         *,
         session: sessionmaker[S],
-        concurrency: int = 1,
-        visibility: Seconds = 30,
-        timeout: Seconds = 3600,
-        max_attempts: int | None = 12,
-        retry_delay: Callable[[int], Seconds] = exponential,
-        grace: Seconds = 25,
-        worker_id: str | None = None,
-        on_event: Callable[[WorkerEvent], object] | None = None,
+        **options: Unpack[WorkerOptions],
     ) -> None: ...
     def __init__(
         self,
@@ -92,30 +83,10 @@ class Worker:
         handler: Callable[..., object],
         *,
         session: Any = None,
-        concurrency: int = 1,
-        visibility: Seconds = 30,
-        timeout: Seconds = 3600,
-        max_attempts: int | None = 12,
-        retry_delay: Callable[[int], Seconds] = exponential,
-        grace: Seconds = 25,
-        worker_id: str | None = None,
-        on_event: Callable[[WorkerEvent], object] | None = None,
+        **options: Unpack[WorkerOptions],
     ) -> None:
         """Check the arguments. The worker starts with `run` or `drain`."""
-        self.settings = Settings.checked(
-            queue,
-            handler,
-            awaited=False,
-            session=session,
-            concurrency=concurrency,
-            visibility=visibility,
-            timeout=timeout,
-            max_attempts=max_attempts,
-            retry_delay=retry_delay,
-            grace=grace,
-            worker_id=worker_id,
-            on_event=on_event,
-        )
+        self.settings = Settings.checked(queue, handler, session, options, awaited=False)
         self._run: Run | None = None
         self._is_stopped = False
         self._changes: queues.SimpleQueue[None] = queues.SimpleQueue()  # a signal handler may use it at any time
