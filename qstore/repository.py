@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from copy import copy
+from functools import wraps
 from inspect import isawaitable
 from types import TracebackType
-from typing import Any, ClassVar, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, cast
+from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
 from sqlalchemy import Engine
 
@@ -15,14 +16,11 @@ from qstore.backends.aio.database import join_async
 from qstore.backends.binding import context_for, database_for, join
 from qstore.backends.binds import Bind, CallerTransaction
 from qstore.backends.database.database import ClosedDatabase, Database
-from qstore.backends.database.transaction import Transaction
-from qstore.backends.database.watcher import CountAvailable, Wait
 from qstore.clock import Clock
 from qstore.naming import Naming
-from qstore.validation import Seconds, seconds
 
 P = ParamSpec("P")
-Ts = TypeVarTuple("Ts")
+S_co = TypeVar("S_co", covariant=True)
 T = TypeVar("T")
 R = TypeVar("R", bound="Repository[Any]")
 A = TypeVar("A", bound="AsyncRepository")
@@ -69,22 +67,6 @@ class Repository(Generic[OperationsT]):
         database.end_waiting()
         if self._engine is not None:
             self._engine.dispose()
-
-    def _take(
-        self,
-        wait: Seconds,
-        messages: tuple[CountAvailable, *tuple[Any, ...]],
-        operation: Callable[[Transaction, *Ts], T],
-        *args: *Ts,
-        undo: Callable[[Transaction, T], object],
-    ) -> T:
-        """Run an operation that takes messages. If there are none, wait.
-
-        `messages`: the operation that counts the available messages, and its arguments.
-        """
-        if (type(wait) is int and wait == 0) or not (duration := seconds("wait", wait)):
-            return self._database.write(operation, *args, undo=undo)
-        return self._database.take(Wait(duration, messages[0], messages[1:]), operation, *args, undo=undo)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} on {self._database}>"
@@ -165,10 +147,21 @@ class AsyncRepository:
     ) -> None:
         await self.close()
 
-    async def _run(self, method: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a method of the sync repository. Its async database returns an awaitable in place of the result."""
-        result = method(*args, **kwargs)
+
+class _Twin(Protocol[S_co]):
+    @property
+    def _sync(self) -> S_co: ...
+
+
+def awaited(method: Callable[Concatenate[R, P], T]) -> Callable[Concatenate[_Twin[R], P], Coroutine[Any, Any, T]]:
+    """Return the async twin of a repository's method. Its database returns an awaitable in place of the result."""
+
+    @wraps(method)
+    async def twin(self: _Twin[R], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        result = method(self._sync, *args, **kwargs)
         return await result if isawaitable(result) else result
+
+    return twin
 
 
 class Opening(Coroutine[Any, Any, A]):

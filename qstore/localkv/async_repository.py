@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator
 from typing import Self
 
 from qstore.backends.aio.binds import AsyncBind
@@ -11,12 +11,10 @@ from qstore.backends.sqlite.file import Durability
 from qstore.backends.urls import FileBackend, Target, of_store
 from qstore.clock import Clock
 from qstore.deprecated import old_keywords
-from qstore.localkv.records import ScanPage
-from qstore.localkv.repository import LocalKvRepository, Value, decode_keys
+from qstore.localkv.repository import LocalKvRepository, decode_keys
 from qstore.naming import Naming
 from qstore.open_store import open_async
-from qstore.repository import AsyncRepository, Opening
-from qstore.validation import Seconds
+from qstore.repository import AsyncRepository, Opening, awaited
 
 
 class AsyncLocalKvRepository(AsyncRepository):
@@ -61,57 +59,25 @@ class AsyncLocalKvRepository(AsyncRepository):
             )
         )
 
-    async def get(self, key: str) -> bytes | None:
-        """As `LocalKvRepository.get`."""
-        return await self._run(self._sync.get, key)
-
-    async def exists(self, key: str) -> bool:
-        """As `LocalKvRepository.exists`."""
-        return await self._run(self._sync.exists, key)
-
-    async def get_many(self, keys: Iterable[str]) -> dict[str, bytes]:
-        """As `LocalKvRepository.get_many`."""
-        return await self._run(self._sync.get_many, keys)
-
-    async def put(
-        self,
-        key: str,
-        value: Value,
-        *,
-        ttl: Seconds | None = None,
-        if_not_exists: bool = False,
-        if_value: Value | None = None,
-    ) -> bool:
-        """As `LocalKvRepository.put`."""
-        return await self._run(self._sync.put, key, value, ttl=ttl, if_not_exists=if_not_exists, if_value=if_value)
-
-    async def put_many(self, items: Mapping[str, Value], *, ttl: Seconds | None = None) -> None:
-        """As `LocalKvRepository.put_many`."""
-        await self._run(self._sync.put_many, items, ttl=ttl)
-
-    async def increment(self, key: str, by: int = 1, *, ttl: Seconds | None = None) -> int:
-        """As `LocalKvRepository.increment`."""
-        return await self._run(self._sync.increment, key, by, ttl=ttl)
-
-    async def delete(self, key: str, *, if_value: Value | None = None) -> bool:
-        """As `LocalKvRepository.delete`."""
-        return await self._run(self._sync.delete, key, if_value=if_value)
-
-    async def scan_prefix(self, prefix: str, *, limit: int | None = None, cursor: str | None = None) -> ScanPage:
-        """As `LocalKvRepository.scan_prefix`."""
-        return await self._run(self._sync.scan_prefix, prefix, limit=limit, cursor=cursor)
+    get = awaited(LocalKvRepository.get)
+    exists = awaited(LocalKvRepository.exists)
+    get_many = awaited(LocalKvRepository.get_many)
+    put = awaited(LocalKvRepository.put)
+    put_many = awaited(LocalKvRepository.put_many)
+    increment = awaited(LocalKvRepository.increment)
+    delete = awaited(LocalKvRepository.delete)
+    scan_prefix = awaited(LocalKvRepository.scan_prefix)
 
     def iter_prefix(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
         """As `LocalKvRepository.iter_prefix`, for `async for`."""
         return self._walk(self._sync._prefix(prefix))
 
-    async def purge_expired(self) -> int:
-        """As `LocalKvRepository.purge_expired`."""
-        return await self._run(self._sync.purge_expired)
+    purge_expired = awaited(LocalKvRepository.purge_expired)
+    _next_part = awaited(LocalKvRepository._next_part)
 
     async def _walk(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
-        part = await self._run(self._sync._next_part, prefix, [])
+        part = await self._next_part(prefix, [])
         while part:
             for item in decode_keys(part):
                 yield item
-            part = await self._run(self._sync._next_part, prefix, part)
+            part = await self._next_part(prefix, part)

@@ -18,7 +18,9 @@ from qstore.localqueue.interface import LocalQueueOperations, Receipt, gone_erro
 from qstore.localqueue.records import ReceivedMessage
 from qstore.naming import Naming
 from qstore.open_store import open_store
-from qstore.repository import Repository, close_with
+from qstore.queues.ids import check_id, check_ids
+from qstore.queues.repository import QueueRepository
+from qstore.repository import close_with
 from qstore.serialization import dump, dump_json
 from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_list, check_text, seconds, ttl_milliseconds
 
@@ -31,7 +33,7 @@ Payload = str | int | float | bool | dict[str, Any] | list[Any] | tuple[Any, ...
 """Text, any JSON value, or a pydantic model."""
 
 
-class LocalQueueRepository(Repository[LocalQueueOperations]):
+class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
     """A durable queue with visibility timeouts (`localqueue.v1`).
 
     With an Engine, each call is a transaction of its own, and any number of threads can share the repository. With a
@@ -168,22 +170,22 @@ class LocalQueueRepository(Repository[LocalQueueOperations]):
         They keep their ids, and their deliveries are counted from 0 again. If another program has used the id of a
         dead letter for a new message, the dead letter stays where it is.
         """
-        return self._database.write(self._operations.redrive, _ids(ids))
+        return self._database.write(self._operations.redrive, check_ids("id", ids))
 
     def delete_dead_letters(self, ids: Iterable[int] | None = None) -> int:
         """Delete dead letters, by default all of them. Returns their number."""
-        return self._database.write(self._operations.delete_dead_letters, _ids(ids))
+        return self._database.write(self._operations.delete_dead_letters, check_ids("id", ids))
 
     def release(self, id: int) -> bool:
         """Make a message available at once, whichever worker has it. Returns False if it does not exist.
 
         The worker can still ack the message until it is delivered again.
         """
-        return self._database.write(self._operations.release, _id(id))
+        return self._database.write(self._operations.release, check_id("id", id))
 
     def delete(self, id: int) -> bool:
         """Remove a message, whichever worker has it. Returns False if it does not exist."""
-        return self._database.write(self._operations.delete, _id(id))
+        return self._database.write(self._operations.delete, check_id("id", id))
 
     def purge(self) -> int:
         """Delete all messages, also the hidden ones, but not the dead letters. Returns their number."""
@@ -206,14 +208,6 @@ def _encode_payload(payload: Payload) -> tuple[str, str]:
 def _milliseconds(field: str, duration: Seconds) -> int:
     seconds(field, duration)
     return ttl_milliseconds(field, duration)
-
-
-def _id(id: int) -> int:
-    return check_int("id", id, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
-
-
-def _ids(ids: Iterable[int] | None) -> list[int] | None:
-    return None if ids is None else [_id(id) for id in check_list("ids", ids, "ids")]
 
 
 def _receipt(message: ReceivedMessage | str) -> Receipt | None:

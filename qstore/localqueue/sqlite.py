@@ -17,7 +17,7 @@ from qstore.formats import LOCALQUEUE
 from qstore.localqueue import sqlite_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage
-from qstore.validation import HIGHEST_INTEGER
+from qstore.queues.ids import ranges
 
 
 def send(tx: Transaction, payload_type: str, payload_data: str, delay: int) -> int:
@@ -115,14 +115,14 @@ def redrive(tx: Transaction, ids: Sequence[int] | None) -> int:
     """Return dead letters to the queue, or all of them (None). Returns their number."""
     now = milliseconds(tx.now())
     redriven = [
-        id for first, last in _ranges(ids) for (id,) in tx.rows(statements.REDRIVE, first=first, last=last, now=now)
+        id for first, last in ranges(ids) for (id,) in tx.rows(statements.REDRIVE, first=first, last=last, now=now)
     ]
     return delete_dead_letters(tx, redriven)
 
 
 def delete_dead_letters(tx: Transaction, ids: Sequence[int] | None) -> int:
     """Delete dead letters, or all of them (None). Returns their number."""
-    return sum(tx.change(statements.DELETE_DEAD_LETTERS, first=first, last=last) for first, last in _ranges(ids))
+    return sum(tx.change(statements.DELETE_DEAD_LETTERS, first=first, last=last) for first, last in ranges(ids))
 
 
 def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage]) -> None:
@@ -189,10 +189,6 @@ def _refresh(tx: Transaction, now: int) -> bool:
     ):
         tx.change(statement, now=now)
     return any(needed)
-
-
-def _ranges(ids: Sequence[int] | None) -> list[tuple[int, int]]:
-    return [(-HIGHEST_INTEGER, HIGHEST_INTEGER)] if ids is None else [(id, id) for id in dict.fromkeys(ids)]
 
 
 def _mark_given_back(tx: Transaction, id: int) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Generic, Self
 
 from pydantic import TypeAdapter
@@ -15,13 +14,13 @@ from qstore.clock import Clock
 from qstore.deprecated import old_keywords
 from qstore.naming import Naming
 from qstore.open_store import open_async
-from qstore.repository import AsyncRepository, Opening
-from qstore.transport.records import Event, EventT, Lease
+from qstore.queues.repository import AsyncQueueRepository
+from qstore.repository import Opening, awaited
+from qstore.transport.records import Event, EventT
 from qstore.transport.repository import TransportRepository
-from qstore.validation import Seconds
 
 
-class AsyncTransportRepository(AsyncRepository, Generic[EventT]):
+class AsyncTransportRepository(AsyncQueueRepository, Generic[EventT]):
     """The async twin of `TransportRepository`: the same methods, awaited, with the same arguments and errors.
 
     Any number of tasks can share it. A cancelled call takes effect completely or not at all. If it had claimed a
@@ -73,68 +72,17 @@ class AsyncTransportRepository(AsyncRepository, Generic[EventT]):
             )
         )
 
-    async def publish(self, group_id: str, event: EventT, priority: int = 0) -> int:
-        """As `TransportRepository.publish`."""
-        return await self._run(self._sync.publish, group_id, event, priority)
-
-    async def publish_many(self, messages: Iterable[tuple[str, EventT] | tuple[str, EventT, int]]) -> list[int]:
-        """As `TransportRepository.publish_many`."""
-        return await self._run(self._sync.publish_many, messages)
-
-    async def claim(
-        self, worker_id: str, visibility: Seconds = 30, min_priority: int = 0, *, wait: Seconds = 0
-    ) -> Lease[EventT] | None:
-        """As `TransportRepository.claim`."""
-        return await self._run(self._sync.claim, worker_id, visibility, min_priority, wait=wait)
-
-    async def claim_many(
-        self,
-        worker_id: str,
-        max_groups: int,
-        visibility: Seconds = 30,
-        min_priority: int = 0,
-        *,
-        wait: Seconds = 0,
-    ) -> list[Lease[EventT]]:
-        """As `TransportRepository.claim_many`."""
-        return await self._run(self._sync.claim_many, worker_id, max_groups, visibility, min_priority, wait=wait)
-
-    async def ack(self, lease: Lease[EventT]) -> None:
-        """As `TransportRepository.ack`."""
-        await self._run(self._sync.ack, lease)
-
-    async def ack_many(self, leases: Iterable[Lease[EventT]]) -> None:
-        """As `TransportRepository.ack_many`."""
-        await self._run(self._sync.ack_many, leases)
-
-    async def nack(self, lease: Lease[EventT], delay: Seconds = 0) -> None:
-        """As `TransportRepository.nack`."""
-        await self._run(self._sync.nack, lease, delay)
-
-    async def give_back(self, lease: Lease[EventT]) -> None:
-        """As `TransportRepository.give_back`."""
-        await self._run(self._sync.give_back, lease)
-
-    async def extend(self, lease: Lease[EventT], visibility: Seconds = 30) -> Lease[EventT]:
-        """As `TransportRepository.extend`."""
-        return await self._run(self._sync.extend, lease, visibility)
-
-    async def dead_letter(self, lease: Lease[EventT], reason: str = "") -> None:
-        """As `TransportRepository.dead_letter`."""
-        await self._run(self._sync.dead_letter, lease, reason)
-
-    async def redrive(self, seqs: Iterable[int] | None = None) -> int:
-        """As `TransportRepository.redrive`."""
-        return await self._run(self._sync.redrive, seqs)
-
-    async def delete_dead_letters(self, seqs: Iterable[int] | None = None) -> int:
-        """As `TransportRepository.delete_dead_letters`."""
-        return await self._run(self._sync.delete_dead_letters, seqs)
-
-    async def release(self, seq: int) -> bool:
-        """As `TransportRepository.release`."""
-        return await self._run(self._sync.release, seq)
-
-    async def delete(self, seq: int) -> bool:
-        """As `TransportRepository.delete`."""
-        return await self._run(self._sync.delete, seq)
+    publish = awaited(TransportRepository.publish)
+    publish_many = awaited(TransportRepository.publish_many)
+    claim = awaited(TransportRepository.claim)
+    claim_many = awaited(TransportRepository.claim_many)
+    ack = awaited(TransportRepository.ack)
+    ack_many = awaited(TransportRepository.ack_many)
+    nack = awaited(TransportRepository.nack)
+    give_back = awaited(TransportRepository.give_back)
+    extend = awaited(TransportRepository.extend)
+    dead_letter = awaited(TransportRepository.dead_letter)
+    redrive = awaited(TransportRepository.redrive)
+    delete_dead_letters = awaited(TransportRepository.delete_dead_letters)
+    release = awaited(TransportRepository.release)
+    delete = awaited(TransportRepository.delete)

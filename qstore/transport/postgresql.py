@@ -183,12 +183,12 @@ def delete_dead_letters(tx: Transaction, seqs: Sequence[int] | None) -> int:
 
 def release(tx: Transaction, seq: int) -> bool:
     """Make a message available now, whichever worker has it. Returns whether it exists."""
-    return tx.change(dead_letters.RELEASE, seq=seq) > 0 or bool(tx.rows(HOLDERS, seqs=[seq]))
+    return tx.change(statements.RELEASE, seq=seq) > 0 or bool(tx.rows(HOLDERS, seqs=[seq]))
 
 
 def delete(tx: Transaction, seq: int) -> bool:
     """Remove a message, whichever worker has it. Returns whether it existed."""
-    return tx.change(dead_letters.DELETE, seq=seq) > 0
+    return tx.change(statements.DELETE, seq=seq) > 0
 
 
 def _publish(tx: Transaction, statement: Statement, binds: Mapping[str, Any], groups: Mapping[str, Any]) -> list[int]:

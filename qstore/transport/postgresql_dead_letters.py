@@ -1,4 +1,4 @@
-"""The SQL statements for dead letters, and for operators, on PostgreSQL."""
+"""The SQL statements for dead letters on PostgreSQL."""
 
 from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_NOW, Statement
 from qstore.transport.postgresql_leases import HAS_LEASE
@@ -57,30 +57,4 @@ KEEP_GROUPS = Statement("SELECT 1 FROM {groups} WHERE group_id = ANY (CAST(:grou
 DELETE_DEAD_LETTERS = Statement(f"""
     DELETE FROM {{dead_letters}}
      WHERE (CAST(:seqs AS bigint[]) IS NULL OR seq = ANY (CAST(:seqs AS bigint[]))) AND {LIMIT_LOCK_WAIT}
-""")
-
-_IS_GROUP = f"g.group_id = (SELECT group_id FROM {{messages}} WHERE seq = CAST(:seq AS bigint)) AND {LIMIT_LOCK_WAIT}"
-
-# Ends the delivery to a worker, which counts, or the delay. Does not change a message that is available.
-RELEASE = Statement(f"""
-    WITH g AS (
-      UPDATE {{groups}} AS g SET holder = NULL, until = NULL, parked_until = 0,
-             tried_seq = CASE g.holder WHEN '__parked__' THEN g.tried_seq ELSE g.head END,
-             attempts = CASE WHEN g.holder = '__parked__' THEN g.attempts WHEN g.tried_seq = g.head THEN g.attempts + 1
-                             ELSE 1 END
-       WHERE {_IS_GROUP} AND g.head = CAST(:seq AS bigint) AND g.until >= {SERVER_NOW}
-      RETURNING g.head)
-    UPDATE {{messages}} SET locked_by = NULL, lock_expiry = NULL WHERE seq = (SELECT head FROM g)
-""")
-
-# Changes the group also if another message is in flight: then a claim that is running at the same time cannot claim
-# the message, because it finds a changed group.
-DELETE = Statement(f"""
-    WITH g AS (
-      UPDATE {{groups}} AS g SET holder = CASE g.head WHEN CAST(:seq AS bigint) THEN NULL ELSE g.holder END,
-             until = CASE g.head WHEN CAST(:seq AS bigint) THEN NULL ELSE g.until END,
-             parked_until = CASE g.head WHEN CAST(:seq AS bigint) THEN 0 ELSE g.parked_until END
-       WHERE {_IS_GROUP}
-      RETURNING g.head)
-    DELETE FROM {{messages}} WHERE seq = CAST(:seq AS bigint) AND (SELECT count(*) FROM g) >= 0
 """)

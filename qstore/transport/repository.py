@@ -16,7 +16,9 @@ from qstore.deprecated import old_keywords
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.naming import Naming
 from qstore.open_store import open_store
-from qstore.repository import Repository, close_with
+from qstore.queues.ids import check_id, check_ids
+from qstore.queues.repository import QueueRepository
+from qstore.repository import close_with
 from qstore.serialization import dump
 from qstore.transport import postgresql, sqlite
 from qstore.transport.interface import PARKED, TransportOperations
@@ -32,7 +34,7 @@ MAX_GROUPS = 1000
 LOWEST_PRIORITY, HIGHEST_PRIORITY = 0, 4
 
 
-class TransportRepository(Repository[TransportOperations], Generic[EventT]):
+class TransportRepository(QueueRepository[TransportOperations], Generic[EventT]):
     """A durable FIFO queue. Only one message of a group is in flight at a time.
 
     With an Engine, each call is a transaction of its own, and any number of threads can share the repository. With a
@@ -194,22 +196,22 @@ class TransportRepository(Repository[TransportOperations], Generic[EventT]):
         They keep their seqs, and their deliveries are counted from 0 again. If another program has used the seq of a
         dead letter for a new message, the dead letter stays where it is.
         """
-        return self._database.write(self._operations.redrive, _check_seqs(seqs))
+        return self._database.write(self._operations.redrive, check_ids("seq", seqs))
 
     def delete_dead_letters(self, seqs: Iterable[int] | None = None) -> int:
         """Delete dead letters, by default all of them. Returns their number."""
-        return self._database.write(self._operations.delete_dead_letters, _check_seqs(seqs))
+        return self._database.write(self._operations.delete_dead_letters, check_ids("seq", seqs))
 
     def release(self, seq: int) -> bool:
         """Make a message available at once, whichever worker has it. Returns False if it does not exist.
 
         If this worker acks the message later, it gets StaleLease.
         """
-        return self._database.write(self._operations.release, _check_seq(seq))
+        return self._database.write(self._operations.release, check_id("seq", seq))
 
     def delete(self, seq: int) -> bool:
         """Remove a message, whichever worker has it. Returns False if it does not exist."""
-        return self._database.write(self._operations.delete, _check_seq(seq))
+        return self._database.write(self._operations.delete, check_id("seq", seq))
 
     def _undo_claim(self, tx: Transaction, lease: Lease[EventT] | None) -> None:
         if lease is not None:
@@ -272,13 +274,3 @@ def _check_lease(lease: Lease[EventT]) -> Lease[EventT]:
     if not lease.group_id.isascii():  # bytes that are not UTF-8 are escaped, as `claim` returns them
         check_text("lease", lease.group_id.encode(errors="surrogateescape").decode(errors="replace"))
     return lease
-
-
-def _check_seq(seq: int) -> int:
-    """Check the seq of a message."""
-    return check_int("seq", seq, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
-
-
-def _check_seqs(seqs: Iterable[int] | None) -> list[int] | None:
-    """Check the seqs of dead letters. None stands for all of them."""
-    return None if seqs is None else [_check_seq(seq) for seq in check_list("seqs", seqs, "seqs")]

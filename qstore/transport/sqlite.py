@@ -14,10 +14,10 @@ from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import Available
 from qstore.backends.sql import READ_SCHEMA_VERSION
 from qstore.formats import TRANSPORT
+from qstore.queues.ids import ranges
 from qstore.transport import sqlite_statements as statements
 from qstore.transport.interface import PARKED, gone_error, overtaken_error, stale_error
 from qstore.transport.records import EventT, Lease
-from qstore.validation import HIGHEST_INTEGER
 
 
 def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:
@@ -152,7 +152,7 @@ def redrive(tx: Transaction, seqs: Sequence[int] | None) -> int:
     """Return dead letters to their groups, or all of them (None). Returns their number."""
     now = tx.now()
     redriven = list[int]()
-    for first, last in _ranges(seqs):
+    for first, last in ranges(seqs):
         tx.change(statements.REDRIVE_GROUPS, first=first, last=last, now=now)
         redriven += [seq for (seq,) in tx.rows(statements.REDRIVE, first=first, last=last)]
     return delete_dead_letters(tx, redriven)
@@ -160,7 +160,7 @@ def redrive(tx: Transaction, seqs: Sequence[int] | None) -> int:
 
 def delete_dead_letters(tx: Transaction, seqs: Sequence[int] | None) -> int:
     """Delete dead letters, or all of them (None). Returns their number."""
-    return sum(tx.change(statements.DELETE_DEAD_LETTERS, first=first, last=last) for first, last in _ranges(seqs))
+    return sum(tx.change(statements.DELETE_DEAD_LETTERS, first=first, last=last) for first, last in ranges(seqs))
 
 
 def release(tx: Transaction, seq: int) -> bool:
@@ -217,10 +217,6 @@ def _update_lease(tx: Transaction, lease: Lease[EventT], locked_by: str | None, 
         new_locked_by=locked_by,
         new_lock_expiry=lock_expiry,
     )
-
-
-def _ranges(seqs: Sequence[int] | None) -> list[tuple[int, int]]:
-    return [(-HIGHEST_INTEGER, HIGHEST_INTEGER)] if seqs is None else [(seq, seq) for seq in dict.fromkeys(seqs)]
 
 
 def _set_attempts(tx: Transaction, lease: Lease[EventT], attempts: int) -> None:

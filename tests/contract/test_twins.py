@@ -71,13 +71,14 @@ def test_methods_of_an_async_repository_are_coroutines(sync: type, twin: type) -
 
 
 @each_pair
-def test_both_docstrings_exist_and_the_async_one_refers_to_the_sync_method(sync: type, twin: type) -> None:
+def test_an_async_method_has_the_docstring_of_the_sync_one_or_refers_to_it(sync: type, twin: type) -> None:
     assert f"`{sync.__name__}`" in (inspect.getdoc(twin) or "")
     for name in set(_public_names(sync)) - {"__repr__", *ENTERED}:
         assert vars(sync).get(name, getattr(sync, name)).__doc__, name
         said = vars(twin).get(name, getattr(twin, name)).__doc__
         assert said, name
-        assert f"`{sync.__name__}.{name}`" in said or name in {"__init__", "close", "within"}, name
+        is_same = said == getattr(sync, name).__doc__
+        assert is_same or f"`{sync.__name__}.{name}`" in said or name in {"__init__", "close", "within"}, name
 
 
 def _migrate_function(name: str) -> Any:

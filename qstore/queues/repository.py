@@ -1,0 +1,40 @@
+"""The base classes of both queues. A method that is the same for both is written here, once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar, TypeVarTuple
+
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.database.watcher import CountAvailable, Wait
+from qstore.repository import AsyncRepository, OperationsT, Repository
+from qstore.validation import Seconds, seconds
+
+Ts = TypeVarTuple("Ts")
+T = TypeVar("T")
+
+
+class QueueRepository(Repository[OperationsT]):
+    """The repository of a queue."""
+
+    def _take(
+        self,
+        wait: Seconds,
+        messages: tuple[CountAvailable, *tuple[Any, ...]],
+        operation: Callable[[Transaction, *Ts], T],
+        *args: *Ts,
+        undo: Callable[[Transaction, T], object],
+    ) -> T:
+        """Run an operation that takes messages. If there are none, wait.
+
+        `messages`: the operation that counts the available messages, and its arguments.
+        """
+        if (type(wait) is int and wait == 0) or not (duration := seconds("wait", wait)):
+            return self._database.write(operation, *args, undo=undo)
+        return self._database.take(Wait(duration, messages[0], messages[1:]), operation, *args, undo=undo)
+
+
+class AsyncQueueRepository(AsyncRepository):
+    """The async twin of a queue's repository."""
+
+    _sync: QueueRepository[Any]
