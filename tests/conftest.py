@@ -16,7 +16,7 @@ import pytest
 from sqlalchemy import URL, Engine, create_engine
 
 from qstore import LocalKvRepository
-from tests import postgres
+from tests import postgres, selection
 from tests.backends import (
     CHECKING,
     CHOSEN,
@@ -117,32 +117,29 @@ MEMORY = Path("/dev/shm")
 """The tmpfs of Linux."""
 
 
-SLOW = {"applications", "benchmarks", "concurrency", "explore", "fuzz", "plans", "releases", "transfer"}
-"""Folders in which all tests are slow."""
-
-NEEDS_TEST_ALL = {
-    *("test_example_orders.py", "test_frames.py", "test_notebook.py", "test_other_tools.py", "test_plots.py"),
-    *("test_temporary_views.py", "test_turso.py", "test_turso_driver.py", "test_turso_files.py"),
-    "test_view_beside_writers.py",
-}
-"""Files whose tests use packages of the extra `test-all`."""
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run the slow tests")
+    parser.addoption("--ci", action="store_true", help="run the slow tests that CI adds to a plain `pytest`")
+    parser.addoption("--sample", action="store_true", help="run only some cases of each test")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Leave out slow folders and files, unless `--all` is given or the folder or file is named on the command line."""
-    return True if collection_path.name in SLOW | NEEDS_TEST_ALL and not config.option.all else None
+    """Leave out slow folders and files in a plain `pytest`, unless they are named on the command line."""
+    if config.option.all or config.option.ci:
+        return None
+    return True if collection_path.name in selection.SLOW | selection.NEEDS_TEST_ALL else None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out the tests that are marked as slow, unless `--all` is given."""
-    if not config.option.all:
-        slow = [item for item in items if item.get_closest_marker("slow")]
-        config.hook.pytest_deselected(items=slow)
-        items[:] = [item for item in items if not item.get_closest_marker("slow")]
+    """Select the tests for `--all`, `--ci` and `--sample`. A plain `pytest` leaves out those marked as slow."""
+    if config.option.ci:
+        chosen = selection.for_ci(items)
+    else:
+        chosen = {item for item in items if config.option.all or not item.get_closest_marker("slow")}
+    if config.option.sample:
+        chosen = selection.sample(item for item in items if item in chosen)
+    config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
+    items[:] = [item for item in items if item in chosen]
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -1,0 +1,84 @@
+"""Which tests a plain `pytest` runs, and which ones `pytest --ci` adds. A test that is not mentioned here runs."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable
+from pathlib import Path
+from zlib import crc32
+
+import pytest
+
+TESTS = Path(__file__).parent
+
+SLOW = {"applications", "benchmarks", "concurrency", "explore", "fuzz", "plans", "releases", "transfer"}
+"""Folders in which all tests are slow."""
+
+NEEDS_TEST_ALL = {
+    *("test_example_orders.py", "test_frames.py", "test_notebook.py", "test_other_tools.py", "test_plots.py"),
+    *("test_temporary_views.py", "test_turso.py", "test_turso_driver.py", "test_turso_files.py"),
+    "test_view_beside_writers.py",
+}
+"""Files whose tests use packages of the extra `test-all`."""
+
+EXHAUSTIVE = {"test_each_message_takes_effect_once_although_workers_are_killed_200_times"}
+"""Longer runs of other tests. Only `--all` runs them."""
+
+SAMPLED = ("concurrency/", "contract/", "integration/", "transfer/", "worker/")
+"""Folders with so many cases that `--ci` runs a sample of each test."""
+
+NOT_SAMPLED = ("concurrency/test_kill.py", "concurrency/test_sequences.py", "transfer/test_layouts.py")
+"""Files in these folders whose cases all run."""
+
+SESSIONS = ("session", "async session", "postgres session", "asyncpg session")
+"""The back ends in an application's session. `--ci` runs the whole contract on them."""
+
+SAMPLE_SIZE = 2
+"""The number of cases of one test in a sample."""
+
+
+def name_of(item: pytest.Item) -> str:
+    """Return the name of a test without its parameters, such as `unit/test_demo.py::test_demo`."""
+    return item.nodeid.removeprefix("tests/").partition("[")[0]
+
+
+def guaranteed() -> set[str]:
+    """Return the names of the tests in docs/guarantees.md. Each function there follows its file."""
+    text = (TESTS.parent / "docs" / "guarantees.md").read_text(encoding="utf-8")
+    names, file = set(), ""
+    for word in re.findall(r"`([\w/]+\.py|test_\w+)`", text):
+        if word.endswith(".py"):
+            file = word
+        else:
+            names.add(f"{file}::{word}")
+    return names
+
+
+def sample(items: Iterable[pytest.Item]) -> set[pytest.Item]:
+    """Return some cases of each test. They are the same in every run, and differ from test to test."""
+    cases = defaultdict(list)
+    for item in sorted(items, key=lambda item: crc32(item.nodeid.encode())):
+        cases[name_of(item)].append(item)
+    return {item for of_test in cases.values() for item in of_test[:SAMPLE_SIZE]}
+
+
+def for_ci(items: Iterable[pytest.Item]) -> set[pytest.Item]:
+    """Return the cases that CI runs in addition to a plain `pytest`."""
+    named = guaranteed()
+    rest = [item for item in items if not _runs_by_default(item) and name_of(item).split("::")[-1] not in EXHAUSTIVE]
+    whole = {item for item in rest if name_of(item) in named or not _is_sampled(item)}
+    return whole | sample(item for item in rest if item not in whole)
+
+
+def _runs_by_default(item: pytest.Item) -> bool:
+    parts = name_of(item).partition("::")[0].split("/")
+    return not item.get_closest_marker("slow") and (SLOW | NEEDS_TEST_ALL).isdisjoint(parts)
+
+
+def _is_sampled(item: pytest.Item) -> bool:
+    name = name_of(item)
+    values = item.callspec.params.values() if hasattr(item, "callspec") else ()
+    if name.startswith("contract/") and any(isinstance(value, str) and value in SESSIONS for value in values):
+        return False
+    return name.startswith(SAMPLED) and not name.startswith(NOT_SAMPLED)
