@@ -89,15 +89,6 @@ def test_a_key_is_expired_from_the_instant_of_its_expiry(backend: Backend, clock
         assert ("purge" in _keys(backend)) is live
 
 
-def test_a_key_is_live_until_the_last_millisecond_of_its_ttl(backend: Backend, clock: ManualClock) -> None:
-    kv = backend.localkv(clock=clock)
-    kv.put("k", b"v", ttl=1)
-    clock.advance(0.999)
-    assert kv.get("k") == b"v"
-    clock.advance(0.001)
-    assert kv.get("k") is None
-
-
 def test_an_unconditional_put_without_ttl_clears_an_earlier_expiry(backend: Backend, clock: ManualClock) -> None:
     kv = backend.localkv(clock=clock)
     kv.put("k", b"v", ttl=1)

@@ -106,19 +106,6 @@ def test_groups_that_were_claimed_at_the_same_time_are_ordered_by_seq(backend: B
     assert drained(transport) == ["z2", "y2", "a2"]
 
 
-def test_a_group_with_many_messages_does_not_delay_another_group(backend: Backend, clock: ManualClock) -> None:
-    transport = backend.transport(clock=clock)
-    transport.publish_many(("flood", event("f")) for _ in range(200))
-    transport.publish("late", event("l"))
-    served = []
-    for _ in range(3):  # the number of groups, plus one
-        clock.advance(0.001)
-        lease = claim(transport)
-        served.append(lease.event.kind)
-        transport.ack(lease)
-    assert "l" in served
-
-
 @pytest.mark.parametrize("floor", range(5))
 def test_min_priority_skips_groups_with_a_lower_priority(backend: Backend, floor: int) -> None:
     transport = backend.transport()

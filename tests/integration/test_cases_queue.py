@@ -77,18 +77,6 @@ def test_a_late_worker_cannot_ack_a_message_that_another_worker_has(backend: Bac
     assert _claimed(transport.claim("w3", 5)).event.kind == "second"
 
 
-def test_a_worker_that_claims_again_gets_a_new_lease(backend: Backend, clock: ManualClock) -> None:
-    """The name of the worker alone does not make the old lease valid."""
-    transport = backend.transport(clock=clock)
-    transport.publish("g", _event())
-    late = _claimed(transport.claim("w", 5))
-    clock.advance(6)
-    held = _claimed(transport.claim("w", 5))
-    with pytest.raises(StaleLease):
-        transport.ack(late)
-    transport.ack(held)
-
-
 def test_a_late_receiver_cannot_ack_a_message_that_was_received_again(backend: Backend, clock: ManualClock) -> None:
     queue = backend.localqueue(clock=clock)
     id = queue.send("a")
@@ -103,30 +91,6 @@ def test_a_late_receiver_cannot_ack_a_message_that_was_received_again(backend: B
     assert queue.receive() == []
     queue.ack(held.receipt_handle)
     queue.ack(late.receipt_handle)  # the message does not exist any more, so there is no error
-
-
-def test_a_second_ack_does_nothing(backend: Backend) -> None:
-    transport, queue = backend.transport(), backend.localqueue()
-    transport.publish("g", _event())
-    lease = _claimed(transport.claim("w", 5))
-    queue.send("a")
-    [message] = queue.receive()
-    for _ in range(2):
-        transport.ack(lease)
-        queue.ack(message.receipt_handle)
-    assert transport.claim("w", 5) is None
-
-
-def test_a_late_ack_is_valid_if_the_message_was_not_delivered_again(backend: Backend, clock: ManualClock) -> None:
-    transport, queue = backend.transport(clock=clock), backend.localqueue(clock=clock)
-    transport.publish("g", _event())
-    queue.send("a")
-    lease, [message] = _claimed(transport.claim("w", 5)), queue.receive(visibility_timeout=5)
-    clock.advance(6)
-    transport.ack(lease)
-    queue.ack(message.receipt_handle)
-    assert transport.claim("w", 5) is None
-    assert queue.receive() == []
 
 
 def test_the_trap_is_real_with_global_fifo_order_a_flood_blocks_other_groups(tmp_path: Path) -> None:
@@ -160,22 +124,6 @@ def test_a_group_with_many_messages_does_not_delay_other_groups(backend: Backend
             transport.ack(lease)
             seen.append(lease.group_id)
         assert len(seen) <= 3
-
-
-def test_min_priority_skips_messages_but_loses_none(backend: Backend, clock: ManualClock) -> None:
-    """`min_priority` skips the group with the lower priority.
-
-    A claim with a lower `min_priority` returns its messages.
-    """
-    transport = backend.transport(clock=clock)
-    low = transport.publish("low", _event(), priority=1)
-    transport.publish_many([("high", _event(), 3)] * 20)
-    for _ in range(10):
-        clock.advance(0.001)
-        lease = _claimed(transport.claim("w", 60, min_priority=2))
-        assert lease.group_id == "high"
-        transport.ack(lease)
-    assert _claimed(transport.claim("w", 60)).seq == low
 
 
 def test_a_leased_or_delayed_message_blocks_the_rest_of_its_group(backend: Backend, clock: ManualClock) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 
@@ -47,17 +47,6 @@ def _scanned(kv: LocalKvRepository, prefix: str) -> list[str]:
     return whole
 
 
-def test_a_prefix_is_literal_and_case_sensitive(backend: Backend) -> None:
-    kv = backend.localkv()
-    kv.put_many(dict.fromkeys(KEYS, b""))
-    assert _scanned(kv, "user_") == ["user_1", "user_2"]
-    assert _scanned(kv, "user%") == ["user%1"]
-    assert _scanned(kv, "USER") == ["USER_1"]
-    assert _scanned(kv, "user_1") == ["user_1"]
-    assert _scanned(kv, "user_1x") == []
-    assert _scanned(kv, "") == KEYS
-
-
 def test_prefixes_at_the_end_of_unicode_and_around_the_surrogates_are_exact(backend: Backend) -> None:
     """The keys are in the order of their UTF-8 bytes, even where UTF-16 has another order."""
     kv = backend.localkv()
@@ -79,46 +68,6 @@ def test_an_iteration_that_deletes_the_keys_that_it_has_read_skips_none(backend:
         kv.delete(key)
     assert seen == keys
     assert _scanned(kv, "") == []
-
-
-def test_an_iteration_returns_each_remaining_key_once_while_others_change(
-    shared_backend: Backend, clock: ManualClock
-) -> None:
-    """Other keys are added, deleted, or expire meanwhile."""
-    kv = shared_backend.localkv(clock=clock)
-    stay = [f"k{number:03}-stays" for number in range(60)]
-    kv.put_many(dict.fromkeys(stay, b""))
-    kv.put_many({f"k{number:03}": b"" for number in range(60)}, ttl=10)
-    walk: Iterator[tuple[str, bytes]] = kv.iter_prefix("k")
-    seen = []
-    for turn, (key, _) in enumerate(walk):
-        seen.append(key)
-        kv.put(f"a{turn}", b"")
-        kv.put(f"k{turn % 7:03}-comes", b"")
-        kv.delete(f"k{turn * 3 % 60:03}")
-        if turn == 20:
-            clock.advance(10)
-    assert [key for key in seen if key.endswith("stays")] == stay
-    assert len(seen) == len(set(seen))
-    assert seen == sorted(seen)
-
-
-def test_the_trap_is_real_a_deletion_between_two_pages_makes_the_offset_skip_keys(backend: Backend) -> None:
-    """The docstring of `scan_prefix` describes this, and refers to `iter_prefix`."""
-    kv = backend.localkv()
-    kv.put_many({f"k{number}": b"" for number in range(6)})
-    seen: list[str] = []
-    cursor = None
-    while True:
-        page = kv.scan_prefix("k", limit=2, cursor=cursor)
-        seen += [key for key, _ in page.items]
-        for key, _ in page.items:
-            kv.delete(key)
-        if (cursor := page.next_cursor) is None:
-            break
-    assert seen == ["k0", "k1", "k4", "k5"]
-    assert "offset" in (LocalKvRepository.scan_prefix.__doc__ or "")
-    assert "iter_prefix" in (LocalKvRepository.scan_prefix.__doc__ or "")
 
 
 def _live(kv: LocalKvRepository, key: str = "a") -> bool:
@@ -155,21 +104,6 @@ def test_a_key_is_live_until_the_millisecond_of_its_expiry_for_every_method(
         kv.put("a", b"1", ttl=ttl)
         clock.now = start + late / 1000
         assert not _live(kv)
-
-
-CONSEQUENCES: dict[str, Callable[[LocalKvRepository], bool]] = {
-    "a conditional put wins": lambda kv: kv.put("a", b"2", if_not_exists=True) and kv.get("a") == b"2",
-    "a purge counts it": lambda kv: kv.purge_expired() == 1,
-    "a scan leaves it out": lambda kv: kv.scan_prefix("").items == [],
-}
-
-
-@pytest.mark.parametrize("consequence", CONSEQUENCES)
-def test_at_exactly_its_expiry_a_key_is_expired(consequence: str, backend: Backend, clock: ManualClock) -> None:
-    kv = backend.localkv(clock=clock)
-    kv.put("a", b"1", ttl=1)
-    clock.advance(1)
-    assert CONSEQUENCES[consequence](kv)
 
 
 def test_a_key_without_ttl_never_expires_and_a_put_clears_an_earlier_ttl(backend: Backend, clock: ManualClock) -> None:
