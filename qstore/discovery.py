@@ -7,7 +7,6 @@ import re
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import Any
 
 from sqlalchemy import URL, Connection, Engine, inspect
 
@@ -20,17 +19,9 @@ from qstore.backends.urls import Target, of_file, of_store
 from qstore.errors import FormatError, InvalidInput, QstoreError
 from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
-from qstore.localkv import LocalKvRepository
-from qstore.localqueue import LocalQueueRepository
-from qstore.mounting import CLASSES, mount
+from qstore.mounting import mount
 from qstore.naming import NATIVE, Naming
-from qstore.transport import TransportRepository
-
-REPOSITORIES: dict[str, Any] = {
-    "transport": TransportRepository,
-    "localkv": LocalKvRepository,
-    "localqueue": LocalQueueRepository,
-}
+from qstore.stores import STORES, Store
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +33,7 @@ class StoreLocation:
     store: str
 
     found = deprecated.place_found
-    tables = deprecated.place_tables(CLASSES, mount)
+    tables = deprecated.place_tables({name: store.mapped for name, store in STORES.items()}, mount)
 
     def __str__(self) -> str:
         return f"{self.store} in {display_name(self.engine)}"
@@ -51,6 +42,11 @@ class StoreLocation:
     def engine(self) -> Engine:
         """The engine of the bind."""
         return engine_of(self.bind)
+
+    @property
+    def kind(self) -> Store:
+        """The record of this kind of store."""
+        return STORES[self.store]
 
     def state(self) -> StoreState:
         """Return which tables and which revision of the store the database contains."""
@@ -66,7 +62,7 @@ class StoreLocation:
 
     def has_dead_letters(self) -> bool:
         """Whether the store has a table of dead letters."""
-        return DEAD_LETTERS in FORMATS[self.store].all_tables() and self.has_extra(DEAD_LETTERS)
+        return DEAD_LETTERS in self.kind.format.all_tables() and self.has_extra(DEAD_LETTERS)
 
     @contextmanager
     def reading(self) -> Iterator[Connection]:
@@ -117,7 +113,7 @@ def create_stores(
     mounted = naming or next((place.naming for place in found if not place.naming.native), None)
     if mounted is None:
         for store in missing:
-            REPOSITORIES[store].open(of_store(target, store)).close()
+            STORES[store].repository.open(of_store(target, store)).close()
     elif missing:
         if isinstance(target, (str, os.PathLike)) and os.path.isdir(target):
             raise InvalidInput("naming", f"expected no prefix for a data directory, found {mounted.prefix!r}")

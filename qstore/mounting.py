@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, overload
 
 from pydantic import BaseModel, TypeAdapter
 from sqlalchemy import Connection, Engine, MetaData, Table, delete
-from sqlalchemy.orm import DeclarativeBase, Session, registry, scoped_session, sessionmaker
+from sqlalchemy.orm import Session, registry, scoped_session, sessionmaker
 
 from qstore import autogenerate, models
 from qstore.backends.aio.binds import AsyncBind, is_async
@@ -23,18 +23,12 @@ from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.migrate.create_all import follow_metadata
 from qstore.naming import Naming
+from qstore.stores import LOCALKV, LOCALQUEUE, STORES, TRANSPORT, Store
 from qstore.transport import AsyncTransportRepository, Event, TransportRepository
 from qstore.transport.records import EventT
 from qstore.validation import check_list
 
 SYNC_BINDS = (Session, Connection, Engine, scoped_session, sessionmaker)
-
-CLASSES: dict[str, tuple[type[DeclarativeBase], ...]] = {
-    "transport": (models.TransportDeadLetter, models.TransportGroup, models.TransportMessage),
-    "localkv": (models.KvMeta, models.KvEntry),
-    "localqueue": (models.QueueMeta, models.QueueDeadLetter, models.QueueMessage),
-}
-"""The mapped classes of each store. A session with several engines chooses one by the last class."""
 
 
 class _WithoutSubclassHook:
@@ -85,8 +79,7 @@ class MountedStores:
 
         With an AsyncEngine, AsyncConnection or AsyncSession, this returns the async twin.
         """
-        classes = TransportRepository, AsyncTransportRepository
-        return self._repository("transport", classes, bind, clock, event_type=event_type)
+        return self._repository(TRANSPORT, bind, clock, event_type=event_type)
 
     @overload
     def localkv(self, bind: Bind, *, clock: Clock | None = None, portable: bool = False) -> LocalKvRepository: ...
@@ -96,8 +89,7 @@ class MountedStores:
     ) -> AsyncLocalKvRepository: ...
     def localkv(self, bind: Any, *, clock: Clock | None = None, portable: bool = False) -> Any:
         """Return a key-value repository. `bind` as in `transport`."""
-        classes = LocalKvRepository, AsyncLocalKvRepository
-        return self._repository("localkv", classes, bind, clock, portable=portable)
+        return self._repository(LOCALKV, bind, clock, portable=portable)
 
     @overload
     def localqueue(self, bind: Bind, *, clock: Clock | None = None) -> LocalQueueRepository: ...
@@ -105,15 +97,14 @@ class MountedStores:
     def localqueue(self, bind: AsyncBind, *, clock: Clock | None = None) -> AsyncLocalQueueRepository: ...
     def localqueue(self, bind: Any, *, clock: Clock | None = None) -> Any:
         """Return a queue repository. `bind` as in `transport`."""
-        return self._repository("localqueue", (LocalQueueRepository, AsyncLocalQueueRepository), bind, clock)
+        return self._repository(LOCALQUEUE, bind, clock)
 
     def __repr__(self) -> str:
         return f"<{', '.join(self.stores)} mounted under {self.naming.prefix!r}>"
 
-    def _repository(
-        self, store: str, classes: tuple[Any, Any], bind: Any, clock: Clock | None, **arguments: Any
-    ) -> Any:
-        """Create a repository of the first class or, for an async bind, of the second one."""
+    def _repository(self, kind: Store, bind: Any, clock: Clock | None, **arguments: Any) -> Any:
+        """Create a repository or, for an async bind, its async twin."""
+        store = kind.name
         if store not in self._contexts:
             raise InvalidInput(
                 "stores",
@@ -121,18 +112,18 @@ class MountedStores:
             )
         context = self._contexts[store] if clock is None else self._context(store, clock)
         if isinstance(bind, SYNC_BINDS):
-            return classes[0](database_for(bind, context), **arguments)
+            return kind.repository(database_for(bind, context), **arguments)
         if not is_async(bind):
             raise InvalidType.of("bind", bind, "a SQLAlchemy engine, connection, session or sessionmaker")
-        return classes[1](async_database_for(bind, context), **arguments)
+        return kind.async_repository(async_database_for(bind, context), **arguments)
 
     def _context(self, store: str, clock: Clock | None) -> StoreContext:
         context = StoreContext(self.naming, store, clock)
-        context.write_to_store = delete(getattr(self, CLASSES[store][-1].__name__))
+        context.write_to_store = delete(getattr(self, STORES[store].mapped[-1].__name__))
         return context
 
     def _add(self, store: str, metadata: MetaData, classes: registry, base: type | None) -> None:
-        for native in CLASSES[store]:
+        for native in STORES[store].mapped:
             table = _copy_table(native.__table__, store, self.naming, metadata)  # type: ignore[arg-type]  # it is a Table
             attributes = {"__doc__": native.__doc__, "__module__": native.__module__}
             # A subclass of the application's base: a session with `binds={Base: engine}` chooses the engine by it. The

@@ -35,6 +35,7 @@ from qstore.backends.sqlite.host_transaction import begin_if_needed, is_in_trans
 from qstore.backends.sqlite.probe import TURSO, check_version, on_turso
 from qstore.clock import Clock
 from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
+from qstore.formats import FORMATS
 from qstore.naming import Naming, default_naming
 
 Ts = TypeVarTuple("Ts")
@@ -170,7 +171,7 @@ class CallerTransactionDatabase(Database):
         connection, context = self._connection()
         if connection.dialect.name == "postgresql":
             # An operation with `undo` takes messages. All others can make some available.
-            notifies = undo is None and self.context.names.store != "localkv"
+            notifies = undo is None and FORMATS[self.context.names.store].is_queue
             return self._run_on_server(connection, context, operation, args, notifies=notifies)
         try:
             with write_in_savepoint(connection):

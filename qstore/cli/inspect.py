@@ -32,6 +32,7 @@ from qstore.errors import QstoreError
 from qstore.explore.doctor import doctor as examine
 from qstore.explore.explanation import count_dead_letters
 from qstore.explore.summary import HEADINGS, Summary, cells
+from qstore.stores import LOCALKV, QUEUES
 
 FULL_WIDTH = 110
 """Width of a terminal, in characters, from which `stats` shows all its columns."""
@@ -158,7 +159,7 @@ def peek(
 ) -> None:
     """Show the first rows of a store. This does not claim, receive or delete them."""
     with _view(place, prefix, schema) as view:
-        kinds = {"transport": "messages", "localqueue": "queue", "localkv": "keys"}
+        kinds = {store.name: store.rows_kind for store in (*QUEUES.values(), LOCALKV)}
         kind = what.value if what else next(kinds[store] for store in kinds if store in view.stores)
         rows = view.peek(kind, most, prefix=prefix_of_keys)
         if json:
@@ -210,9 +211,9 @@ def explain(
 
 def _first_of_each_queue(view: View, summaries: list[Summary]) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the name of each queue, and the arguments with which `View.explain` explains its first message."""
-    kinds = {"transport": ("groups", "group_id"), "localqueue": ("queue", "id")}
-    for store in (each.store for each in summaries if each.store in kinds and each.error is None):
-        kind, key = kinds[store]
+    for store in (each.store for each in summaries if each.store in QUEUES and each.error is None):
+        queue = QUEUES[store]
+        kind, key = ("groups", "group_id") if queue.has_groups else (queue.rows_kind, queue.key)
         if (rows := view.peek(kind, 1)) and rows[0].get("state") != "empty":
             yield f"{store}: ", {key: rows[0][key]}
 

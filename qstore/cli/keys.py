@@ -14,6 +14,7 @@ from qstore import LocalKvRepository, open_view
 from qstore.backends.urls import of_store
 from qstore.cli.messages import Create
 from qstore.cli.output import Json, Place, Prefix, Schema, naming_of, open_repository, print_json
+from qstore.stores import LOCALKV
 
 Key = Annotated[str, typer.Argument(metavar="KEY")]
 
@@ -98,8 +99,8 @@ def delete(place: Place, key: Key, json: Json = False, prefix: Prefix = None, sc
 @contextmanager
 def _reading(place: str, prefix: str | None, schema: str | None) -> Iterator[LocalKvRepository]:
     """Open the keys read-only. Otherwise, reading an expired key would delete it."""
-    with open_view(of_store(place, "localkv"), naming=naming_of(prefix, schema)) as view:
-        found = view.place("localkv")
+    with open_view(of_store(place, LOCALKV.name), naming=naming_of(prefix, schema)) as view:
+        found = view.place(LOCALKV.name)
         yield LocalKvRepository(found.engine, naming=found.naming)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from enum import StrEnum
+from enum import StrEnum, auto
 from typing import Annotated
 
 import typer
@@ -27,9 +27,9 @@ migrate = typer.Typer(help="Create, upgrade and check stores.", no_args_is_help=
 class Store(StrEnum):
     """The names of the stores."""
 
-    transport = "transport"
-    localkv = "localkv"
-    localqueue = "localqueue"
+    transport = auto()
+    localkv = auto()
+    localqueue = auto()
 
 
 class Dialect(StrEnum):

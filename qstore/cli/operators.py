@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import sys
-from enum import StrEnum
+from enum import StrEnum, auto
 from typing import Annotated, Any, Literal
 
 import typer
 
-from qstore import LocalQueueRepository, TransportRepository, View, open_view
+from qstore import View, open_view
 from qstore.cli.output import (
     Json,
     Place,
@@ -24,18 +24,15 @@ from qstore.cli.output import (
 from qstore.discovery import display_target
 from qstore.errors import InvalidInput
 from qstore.explore.explanation import escape
+from qstore.stores import QUEUES
 
 
 class Queue(StrEnum):
     """The stores that have messages."""
 
-    transport = "transport"
-    localqueue = "localqueue"
+    transport = auto()
+    localqueue = auto()
 
-
-REPOSITORIES: dict[str, Any] = {"transport": TransportRepository, "localqueue": LocalQueueRepository}
-
-KINDS = {"transport": "dead_messages", "localqueue": "dead_queue"}
 
 Store = Annotated[Queue | None, typer.Option(help="The store, if PLACE has both a transport and a localqueue.")]
 Id = Annotated[int, typer.Argument(help="The id of a message, or its seq in the transport.", metavar="ID")]
@@ -85,7 +82,7 @@ def dead_letters(
             typer.echo("Nothing was deleted.", err=True)
             raise typer.Exit(1)
     for name in stores:
-        with open_repository(REPOSITORIES[name], place, prefix, schema) as repository:
+        with open_repository(QUEUES[name].repository, place, prefix, schema) as repository:
             change = repository.delete_dead_letters if remove else repository.redrive
             count = change(chosen[name])
         done = "deleted" if remove else "returned to the queue"
@@ -123,12 +120,13 @@ def _change(
 ) -> None:
     with open_view(place, naming=naming_of(prefix, schema)) as view:
         name = _choose(view, store)
-        with open_repository(REPOSITORIES[name], place, prefix, schema) as queue:
+        with open_repository(QUEUES[name].repository, place, prefix, schema) as queue:
             found = queue.release(id) if done == "released" else queue.delete(id)
         if json:
             print_json({"id": id, done: found})
         else:
-            why = view.explain(seq=id) if name == "transport" else view.explain(id=id)
+            message: dict[str, Any] = {QUEUES[name].key: id}
+            why = view.explain(**message)
             sentence, command = why.sentence, why.command
             if why.state == "dead" and done == "deleted":
                 sentence, command = f"{sentence} Or delete it:", f"dead-letters PLACE {id} --store {name} --delete"
@@ -145,7 +143,7 @@ def _change(
 
 def queues_in(view: View) -> list[str]:
     """Return the stores of a view that have messages."""
-    return [store for store in view.stores if store in REPOSITORIES]
+    return [store for store in view.stores if store in QUEUES]
 
 
 def _choose(view: View, store: Queue | None) -> str:
@@ -159,13 +157,15 @@ def _choose(view: View, store: Queue | None) -> str:
 
 def _first_ids(view: View, store: str, most: int) -> list[int]:
     """Return the ids of the first dead letters."""
-    return [row["seq" if store == "transport" else "id"] for row in view.peek(KINDS[store], most)]
+    return [row[QUEUES[store].key] for row in view.peek(QUEUES[store].dead_kind, most)]
 
 
 def _show_each(view: View, store: str, ids: list[int], *, json: bool) -> None:
     """Print complete dead letters. Exit code 1 if one does not exist."""
-    key = "seq" if store == "transport" else "id"
-    found = [row for id in sorted(set(ids)) for row in view.peek(KINDS[store], 1, after=id - 1) if row[key] == id]
+    key = QUEUES[store].key
+    found = [
+        row for id in sorted(set(ids)) for row in view.peek(QUEUES[store].dead_kind, 1, after=id - 1) if row[key] == id
+    ]
     for row in found:
         if json:
             print_json({"store": store, **row})
@@ -183,7 +183,7 @@ def _exit_if_missing(count: int) -> None:
 
 def _show(view: View, stores: list[str], most: int, *, json: bool) -> None:
     for store in stores:
-        rows = view.peek(KINDS[store], most)
+        rows = view.peek(QUEUES[store].dead_kind, most)
         if json:
             for row in rows:
                 print_json({"store": store, **row})

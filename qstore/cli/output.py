@@ -19,12 +19,13 @@ from sqlalchemy import URL
 from qstore import migrate
 from qstore.backends.engines import open_application
 from qstore.backends.urls import Target, of_file
-from qstore.discovery import REPOSITORIES, StoreLocation, display_target, mounted_in
+from qstore.discovery import StoreLocation, display_target, mounted_in
 from qstore.errors import FormatError, StoreBusy
 from qstore.explore.durations import format_duration
 from qstore.explore.explanation import escape
 from qstore.formats import FORMATS
 from qstore.naming import Naming
+from qstore.stores import STORES
 
 R = TypeVar("R")
 
@@ -65,7 +66,7 @@ def open_repository(
             engine = open_application(place)
             closing.callback(engine.dispose)
             if create is not None:
-                [store] = [name for name, each in REPOSITORIES.items() if each is (get_origin(kind) or kind)]
+                [store] = [name for name, each in STORES.items() if each.repository is (get_origin(kind) or kind)]
                 _require_mounted(StoreLocation(engine, naming, store), place, create=create)
             repository: Any = kind(engine, naming=naming)
         else:

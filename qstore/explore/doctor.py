@@ -34,6 +34,7 @@ from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
 from qstore.formats.postgresql import ids_behind
 from qstore.naming import NATIVE, Naming
+from qstore.stores import LOCALKV, QUEUES, TRANSPORT
 
 LONG = timedelta(hours=1)
 """The time for which a group can be blocked before `doctor` reports it."""
@@ -43,9 +44,7 @@ _STUCK = Statement("SELECT count(*), min(seq) FROM {messages} WHERE locked_by IS
 PLACES = (str, os.PathLike, URL)
 """The types of a file, a directory or a URL. Other targets are binds."""
 
-_IDS_BEHIND = {
-    store: Statement(f"SELECT highest {ids_behind(key)}") for store, key in (("transport", "seq"), ("localqueue", "id"))
-}
+_IDS_BEHIND = {name: Statement(f"SELECT highest {ids_behind(queue.key)}") for name, queue in QUEUES.items()}
 
 MANY_EXPIRED = 10_000
 """The number of expired keys up to which `doctor` reports nothing."""
@@ -180,7 +179,7 @@ def _check_store(view: View, store: str) -> Iterator[Finding]:
         yield Finding(str(place), "older store", sentence, severity="hint")
     found = [
         *_check_rows(summarise(Reader(place))),
-        *(_check_groups(view) if store == "transport" else ()),
+        *(_check_groups(view) if place.kind.has_groups else ()),
         *(_check_ids(place) if store in _IDS_BEHIND else ()),
     ]
     yield from (Finding(str(place), kind, sentence, command) for kind, sentence, command in found)
@@ -214,9 +213,9 @@ def _check_ids(place: StoreLocation) -> Iterator[tuple[str, str, str]]:
 
 
 def _check_groups(view: View) -> Iterator[tuple[str, str, str]]:
-    place = view.place("transport")
+    place = view.place(TRANSPORT.name)
     with place.reading() as connection:
-        stuck, seq = connection.execute(_STUCK.clause(place.naming.of("transport"))).one()
+        stuck, seq = connection.execute(_STUCK.clause(place.naming.of(place.store))).one()
     if stuck and has_one_writer(place.engine.dialect):  # on PostgreSQL, workers get such a message
         sentence = (
             f"{stuck:,} message{' is' if stuck == 1 else 's are'} locked without an expiry by another program, so no"
@@ -262,7 +261,7 @@ def _check_rows(summary: Summary) -> Iterator[tuple[str, str, str]]:
             f" {'it' if one else 'them'} to the queue with --redrive"
         )
         yield "dead letters", sentence, f"dead-letters PLACE --store {summary.store}"
-    if summary.store == "localkv" and summary.count("expired") > max(MANY_EXPIRED, summary.count("live")):
+    if summary.store == LOCALKV.name and summary.count("expired") > max(MANY_EXPIRED, summary.count("live")):
         sentence = (
             f"{summary.count('expired'):,} of {summary.rows:,} keys have expired and still use disk space; delete them"
             " with purge_expired"

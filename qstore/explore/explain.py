@@ -64,7 +64,7 @@ def explain_group(reader: Reader, group_id: str, min_priority: int = 0) -> Expla
 
 def _explain_group(reader: Reader, group_id: str, min_priority: int) -> Explanation:
     check_int("min_priority", min_priority, at_least=0, at_most=4)
-    names = reader.place.naming.of("transport")
+    names = reader.place.naming.of(reader.place.store)
     with reader.place.reading() as connection:
         now = reader.now(connection)
         # On SQLite, a group_id can be invalid UTF-8. Then it has lone surrogates in Python.
@@ -106,7 +106,7 @@ def _dead_letters(reader: Reader, group_id: object) -> list[int]:
     if not reader.place.has_dead_letters():
         return []
     with reader.place.reading() as connection:
-        clause = _DEAD_LETTERS.clause(reader.place.naming.of("transport"))
+        clause = _DEAD_LETTERS.clause(reader.place.naming.of(reader.place.store))
         return list(connection.execute(clause, {"group_id": group_id}).scalars())
 
 

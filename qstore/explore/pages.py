@@ -18,6 +18,7 @@ from qstore.explore.reading import Reader
 from qstore.explore.states import between, microseconds
 from qstore.localkv.interface import first_after
 from qstore.naming import Names
+from qstore.stores import LOCALKV, LOCALQUEUE, STORES, TRANSPORT
 from qstore.validation import check_text
 
 Payload = Literal["bytes", "text", "json"]
@@ -56,7 +57,7 @@ _HELD = "locked_by IS NOT NULL AND lock_expiry IS NOT NULL"
 
 KINDS = {
     "messages": _Kind(
-        "transport",
+        TRANSPORT.name,
         "{messages} AS m",
         "seq",
         (
@@ -70,7 +71,7 @@ KINDS = {
         ),
     ),
     "groups": _Kind(
-        "transport",
+        TRANSPORT.name,
         f"""(SELECT ids.group_id, g.priority, g.last_claimed_at, m.messages, m.head, m.locked_by, m.lock_expiry,
           CASE WHEN g.group_id IS NULL THEN 'orphaned' WHEN m.messages IS NULL THEN 'empty'
             WHEN m.in_flight > 0 THEN 'in flight' WHEN m.delayed > 0 THEN 'delayed' WHEN m.head IS NULL THEN 'stuck'
@@ -112,7 +113,7 @@ KINDS = {
         " WHEN state = 'ready' THEN 2 ELSE 3 END, last_claimed_at, group_id",
     ),
     "queue": _Kind(
-        "localqueue",
+        LOCALQUEUE.name,
         "{messages}",
         "id",
         (
@@ -129,7 +130,7 @@ KINDS = {
         ),
     ),
     "dead_messages": _Kind(
-        "transport",
+        TRANSPORT.name,
         "{dead_letters}",
         "seq",
         (
@@ -143,7 +144,7 @@ KINDS = {
         ),
     ),
     "dead_queue": _Kind(
-        "localqueue",
+        LOCALQUEUE.name,
         "{dead_letters}",
         "id",
         (
@@ -157,7 +158,7 @@ KINDS = {
         ),
     ),
     "keys": _Kind(
-        "localkv",
+        LOCALKV.name,
         "{kv}",
         "key",
         (
@@ -178,7 +179,7 @@ def temporary_views(store: str, names: Names) -> tuple[str, ...]:
     Times are UTC texts, and durations are seconds.
     """
     now = "((julianday('now') - 2440587.5) * 86400.0)"
-    stored_now = now if store == "transport" else f"CAST({now} * 1000 AS INTEGER)"
+    stored_now = now if STORES[store].in_seconds else f"CAST({now} * 1000 AS INTEGER)"
     views = []
     for kind, wanted in KINDS.items():
         if wanted.store == store:

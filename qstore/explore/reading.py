@@ -29,4 +29,4 @@ class Reader:
 
     def to_store_time(self, now: float) -> float:
         """Convert a time to the unit of the store: seconds in the transport, whole milliseconds in the others."""
-        return now if self.place.store == "transport" else milliseconds(now)
+        return now if self.place.kind.in_seconds else milliseconds(now)

@@ -20,9 +20,10 @@ from qstore.explore import states
 from qstore.explore.durations import format_duration
 from qstore.explore.reading import Reader
 from qstore.formats import FORMATS
+from qstore.stores import LOCALKV, LOCALQUEUE, STORES, TRANSPORT
 
 _COUNTS = {
-    "transport": Statement(f"""
+    TRANSPORT.name: Statement(f"""
         SELECT state, count(*), NULL, (SELECT count(*) FROM {{groups}}), min(claimable), min(orphaned)
         FROM (SELECT {states.STORED} AS state FROM {{messages}}) AS m CROSS JOIN (
           SELECT count(g.group_id) AS claimable, count(*) - count(g.group_id) AS orphaned FROM (
@@ -31,10 +32,10 @@ _COUNTS = {
           ) AS free LEFT JOIN {{groups}} AS g ON g.group_id = free.group_id) AS heads
         GROUP BY state
     """),
-    "localkv": Statement(f"""
+    LOCALKV.name: Statement(f"""
         SELECT state, count(*), NULL, NULL, NULL FROM (SELECT {states.KEY} AS state FROM {{kv}}) AS k GROUP BY state
     """),
-    "localqueue": Statement(f"""
+    LOCALQUEUE.name: Statement(f"""
         SELECT state, count(*), min(enqueued_at) / 1000.0, NULL, NULL
         FROM (SELECT {states.QUEUED} AS state, enqueued_at FROM {{messages}}) AS m GROUP BY state
     """),
@@ -116,7 +117,7 @@ def summarise(reader: Reader) -> Summary:
         rows = connection.execute(_COUNTS[place.store].clause(names), {"now": reader.to_store_time(now)}).all()
         file, log = _sizes(connection, reader)
     counts = {state: count for state, count, *_ in rows}
-    if place.store == "transport" and "ready" in counts:
+    if place.kind.has_groups and "ready" in counts:
         # Of each group, one message can be claimed. Finding it for each row would take three times as long.
         claimable, orphaned = rows[0][4:]
         waiting = counts["ready"] - claimable - orphaned
@@ -127,11 +128,11 @@ def summarise(reader: Reader) -> Summary:
     return Summary(
         store=place.store,
         target=display_name(place.engine),
-        format=FORMATS[place.store].marker,
+        format=place.kind.format.marker,
         revision=revision,
         rows=sum(counts.values()),
         states={state: count for state, count in counts.items() if count},
-        groups=next((row[3] for row in rows), 0) if place.store == "transport" else None,
+        groups=next((row[3] for row in rows), 0) if place.kind.has_groups else None,
         oldest=max(now - min(starts), 0.0) if starts else None,
         file=file,
         log=log,
@@ -150,7 +151,7 @@ def _sizes(connection: Connection, reader: Reader) -> tuple[int, int | None]:
         path = place.engine.url.database or ""
         return (os.stat(path).st_size if os.path.exists(path) else 0), log_size(place.engine)
     names = place.naming.of(place.store)
-    parts = " + ".join(f"pg_total_relation_size('{names[table]}')" for table in FORMATS[place.store].tables)
+    parts = " + ".join(f"pg_total_relation_size('{names[table]}')" for table in place.kind.format.tables)
     return int(connection.exec_driver_sql(f"SELECT {parts}").scalar_one()), None
 
 
@@ -158,14 +159,15 @@ def cells(summary: Summary) -> tuple[str, ...]:
     """Format a summary as table cells, one for each of HEADINGS."""
     if summary.error is not None:
         return summary.store, "cannot be read", *[""] * (len(HEADINGS) - 2)
-    kv = summary.store == "localkv"
-    no_age = "" if summary.store == "localqueue" else "n/a"  # the other stores do not store this time
+    kind = STORES[summary.store]
+    kv = not kind.is_queue
+    no_age = "" if kind.has_ages else "n/a"
     return (
         summary.store,
         summary.revision or summary.format,
         f"{summary.rows:,}",
         "" if kv else f"{summary.count('ready'):,}",
-        f"{summary.count('waiting', 'stuck', 'orphaned'):,}" if summary.store == "transport" else "",
+        f"{summary.count('waiting', 'stuck', 'orphaned'):,}" if kind.has_groups else "",
         "" if kv else f"{summary.count('in flight'):,}",
         "" if kv else f"{summary.count('delayed'):,}",
         "" if kv else f"{summary.count('dead'):,}",

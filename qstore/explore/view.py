@@ -18,11 +18,12 @@ from qstore.explore.explain import explain_group, explain_key, explain_message
 from qstore.explore.explain_queued import explain_queued
 from qstore.explore.explanation import Explanation
 from qstore.explore.frames import Library
-from qstore.explore.pages import Payload
+from qstore.explore.pages import KINDS, Payload
 from qstore.explore.reading import Reader
 from qstore.explore.summary import Summary, as_html, as_text, summarise_each
 from qstore.formats import FORMATS
 from qstore.mounting import mount
+from qstore.stores import LOCALKV, LOCALQUEUE, TRANSPORT
 from qstore.validation import HIGHEST_INTEGER, check_int
 
 if TYPE_CHECKING:
@@ -31,14 +32,7 @@ if TYPE_CHECKING:
 
 Text = Literal["text", "json"]
 
-STORES = {
-    "messages": "transport",
-    "groups": "transport",
-    "queue": "localqueue",
-    "keys": "localkv",
-    "dead_messages": "transport",
-    "dead_queue": "localqueue",
-}
+_STORE_OF = {kind: KINDS[kind].store for kind in ("messages", "groups", "queue", "keys", "dead_messages", "dead_queue")}
 """The store of each kind of data frame."""
 
 
@@ -154,8 +148,8 @@ class View:
         `kind`: `messages`, `groups`, `queue`, `keys`, `dead_messages` (of the transport) or `dead_queue`. `after`:
         leave out the messages or dead letters up to this `seq` or `id`. `prefix`: only for keys.
         """
-        if kind not in STORES:
-            raise InvalidInput("kind", f"expected {', '.join(STORES)}, found {kind!r}")
+        if kind not in _STORE_OF:
+            raise InvalidInput("kind", f"expected {', '.join(_STORE_OF)}, found {kind!r}")
         if prefix and kind != "keys":
             raise InvalidInput("prefix", f"expected none for {kind}, because only keys have one, found {prefix!r}")
         if after is not None:
@@ -164,7 +158,7 @@ class View:
                     "after", f"expected None for {kind}, which have no numbers, found {short_repr(after)}"
                 )
             check_int("after", after, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
-        return frames.records(kind, self._reader(STORES[kind]), check_int("most", most, at_least=1), prefix, after)
+        return frames.records(kind, self._reader(_STORE_OF[kind]), check_int("most", most, at_least=1), prefix, after)
 
     def place(self, store: str) -> StoreLocation:
         """Return the bind and the table names of a store. FormatError if this view does not contain the store."""
@@ -190,12 +184,12 @@ class View:
                 f"expected one of group_id, seq, id and key, found {len(asked) or 'none. See view.groups()'}",
             )
         if group_id is not None:
-            return explain_group(self._reader("transport"), group_id, min_priority)
+            return explain_group(self._reader(TRANSPORT.name), group_id, min_priority)
         if seq is not None:
-            return explain_message(self._reader("transport"), seq, min_priority)
+            return explain_message(self._reader(TRANSPORT.name), seq, min_priority)
         if id is not None:
-            return explain_queued(self._reader("localqueue"), id)
-        return explain_key(self._reader("localkv"), key or "")
+            return explain_queued(self._reader(LOCALQUEUE.name), id)
+        return explain_key(self._reader(LOCALKV.name), key or "")
 
     def plot_depth(self, *, ax: Axes | None = None) -> Axes:
         """Draw a bar for each store with its number of rows in each state."""
@@ -207,15 +201,14 @@ class View:
 
         The transport does not store when a message was published.
         """
-        store = "localqueue" if "localqueue" in self._readers else "transport"
-        kind = "queue" if store == "localqueue" else "groups"
-        columns = frames.values_of(kind, self._reader(store), "state", "age")
+        kind = "queue" if LOCALQUEUE.name in self._readers else "groups"
+        columns = frames.values_of(kind, self._reader(_STORE_OF[kind]), "state", "age")
         drawn: Axes = _plots().age(kind, columns, ax)
         return drawn
 
     def plot_groups(self, *, most: int = 20, ax: Axes | None = None) -> Axes:
         """Draw the groups with the most messages (`most`: how many groups), split by the state of their messages."""
-        columns = frames.values_of("groups", self._reader("transport"), "group_id", "state", "messages")
+        columns = frames.values_of("groups", self._reader(TRANSPORT.name), "group_id", "state", "messages")
         drawn: Axes = _plots().groups(columns, most, ax)
         return drawn
 
@@ -268,7 +261,7 @@ class View:
             ) from None
 
     def _frame(self, kind: str, library: Any, payload: Any, chunk: int | None, prefix: str = "") -> Any:
-        reader = self._reader(STORES[kind])
+        reader = self._reader(_STORE_OF[kind])
         frames.check(payload, chunk, of_bytes=kind == "keys")
         if chunk is None:
             return frames.frame(kind, reader, library=library, payload=payload, prefix=prefix)

@@ -97,6 +97,11 @@ class Format:
         """The format's own tables."""
         return tuple(self.columns)
 
+    @property
+    def is_queue(self) -> bool:
+        """Whether the store has messages, for which a process can wait."""
+        return "messages" in self.columns
+
     def all_tables(self) -> set[str]:
         """The format's own tables and the side tables of every dialect."""
         schemas = (*self.schemas.values(), *self.v1_1.values())

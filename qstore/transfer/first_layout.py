@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from qstore.stores import STORES, TRANSPORT
 from qstore.transfer.rows import Line, Summary
 from qstore.transfer.tables import TABLES
 
@@ -44,7 +45,7 @@ def summarize(stores: Iterable[str], lines: Iterable[Line | Highest]) -> tuple[d
     A store with messages is left out if its highest id is missing: the export was interrupted before it.
     """
     rows = dict.fromkeys(stores, 0)
-    last_ids = {"localkv": 0}
+    last_ids = {name: 0 for name, store in STORES.items() if not store.is_queue}
     groups: set[str] = set()
     with_messages: set[str] = set()
     for line in lines:
@@ -54,10 +55,10 @@ def summarize(stores: Iterable[str], lines: Iterable[Line | Highest]) -> tuple[d
             groups.add(str(line.row["group_id"]))
         else:
             rows[line.store] += 1
-            if line.store == "transport":
+            if line.store == TRANSPORT.name:
                 with_messages.add(str(line.row["group_id"]))
-    if "transport" in rows:
-        rows["transport"] += len(groups & with_messages)
+    if TRANSPORT.name in rows:
+        rows[TRANSPORT.name] += len(groups & with_messages)
     summaries = {store: Summary(rows=rows[store], last_id=last_ids[store]) for store in rows if store in last_ids}
     return summaries, with_messages
 

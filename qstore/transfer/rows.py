@@ -22,6 +22,7 @@ from qstore.errors import InvalidInput, short_repr
 from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
 from qstore.naming import Naming
+from qstore.stores import LOCALQUEUE, TRANSPORT
 from qstore.transfer.tables import TABLES, Table
 
 BATCH = 10
@@ -164,7 +165,7 @@ def _begin(places: Iterable[StoreLocation], transactions: ExitStack) -> list[Sto
             migrate.repair(place.bind, naming=place.naming, stores=(place.store,))
         if place.engine.name == "postgresql":  # on SQLite, write_session takes the write lock
             _run(place, f"LOCK TABLE {{{'}, {'.join(FORMATS[place.store].tables)}}} IN EXCLUSIVE MODE")
-            if place.store == "transport":
+            if place.kind.has_groups:
                 _run(
                     place,
                     "DELETE FROM {groups} AS g WHERE NOT EXISTS (SELECT FROM {messages} WHERE group_id = g.group_id)",
@@ -213,7 +214,7 @@ def _as_bytes(value: Any) -> Any:
 
 def _last_id(place: StoreLocation) -> int:
     """The highest id that a store has ever generated, also if its message was deleted."""
-    if place.store == "localkv":
+    if not place.kind.is_queue:
         return 0
     if place.engine.name == "sqlite":
         name = place.naming.name(place.store, "messages")
@@ -223,7 +224,7 @@ def _last_id(place: StoreLocation) -> int:
 
 def _highest_id(place: StoreLocation) -> int:
     """The highest id of a message or dead letter. After a migration has rebuilt a table, `_last_id` can be lower."""
-    if place.store == "localkv":
+    if not place.kind.is_queue:
         return 0
     tables = [table for table in _tables(place) if table.name in ("messages", DEAD_LETTERS)]
     highest = (_run(place, f"SELECT max({table.columns[0]}) FROM {{{table.name}}}").scalar() for table in tables)
@@ -231,8 +232,7 @@ def _highest_id(place: StoreLocation) -> int:
 
 
 def _sequence(place: StoreLocation) -> str:
-    key = "seq" if place.store == "transport" else "id"
-    query = f"SELECT pg_get_serial_sequence('{{messages}}', '{key}')"
+    query = f"SELECT pg_get_serial_sequence('{{messages}}', '{place.kind.key}')"
     return str(_run(place, query).scalar_one())
 
 
@@ -244,7 +244,7 @@ def _finish(place: StoreLocation, last_id: int) -> None:
         _run(place, "INSERT INTO sqlite_sequence VALUES (:name, :last_id)", values)
     elif last_id:
         _run(place, f"SELECT setval('{_sequence(place)}', {last_id})")
-    if place.engine.name == "postgresql" and place.store == "transport":
-        migrate.repair(place.bind, naming=place.naming, stores=("transport",))
-    elif place.engine.name == "postgresql" and place.store == "localqueue":
+    if place.engine.name == "postgresql" and place.kind is TRANSPORT:
+        migrate.repair(place.bind, naming=place.naming, stores=(place.store,))
+    elif place.engine.name == "postgresql" and place.kind is LOCALQUEUE:
         _run(place, "UPDATE {messages} SET ready = false WHERE visible_at > date_part('epoch', now()) * 1000")

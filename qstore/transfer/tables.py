@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from sqlalchemy.orm import DeclarativeBase
 
 from qstore.models import KvEntry, QueueDeadLetter, QueueMessage, TransportDeadLetter, TransportGroup, TransportMessage
+from qstore.stores import LOCALKV, LOCALQUEUE, TRANSPORT
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,13 +71,13 @@ GIVEN_BACK = SideValue(
 """Whether a message was given back after its last delivery."""
 
 TABLES: dict[str, tuple[Table, ...]] = {
-    "transport": (
+    TRANSPORT.name: (
         # On a server, a group keeps its row after its last message.
         _mapped(TransportGroup, "EXISTS (SELECT 1 FROM {messages} AS m WHERE m.group_id = t.group_id)"),
         _mapped(TransportMessage, added=ATTEMPTS),
         _mapped(TransportDeadLetter),
     ),
-    "localkv": (_mapped(KvEntry),),
-    "localqueue": (_mapped(QueueMessage, added=GIVEN_BACK), _mapped(QueueDeadLetter)),
+    LOCALKV.name: (_mapped(KvEntry),),
+    LOCALQUEUE.name: (_mapped(QueueMessage, added=GIVEN_BACK), _mapped(QueueDeadLetter)),
 }
 """The tables of each store, in the order in which they are written. Triggers fill the side tables."""

@@ -21,6 +21,7 @@ from qstore.backends.postgresql.notifier import notify_listeners
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 from qstore.backends.sql import server_sql_texts
 from qstore.errors import QstoreError
+from qstore.formats import FORMATS
 
 Ts = TypeVarTuple("Ts")
 R = TypeVar("R")
@@ -87,7 +88,7 @@ class PostgreSQLDatabase(EngineDatabase):
                 with self._transaction() as transaction:
                     result = operation(transaction, *args)
                     is_done = True
-                    if notifies and self.context.names.store != "localkv":
+                    if notifies and FORMATS[self.context.names.store].is_queue:
                         notify_listeners(self._engine, transaction.execute, commits=True)
                 break
             except ERRORS as error:

@@ -1,0 +1,28 @@
+"""Code that works with any store asks the store's record, and does not compare names."""
+
+import re
+from pathlib import Path
+
+import qstore
+from qstore.cli import migrate, operators
+from qstore.formats import FORMATS
+from qstore.stores import QUEUES, STORES
+
+
+def test_few_lines_outside_the_stores_have_the_name_of_a_store() -> None:
+    package = Path(qstore.__file__).parent
+    lines = [
+        f"{path.relative_to(package)}: {line.strip()}"
+        for path in package.rglob("*.py")
+        if path.relative_to(package).parts[0] not in (*STORES, "formats", "stores.py")
+        for line in path.read_text(encoding="utf-8").splitlines()
+        if re.search(f'"({"|".join(STORES)})"', line)
+    ]
+    assert len(lines) <= 15, "\n".join(lines)
+
+
+def test_the_records_agree_with_the_formats_the_mapped_classes_and_the_commands() -> None:
+    assert list(STORES) == list(FORMATS) == list(migrate.Store)
+    assert list(QUEUES) == list(operators.Queue)
+    for store in STORES.values():
+        assert [column.name for column in store.mapped[-1].__mapper__.primary_key] == [store.key]
