@@ -13,18 +13,16 @@ from uuid import uuid4
 
 from pydantic import BaseModel, Field, PositiveInt, ValidationError
 
-from qstore.errors import InvalidInput
+from qstore.errors import InvalidInput, short_repr
+from qstore.stores import STORES
 from qstore.transfer import first_layout
 from qstore.transfer.rows import Line, Source, Summary, Track
-from qstore.transfer.tables import TABLES
-
-_COLUMNS = {(store, table.name): set(table.fields) for store, tables in TABLES.items() for table in tables}
-
+from qstore.transfer.tables import tables_of
 
 LAYOUT = 1
 """The number in the first line. Raise it when the lines that `write_file` writes change."""
 
-_Store = Annotated[str, Field(pattern=f"^({'|'.join(TABLES)})$")]
+_Store = Annotated[str, Field(pattern=f"^({'|'.join(STORES)})$")]
 _L = TypeVar("_L", bound=Line | first_layout.Highest)
 
 
@@ -98,16 +96,24 @@ def _read_first_layout(file: IO[bytes], names: list[str]) -> tuple[dict[str, Sum
 
 
 def _lines(file: IO[bytes], stores: Container[str], parse: Callable[[dict[str, Any]], _L]) -> Iterator[_L]:
+    columns = {(store, table.name): set(table.fields) for store in STORES for table in tables_of(store)}
     for number, text in enumerate(file, 2):
         try:
             line = parse(json.loads(text, object_hook=_decode))
+            is_known = (line.store, line.table) in columns
             complete = line.store in stores and (
-                not isinstance(line, Line) or line.row.keys() == _COLUMNS[line.store, line.table]
+                not isinstance(line, Line) or not is_known or line.row.keys() == columns[line.store, line.table]
             )
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
             complete = False
         if not complete:
             raise InvalidInput("file", f"line {number:,} of {file.name} is incomplete or damaged")
+        if not is_known:
+            raise InvalidInput(
+                "file",
+                f"line {number:,} of {file.name} is incomplete or damaged, or a newer version of qstore has written"
+                f" it: the {line.store} has no table {short_repr(line.table)}. Upgrade qstore, or export again",
+            )
         yield line
 
 

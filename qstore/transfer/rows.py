@@ -10,7 +10,7 @@ from itertools import groupby, islice, zip_longest
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel, NonNegativeInt
-from sqlalchemy import Connection, CursorResult, Engine, text
+from sqlalchemy import Connection, CursorResult, Engine, inspect, text
 from sqlalchemy.exc import DataError, IntegrityError, InterfaceError, ProgrammingError
 
 from qstore import migrate, write_session
@@ -19,11 +19,11 @@ from qstore.backends.urls import Target
 from qstore.discovery import StoreLocation, create_stores
 from qstore.discovery import display_target as redacted
 from qstore.errors import InvalidInput, short_repr
-from qstore.formats import FORMATS
+from qstore.formats import later_tables
 from qstore.formats.format import DEAD_LETTERS
 from qstore.naming import Naming
 from qstore.stores import LOCALQUEUE, TRANSPORT
-from qstore.transfer.tables import TABLES, Table
+from qstore.transfer.tables import Table, tables_of
 
 BATCH = 10
 """Rows that are read or written at a time. Only a few, because a row can have 16 MiB or more."""
@@ -94,7 +94,18 @@ def _run(place: StoreLocation, statement: str, parameters: Any = None, **options
 def _tables(place: StoreLocation) -> list[Table]:
     """The tables of a store that exist. Files of other programs have no dead letters until qstore opens them."""
     has_dead_letters = place.has_dead_letters()
-    return [table for table in TABLES[place.store] if table.name != DEAD_LETTERS or has_dead_letters]
+    tables = [table for table in tables_of(place.store) if table.name != DEAD_LETTERS or has_dead_letters]
+    return [table for table in tables if table.later is None or _exists(place, table)]
+
+
+def _exists(place: StoreLocation, table: Table) -> bool:
+    with place.reading() as connection:
+        return inspect(connection).has_table(place.naming.name(place.store, table.name), place.naming.schema)
+
+
+def _column_list(table: Table) -> str:
+    """The columns for a statement. Those of a later table are quoted, because a name can be a keyword."""
+    return ", ".join(column if table.later is None else f'"{column}"' for column in table.columns)
 
 
 def _summary(place: StoreLocation) -> Summary:
@@ -110,13 +121,16 @@ def _lines(places: Iterable[StoreLocation]) -> Generator[Line, None, None]:
     for place in places:
         missing = place.state().missing_extras
         for table in _tables(place):
-            columns, added, dialect = ", ".join(table.columns), table.added, place.engine.name
+            columns, added, dialect = _column_list(table), table.added, place.engine.name
             if added is not None:
                 is_missing = place.naming.name(place.store, added.place[dialect]).lower() in missing
                 columns += f", {0 if is_missing else added.read[dialect]} AS {added.name}"
-            query = f"SELECT {columns} FROM {_contents(table)} ORDER BY {table.columns[0]}"
+            query = f"SELECT {columns} FROM {_contents(table)} ORDER BY {table.order(dialect)}"
+            booleans = table.booleans
             with _run(place, query, yield_per=BATCH) as rows:
-                yield from (Line(place.store, table.name, dict(row)) for row in rows.mappings())
+                for row in rows.mappings():
+                    converted = {name: bool(row[name]) for name in booleans if row[name] is not None}
+                    yield Line(place.store, table.name, {**row, **converted})
 
 
 def write_stores(target: Target, source: Source, track: Track, naming: Naming | None = None) -> dict[str, int]:
@@ -156,15 +170,18 @@ def write_stores(target: Target, source: Source, track: Track, naming: Naming | 
 
 
 def _begin(places: Iterable[StoreLocation], transactions: ExitStack) -> list[StoreLocation]:
-    """Begin one transaction for each database. It locks out other writers."""
+    """Begin one transaction for each database. It locks out other writers, and adds the tables that are missing."""
     sessions = {place.engine: write_session(_read_committed(place.engine)) for place in places}
     connections = {engine: transactions.enter_context(session).connection() for engine, session in sessions.items()}
     begun = [replace(place, bind=connections[place.engine]) for place in places]
     for place in begun:
         if not place.state().is_complete:
             migrate.repair(place.bind, naming=place.naming, stores=(place.store,))
+        if place.state().lacking:
+            migrate.upgrade(place.bind, naming=place.naming, stores=(place.store,))
         if place.engine.name == "postgresql":  # on SQLite, write_session takes the write lock
-            _run(place, f"LOCK TABLE {{{'}, {'.join(FORMATS[place.store].tables)}}} IN EXCLUSIVE MODE")
+            tables = (*place.kind.format.tables, *later_tables(place.kind.revisions))
+            _run(place, f"LOCK TABLE {{{'}, {'.join(tables)}}} IN EXCLUSIVE MODE")
             if place.kind.has_groups:
                 _run(
                     place,
@@ -182,8 +199,8 @@ def _read_committed(engine: Engine) -> Engine:
 
 def _insert(places: dict[str, StoreLocation], lines: Iterable[Line]) -> None:
     for (store, name), group in groupby(lines, lambda line: line[:2]):
-        [table] = [each for each in TABLES[store] if each.name == name]
-        columns, values = ", ".join(table.columns), ", ".join(f":{column}" for column in table.columns)
+        [table] = [each for each in tables_of(store) if each.name == name]
+        columns, values = _column_list(table), ", ".join(f":{column}" for column in table.columns)
         while batch := list(islice(group, BATCH)):
             rows = [line.row for line in batch]
             try:
@@ -244,7 +261,17 @@ def _finish(place: StoreLocation, last_id: int) -> None:
         _run(place, "INSERT INTO sqlite_sequence VALUES (:name, :last_id)", values)
     elif last_id:
         _run(place, f"SELECT setval('{_sequence(place)}', {last_id})")
+    if place.engine.name == "postgresql":
+        _continue_later_ids(place)
     if place.engine.name == "postgresql" and place.kind is TRANSPORT:
         migrate.repair(place.bind, naming=place.naming, stores=(place.store,))
     elif place.engine.name == "postgresql" and place.kind is LOCALQUEUE:
         _run(place, "UPDATE {messages} SET ready = false WHERE visible_at > date_part('epoch', now()) * 1000")
+
+
+def _continue_later_ids(place: StoreLocation) -> None:
+    """Let the sequences of later tables continue after the highest id, as SQLite does by itself."""
+    for table in tables_of(place.store):
+        if table.later is not None and (key := table.later.autoincrement_column) is not None:
+            sequence = f"pg_get_serial_sequence('{{{table.name}}}', '{key.name}')"
+            _run(place, f'SELECT setval({sequence}, max("{key.name}")) FROM {{{table.name}}} WHERE "{key.name}" > 0')

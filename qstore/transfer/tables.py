@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+import sqlalchemy
 from sqlalchemy.orm import DeclarativeBase
 
 from qstore.models import KvEntry, QueueDeadLetter, QueueMessage, TransportDeadLetter, TransportGroup, TransportMessage
-from qstore.stores import LOCALKV, LOCALQUEUE, TRANSPORT
+from qstore.stores import LOCALKV, LOCALQUEUE, STORES, TRANSPORT
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +33,21 @@ class Table:
     columns: tuple[str, ...]
     condition: str = ""
     added: SideValue | None = None
+    later: sqlalchemy.Table | None = None
+    """The definition of a table that a later revision adds. A store can lack such a table."""
+
+    def order(self, dialect: str) -> str:
+        """The SQL that sorts the rows by their key, in the same order on every dialect."""
+        if self.later is None:
+            return self.columns[0]
+        by_bytes = ' COLLATE "C"' if dialect == "postgresql" else ""
+        key = self.later.primary_key
+        return ", ".join(f'"{each.name}"{by_bytes if each.type.python_type is str else ""}' for each in key)
+
+    @property
+    def booleans(self) -> list[str]:
+        """The columns for which SQLite returns 0 and 1, and PostgreSQL expects false and true."""
+        return [] if self.later is None else [each.name for each in self.later.c if each.type.python_type is bool]
 
     @property
     def fields(self) -> tuple[str, ...]:
@@ -80,4 +96,18 @@ TABLES: dict[str, tuple[Table, ...]] = {
     LOCALKV.name: (_mapped(KvEntry),),
     LOCALQUEUE.name: (_mapped(QueueMessage, added=GIVEN_BACK), _mapped(QueueDeadLetter)),
 }
-"""The tables of each store, in the order in which they are written. Triggers fill the side tables."""
+"""The tables of each format, in the order in which they are written. Triggers fill the side tables."""
+
+
+def tables_of(store: str) -> tuple[Table, ...]:
+    """All tables of a store that are copied: those of its format, and then those of its later revisions."""
+    return (*TABLES[store], *(_later(table) for revision in STORES[store].revisions for table in revision.tables))
+
+
+def _later(table: sqlalchemy.Table) -> Table:
+    if not table.primary_key or any(
+        column.type.python_type not in (bool, int, float, str, bytes) for column in table.c
+    ):
+        raise TypeError(f"to be exported, {table.name} needs a primary key, and only booleans, numbers, text and bytes")
+    columns = dict.fromkeys(column.name for column in (*table.primary_key, *table.c))
+    return Table(table.name, tuple(columns), later=table)
