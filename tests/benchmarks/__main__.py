@@ -22,10 +22,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.benchmarks.lines import HEADING, Line, as_json, at_most, missing, shown
-from tests.benchmarks.markdown import PAGE, write_page
 from tests.benchmarks.measuring import Scale
 
 SECTIONS = {
+    "real_work": "a request and a handler on the application's engine",
     "claim": "claims in a large store",
     "cycle": "publish, claim and ack",
     "kv": "get and put",
@@ -54,7 +54,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("section", nargs="*", metavar="SECTION", help=f"of {named}; without: all")
     parser.add_argument("--quick", action="store_true", help="smaller stores, fewer rounds: less exact figures")
     parser.add_argument("--json", metavar="FILE", type=Path, help="also write the results to this file")
-    parser.add_argument("--markdown", action="store_true", help="also write the results to docs/benchmarks.md")
     given = parser.parse_args(arguments)
     for unknown in sorted({*given.section} - {*SECTIONS}):
         parser.error(f"no section {unknown}: expected some of {', '.join(SECTIONS)}")
@@ -66,8 +65,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         sections = {name: [as_json(line) for line in found] for name, found in lines.items()}
         report = {"machine": _machine(), "quick": given.quick, "sections": sections}
         given.json.write_text(json.dumps(report, indent=1, ensure_ascii=False), encoding="utf-8")
-    if given.markdown:
-        write_page(PAGE, lines, _machine() + ", with --quick" * given.quick)
     print(f"\n{time.monotonic() - began:.0f} s")
     short = [(section, line) for section, found in lines.items() for line in found if line.fails]
     for section, line in short:

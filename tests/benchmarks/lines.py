@@ -127,7 +127,7 @@ def _compared(
 
 
 def _duration(microseconds: float) -> str:
-    if microseconds < 1000:
+    if microseconds < 10_000:
         return f"{microseconds:,.1f} µs"
     if microseconds < 1_000_000:
         return f"{microseconds / 1000:,.1f} ms"
@@ -141,7 +141,7 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if isinstance(value, int) or abs(value) >= 100 else f"{value:,.2f}"
 
 
-HEADING = f"{'what':<56} {'ours':>9} {'value':>8} {'against':<52} {'limit':<10} {'aim':<7} verdict"
+HEADING = f"{'what':<56} {'ours':>10} {'value':>8} {'against':<52} {'limit':<10} {'aim':<7} verdict"
 
 
 def shown(line: Line) -> str:
@@ -152,7 +152,7 @@ def shown(line: Line) -> str:
         sign = "≥" if line.limit.lower else "≤"
         limit = f"{sign} {line.limit.bound:,g}" + " *" * line.limit.must
         aim = "" if line.limit.aim is None else f"{sign} {line.limit.aim:,g}"
-    row = f"{line.what:<56} {line.ours:>9} {number(line.value):>8} {against:<52} {limit:<10} {aim:<7} {line.verdict}"
+    row = f"{line.what:<56} {line.ours:>10} {number(line.value):>8} {against:<52} {limit:<10} {aim:<7} {line.verdict}"
     return row.rstrip() + f"\n    {line.note}" * bool(line.note)
 
 

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from qstore.backends.sqlite.file import CHECKPOINT, PAGE_SIZE, Durability
 
 __all__ = [
+    "LEAST_ROUNDS",
     "Contender",
     "Contenders",
     "Figures",
@@ -85,10 +86,13 @@ class Scale(NamedTuple):
 LEAST_ROUNDS = 3
 
 
-def interleaved(contenders: Contenders, scale: Scale, *, times: int, turns: int = 1) -> Figures:
+def interleaved(
+    contenders: Contenders, scale: Scale, *, times: int, turns: int = 1, least: int = LEAST_ROUNDS
+) -> Figures:
     """Run all contenders in turns. The first round is not counted.
 
     `turns`: how often each contender runs in a round. Rounds with several turns are long, so they get twice the time.
+    `least`: the number of rounds that are counted, however long they take.
     """
     entered = {name: each if isinstance(each, Contender) else Contender(each) for name, each in contenders.items()}
     taken: dict[str, list[float]] = {name: [] for name in entered}
@@ -97,7 +101,7 @@ def interleaved(contenders: Contenders, scale: Scale, *, times: int, turns: int 
     gc.freeze()  # the collection before each measurement then takes 1 ms and not 50, so there are more rounds
     try:
         for number in range(scale.rounds + 1):
-            if number > LEAST_ROUNDS and time.monotonic() - began > scale.patience * min(turns, 2):
+            if number > least and time.monotonic() - began > scale.patience * min(turns, 2):
                 break
             took = dict.fromkeys(entered, 0.0)
             for name, each in [*entered.items()] * turns:

@@ -31,7 +31,7 @@ from tests.benchmarks.peers import named
 from tests.benchmarks.raw import EVENT
 from tests.benchmarks.server_peers import Client, PgQueuer, Procrastinate, Raw, RawBatches
 
-__all__ = ["lines"]
+__all__ = ["lines", "syncing"]
 
 PEERS: dict[str, tuple[Callable[[URL], Client], Limit]] = {
     "pgqueuer": (PgQueuer, at_least(1.8)),
@@ -53,7 +53,7 @@ def lines(directory: Path, scale: Scale) -> Iterator[Line]:
         return
     try:
         _allow_connections()
-        with _synced():
+        with syncing():
             yield from busy_group(_database(synced=True), Ours, scale)
         for workers in (1, 8) if scale.quick else (1, 8, 64):
             yield from _compared(workers, scale)
@@ -73,7 +73,7 @@ def _allow_connections() -> None:
 
 
 @contextmanager
-def _synced() -> Iterator[None]:
+def syncing() -> Iterator[None]:
     """Switch syncs on. The server that the tests start runs without them. A server of the user is not changed."""
     with postgres.connect(postgres.server()) as connection:
         for fsync in ("on", "off"):

@@ -12,9 +12,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from sqlalchemy import create_engine
 
 from tests.benchmarks import __main__ as command
-from tests.benchmarks import filling, lines, markdown, measuring, peers
+from tests.benchmarks import filling, lines, measuring, peers, real_work
 from tests.benchmarks.lines import Line, at_least, at_most
 from tests.benchmarks.measuring import Contender, Scale
 
@@ -164,7 +165,7 @@ def test_unknown_section_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as stopped:
         command.main(["speed"])
     assert stopped.value.code == 2
-    assert "no section speed: expected some of claim, cycle, kv" in capsys.readouterr().err
+    assert "no section speed: expected some of real_work, claim, cycle, kv" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("section", command.SECTIONS)
@@ -216,16 +217,13 @@ def test_missing_packages_are_listed(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert not any(line.fails for line in shown)
 
 
-def test_markdown_replaces_the_measured_sections_and_says_where_a_peer_is_faster(tmp_path: Path) -> None:
-    page = tmp_path / "page.md"
-    page.write_text("# Speed\n\n<!-- kv -->\nold\n<!-- /kv -->\n\n<!-- peers -->\nold\n<!-- /peers -->\n")
-    faster = lines.faster("a put", FIGURES, "ours", "raw")
-    markdown.write_page(page, {"peers": [faster, lines.faster("a get", FIGURES, "raw", "ours")]}, "2 cores")
-    text = page.read_text()
-    assert "<!-- kv -->\nold\n" in text
-    assert "| a put | 16.0 µs | **raw is 1.50 times as fast** (10.0 µs) |" in text
-    assert "| a get | 10.0 µs | 1.60 times as fast as ours (16.0 µs) |" in text
-    assert "old" not in text.partition("<!-- peers -->")[2]
+def test_real_work_fails_if_a_contender_adds_no_rows(tmp_path: Path) -> None:
+    engine = create_engine(f"sqlite:///{tmp_path}/app.sqlite")
+    application = real_work.Application("SQLite", engine)
+    application.requests = {"idle": Contender(measuring.nothing)}
+    with pytest.raises(RuntimeError, match=r"the contenders for a request added \d+ rows, expected"):
+        next(application.measure(QUICK))
+    engine.dispose()
 
 
 def test_counts_have_no_decimals() -> None:

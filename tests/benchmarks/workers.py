@@ -28,7 +28,7 @@ from tests.benchmarks.raw import EVENT
 from tests.benchmarks.server_peers import conninfo
 from tests.concurrency.processes import Ready, children
 
-__all__ = ["lines"]
+__all__ = ["lines", "procrastinate_app"]
 
 PROCESSES = 8
 CONCURRENCY = 10
@@ -161,7 +161,7 @@ def run_pgqueuer(ready: Ready, url: str) -> None:
 
 def fill_procrastinate(url: URL, messages: int) -> None:
     async def fill() -> None:
-        async with _procrastinate(conninfo(url)).open_async() as app:
+        async with procrastinate_app(conninfo(url)).open_async() as app:
             await app.schema_manager.apply_schema_async()
             await app.tasks["handle"].batch_defer_async(*[{"event": EVENT}] * messages)
 
@@ -170,7 +170,7 @@ def fill_procrastinate(url: URL, messages: int) -> None:
 
 def run_procrastinate(ready: Ready, url: str) -> None:
     async def run() -> None:
-        async with _procrastinate(url.replace("+psycopg", "")).open_async() as app:
+        async with procrastinate_app(url.replace("+psycopg", "")).open_async() as app:
             ready()
             await app.run_worker_async(
                 wait=False, concurrency=CONCURRENCY, delete_jobs="always", install_signal_handlers=False
@@ -179,7 +179,7 @@ def run_procrastinate(ready: Ready, url: str) -> None:
     asyncio.run(run())
 
 
-def _procrastinate(url: str) -> Any:
+def procrastinate_app(url: str) -> Any:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # from imports of the package
         module = import_module("procrastinate")
