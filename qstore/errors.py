@@ -4,7 +4,7 @@ QstoreError                      .code, and data as attributes
 ├── FormatError                  BINDING_SETUP_FAILED · found, supported, target
 ├── StoreBusy                    repeat the call
 ├── StoreFull                    the disk is full, or a size limit is reached
-├── StaleLease · StaleReceipt    QUEUE_OPERATION_FAILED
+├── StaleLease · StaleReceipt    QUEUE_OPERATION_FAILED · is_gone
 ├── InvalidInput                 INVALID_INPUT, also a ValueError · field
 │   ├── InvalidType              also a TypeError
 │   └── PayloadTooLarge          size, limit
@@ -85,23 +85,40 @@ class StoreFull(QstoreError):
 
 
 class StaleLease(QstoreError):
-    """The lease is out of date, for example because another worker has claimed the message. Nothing was changed."""
+    """The lease is out of date, for example because another worker has claimed the message. Nothing was changed.
+
+    `is_gone`: the message no longer exists. `lease`: the current `Lease`, if `extend` has replaced the one that you
+    passed. Otherwise, and after pickling, it is None.
+    """
 
     code = "QUEUE_OPERATION_FAILED"
+    is_gone: bool = False
+    lease: Any = None
 
-    def __init__(self, message: str, *, seq: int) -> None:
+    def __init__(self, message: str, *, seq: int, is_gone: bool = False, lease: Any = None) -> None:
         super().__init__(message)
         self.seq = seq
+        self.is_gone = is_gone
+        self.lease = lease
+
+    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
+        # The type of a lease's event may not support pickling.
+        return _rebuild, (type(self), self.args, self.__dict__ | {"lease": None})
 
 
 class StaleReceipt(QstoreError):
-    """The message was delivered again and has a new receipt handle. Nothing was changed."""
+    """The receipt handle is out of date, for example because the message was delivered again. Nothing was changed.
+
+    `is_gone`: the message no longer exists.
+    """
 
     code = "QUEUE_OPERATION_FAILED"
+    is_gone: bool = False
 
-    def __init__(self, message: str, *, id: int | None) -> None:
+    def __init__(self, message: str, *, id: int | None, is_gone: bool = False) -> None:
         super().__init__(message)
         self.id = id
+        self.is_gone = is_gone
 
 
 class InvalidInput(QstoreError, ValueError):

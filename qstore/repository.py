@@ -10,12 +10,16 @@ from types import TracebackType
 from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
 from sqlalchemy import Engine
+from sqlalchemy.util import greenlet_spawn
 
 from qstore.backends.aio.binds import AsyncBind
-from qstore.backends.aio.database import join_async
-from qstore.backends.binding import context_for, database_for, join
+from qstore.backends.aio.database import async_engine_database, join_async
+from qstore.backends.binding import context_for, database_for, engine_database, join
 from qstore.backends.binds import Bind, CallerTransaction
 from qstore.backends.database.database import ClosedDatabase, Database
+from qstore.backends.database.engine_watcher import with_new_pool
+from qstore.backends.database.errors import opened_path
+from qstore.backends.sqlite.probe import on_turso
 from qstore.clock import Clock
 from qstore.naming import Naming
 
@@ -24,6 +28,7 @@ S_co = TypeVar("S_co", covariant=True)
 T = TypeVar("T")
 R = TypeVar("R", bound="Repository[Any]")
 A = TypeVar("A", bound="AsyncRepository")
+AnyRepository = TypeVar("AnyRepository", bound="Repository[Any] | AsyncRepository")
 OperationsT = TypeVar("OperationsT")
 
 
@@ -32,6 +37,9 @@ class Repository(Generic[OperationsT]):
 
     _modules: ClassVar[Mapping[str, Any]]
     """The store's operations for each dialect."""
+
+    _stays_open = False
+    """Whether `close` does nothing, because the connections belong to another repository."""
 
     def __init__(self, bind: Bind | Database, naming: Naming | None, store: str, clock: Clock | None) -> None:
         # An async repository and mounted stores pass the database.
@@ -61,7 +69,7 @@ class Repository(Generic[OperationsT]):
         Calls that wait for a message return without one. Closing twice is fine. In your own transaction, this does
         nothing.
         """
-        if self._database.is_callers:
+        if self._database.is_callers or self._stays_open:
             return
         database, self._database = self._database, ClosedDatabase(type(self).__name__)
         database.end_waiting()
@@ -129,7 +137,7 @@ class AsyncRepository:
         It waits for running operations. Calls that wait for a message return without one. Closing twice is fine. In
         your own transaction, this does nothing.
         """
-        if self._sync._database.is_callers:
+        if self._sync._database.is_callers or self._sync._stays_open:
             return
         database, self._sync._database = self._sync._database, ClosedDatabase(type(self).__name__)
         database.end_waiting()
@@ -200,5 +208,48 @@ class Opening(Coroutine[Any, Any, A]):
 
 def joins_transaction(repository: Repository[Any] | AsyncRepository) -> bool:
     """Whether the operations of a repository are part of the caller's transaction."""
-    sync = repository._sync if isinstance(repository, AsyncRepository) else repository
-    return sync._database.is_callers
+    return _sync_of(repository)._database.is_callers
+
+
+def engine_behind(repository: Repository[Any] | AsyncRepository) -> Engine:
+    """Return the sync engine of a repository. In a caller's transaction: the one on which it writes to the store."""
+    return _sync_of(repository)._database.engine
+
+
+def with_own_pool(repository: AnyRepository) -> AnyRepository:
+    """Return the same store with calls that need no free connection of the application's pool.
+
+    It connects at its first call. Closing it closes only its own connections.
+    """
+    sync = copy(_sync_of(repository))
+    engine, context = sync._database.engine, sync._database.context
+    sync._stays_open = opened_path(engine) is not None or on_turso(engine.url)
+    if not sync._stays_open:
+        engine = with_new_pool(engine)
+    sync._operations = sync._modules[engine.name]
+    if not isinstance(repository, AsyncRepository):
+        sync._database = engine_database(engine, context)
+        sync._engine = None if sync._stays_open else engine
+        return cast(AnyRepository, sync)
+    sync._database = database = async_engine_database(engine, context)
+
+    async def close() -> None:
+        await database.finish()
+        await greenlet_spawn(engine.dispose)
+
+    twin = copy(repository)
+    twin._sync, twin._close = sync, close
+    return cast(AnyRepository, twin)
+
+
+def end_silent_calls(repository: Repository[Any] | AsyncRepository, seconds: float) -> int:
+    """Break the connections on which a statement of a repository has had no answer from PostgreSQL for some seconds.
+
+    Returns their number. Their calls fail with a connection error, and later calls use new connections. This does not
+    block, and any thread can call it. It leaves a caller's transaction alone.
+    """
+    return _sync_of(repository)._database.end_silent_calls(seconds)
+
+
+def _sync_of(repository: Repository[Any] | AsyncRepository) -> Repository[Any]:
+    return repository._sync if isinstance(repository, AsyncRepository) else repository

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Never, TypeVar, TypeVarTuple
 from urllib.parse import urlencode
 
@@ -31,7 +31,13 @@ from qstore.backends.postgresql.opened_database import OpenedPostgreSQLDatabase
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction, server_error
 from qstore.backends.sqlite.database import SQLiteDatabase
 from qstore.backends.sqlite.host_engine import HostEngineDatabase
-from qstore.backends.sqlite.host_transaction import begin_if_needed, is_in_transaction, write_in_savepoint
+from qstore.backends.sqlite.host_transaction import (
+    begin_if_needed,
+    can_write_at_once,
+    is_in_transaction,
+    savepoint,
+    write_in_savepoint,
+)
 from qstore.backends.sqlite.probe import TURSO, check_version, on_turso
 from qstore.clock import Clock
 from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
@@ -175,6 +181,26 @@ class CallerTransactionDatabase(Database):
             return self._run_on_server(connection, context, operation, args, notifies=notifies)
         try:
             with write_in_savepoint(connection):
+                return operation(ConnectionTransaction(connection, context, is_own=False), *args)
+        except ERRORS as error:
+            self._raise(error, connection)
+
+    @override
+    def write_at_once(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        return self._write_at_once(operation, args, deletes_row=False)
+
+    @override
+    def delete_row(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        return self._write_at_once(operation, args, deletes_row=True)
+
+    def _write_at_once(self, operation: Callable[[Transaction, *Ts], R], args: tuple[*Ts], *, deletes_row: bool) -> R:
+        connection, context = self._connection()
+        if connection.dialect.name == "postgresql":
+            return self._run_on_server(connection, context, operation, args, notifies=not deletes_row)
+        try:
+            if not can_write_at_once(connection):
+                return self.write(operation, *args)
+            with nullcontext() if deletes_row else savepoint(connection):
                 return operation(ConnectionTransaction(connection, context, is_own=False), *args)
         except ERRORS as error:
             self._raise(error, connection)

@@ -168,6 +168,7 @@ CREATE TABLE IF NOT EXISTS {messages} (
     # ready: true if the message can be received, false while it waits for its visible_at. It is only a hint. A receive
     # also checks visible_at, so a program that writes only the format's own columns does no harm.
     # given_back: the number of deliveries at the time when a worker last gave the message back, otherwise 0.
+    # It is negative after `give_back` of a message whose previous visibility timeout had expired.
     extras=(
         """\
 ALTER TABLE {messages}

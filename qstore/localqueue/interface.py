@@ -35,11 +35,20 @@ class LocalQueueOperations(Protocol):
     def ack_many(self, tx: Transaction, receipts: Sequence[Receipt]) -> None:
         """Remove messages, if they still have these receipts. If one was delivered again, remove none."""
 
+    def ack_strictly(self, tx: Transaction, receipt: Receipt) -> None:
+        """Remove a message. StaleReceipt unless it has this receipt and was not given back."""
+
+    def ack_many_strictly(self, tx: Transaction, receipts: Sequence[Receipt]) -> None:
+        """Remove all messages as `ack_strictly` does, or none. The receipts are distinct."""
+
     def nack(self, tx: Transaction, receipt: Receipt, delay: int) -> None:
         """Make a message visible again after a delay, if it still has this receipt."""
 
     def extend(self, tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
         """Hide a message for longer, if it still has this receipt. StaleReceipt also if the message is gone."""
+
+    def extend_strictly(self, tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
+        """Hide a message for longer. StaleReceipt unless it has this receipt and was not given back."""
 
     def dead_letter(self, tx: Transaction, receipt: Receipt, reason: str) -> None:
         """Move a message to the dead letters, if it still has this receipt."""
@@ -50,7 +59,7 @@ class LocalQueueOperations(Protocol):
     def delete_dead_letters(self, tx: Transaction, ids: Sequence[int] | None) -> int:
         """Delete dead letters, or all of them (None). Returns their number."""
 
-    def undo_receive(self, tx: Transaction, messages: Sequence[ReceivedMessage]) -> None:
+    def undo_receive(self, tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0) -> None:
         """Return messages to the queue as if they had not been received."""
 
     def release(self, tx: Transaction, id: int) -> bool:
@@ -63,9 +72,21 @@ class LocalQueueOperations(Protocol):
         """Remove all messages. Returns their number."""
 
 
-def gone_error(id: int | None) -> StaleReceipt:
-    """Return the error for an extension of a message that no longer exists."""
-    return StaleReceipt(f"cannot extend message {id}: it no longer exists, so stop working on it", id=id)
+def gone_error(id: int | None, operation: str) -> StaleReceipt:
+    """Return the error for a message that no longer exists."""
+    return StaleReceipt(
+        f"cannot {operation} message {id}: it no longer exists, so stop working on it", id=id, is_gone=True
+    )
+
+
+def not_held_error(id: int, operation: str, *, exists: bool) -> StaleReceipt:
+    """Return the error of a strict operation."""
+    if not exists:
+        return gone_error(id, operation)
+    return StaleReceipt(
+        f"cannot {operation} message {id}: it was returned to the queue or delivered again, so stop working on it",
+        id=id,
+    )
 
 
 def stale_receipt_error(id: int, operation: str) -> StaleReceipt:

@@ -12,7 +12,7 @@ from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available
 from qstore.backends.postgresql.isolation import is_snapshot_isolated
 from qstore.localqueue import postgresql_statements as statements
-from qstore.localqueue.interface import Receipt, gone_error, stale_receipt_error
+from qstore.localqueue.interface import Receipt, gone_error, not_held_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage
 
 
@@ -65,6 +65,23 @@ def ack_many(tx: Transaction, receipts: Sequence[Receipt]) -> None:
             _raise_if_stale(tx, id, "ack")
 
 
+def ack_strictly(tx: Transaction, receipt: Receipt) -> None:
+    """Remove a message. StaleReceipt unless it has this receipt and was not given back."""
+    id, uuid = receipt
+    if not tx.change(statements.ACK_HELD, id=id, receipt=uuid):
+        raise not_held_error(id, "ack", exists=_exists(tx, id))
+
+
+def ack_many_strictly(tx: Transaction, receipts: Sequence[Receipt]) -> None:
+    """Remove all messages as `ack_strictly` does, or none. The receipts are distinct."""
+    ids = [id for id, _ in receipts]
+    rows = tx.rows(statements.ACK_MANY_HELD, ids=ids, receipts=[uuid for _, uuid in receipts])
+    failed = {id for id, is_valid in rows if not is_valid} | (set(ids) - {id for id, _ in rows})
+    for id in ids:
+        if id in failed:
+            raise not_held_error(id, "ack", exists=_exists(tx, id))
+
+
 def nack(tx: Transaction, receipt: Receipt, delay: int) -> None:
     """Make a message visible again after a delay, if it still has this receipt."""
     id, uuid = receipt
@@ -77,7 +94,14 @@ def extend(tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
     id, uuid = receipt
     if not tx.change(statements.HIDE, id=id, receipt=uuid, hidden=visibility_timeout, is_nack=False):
         _raise_if_stale(tx, id, "extend")
-        raise gone_error(id)
+        raise gone_error(id, "extend")
+
+
+def extend_strictly(tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
+    """Hide a message for longer. StaleReceipt unless it has this receipt and was not given back."""
+    id, uuid = receipt
+    if not tx.change(statements.HIDE_HELD, id=id, receipt=uuid, hidden=visibility_timeout, is_nack=False):
+        raise not_held_error(id, "extend", exists=_exists(tx, id))
 
 
 def dead_letter(tx: Transaction, receipt: Receipt, reason: str) -> None:
@@ -97,7 +121,7 @@ def delete_dead_letters(tx: Transaction, ids: Sequence[int] | None) -> int:
     return tx.change(statements.DELETE_DEAD_LETTERS, ids=None if ids is None else list(ids))
 
 
-def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage]) -> None:
+def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0) -> None:
     """Return messages to the queue as if they had not been received."""
     for message in sorted(messages, key=lambda message: message.id):
         tx.change(
@@ -105,7 +129,8 @@ def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage]) -> None:
             id=message.id,
             receipt=message.receipt_handle.partition(":")[2],
             attempt=message.attempt,
-            has_expired=message.previous_lease_expired,
+            has_expired=message.previous_lease_expired and not delay,
+            delay=delay,
         )
 
 
@@ -138,7 +163,12 @@ def _receive_expired(tx: Transaction, binds: Mapping[str, int]) -> Sequence[Row]
 
 def _raise_if_stale(tx: Transaction, id: int, operation: str) -> None:
     """Raise StaleReceipt if the message still exists, because it then has another receipt."""
+    if _exists(tx, id):
+        raise stale_receipt_error(id, operation)
+
+
+def _exists(tx: Transaction, id: int) -> bool:
+    """Whether a message exists. StoreBusy if it has changed since the snapshot of the caller's transaction."""
     if is_snapshot_isolated(tx) and tx.change(statements.LOCK, id=id):
         tx.change(statements.UNLOCK, id=id)
-    if tx.row(statements.EXISTS, id=id) is not None:
-        raise stale_receipt_error(id, operation)
+    return tx.row(statements.EXISTS, id=id) is not None

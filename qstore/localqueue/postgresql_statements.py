@@ -121,19 +121,37 @@ COUNT_AVAILABLE = Statement(f"""
 
 ACK = Statement(f"DELETE FROM {{messages}} WHERE id = :id AND receipt_handle = :receipt AND {LIMIT_LOCK_WAIT}")
 
-# Deletes all messages, or none if one has another receipt. Returns the messages that exist. They are locked in the
-# order of their ids, which avoids deadlocks.
-ACK_MANY = Statement(f"""
+# `given_back` is the number of deliveries at the time when a worker gave the message back. It is negative if the
+# visibility timeout of the last delivery that counts has expired all the same.
+_IS_HELD = "abs(given_back) <> attempt"
+
+ACK_HELD = Statement(f"{ACK.text} AND {_IS_HELD}")
+
+
+def _ack_many(is_valid: str, are_all_valid: str) -> Statement:
+    """Return the statement that deletes all messages or none, and returns those that exist.
+
+    They are locked in the order of their ids, which avoids deadlocks.
+    """
+    return Statement(f"""
     WITH l AS MATERIALIZED (
-      SELECT m.id, coalesce(m.receipt_handle = i.receipt, false) AS is_valid
+      SELECT m.id, coalesce({is_valid}, false) AS is_valid
         FROM {{messages}} AS m
         JOIN unnest(CAST(:ids AS bigint[]), CAST(:receipts AS text[])) AS i (id, receipt) ON i.id = m.id
        WHERE m.id = ANY (CAST(:ids AS bigint[])) AND {LIMIT_LOCK_WAIT}
        ORDER BY m.id FOR UPDATE OF m),
     d AS (
-      DELETE FROM {{messages}} WHERE id = ANY (ARRAY(SELECT id FROM l)) AND (SELECT bool_and(is_valid) FROM l))
+      DELETE FROM {{messages}} WHERE id = ANY (ARRAY(SELECT id FROM l)) AND (SELECT {are_all_valid} FROM l))
     SELECT id, is_valid FROM l
 """)
+
+
+ACK_MANY = _ack_many("m.receipt_handle = i.receipt", "bool_and(is_valid)")
+
+ACK_MANY_HELD = _ack_many(
+    f"m.receipt_handle = i.receipt AND {_IS_HELD}",
+    "bool_and(is_valid) AND count(*) = cardinality(CAST(:ids AS bigint[]))",
+)
 
 EXISTS = Statement("SELECT 1 FROM {messages} WHERE id = :id")
 
@@ -143,9 +161,11 @@ HIDE = Statement(f"""
     UPDATE {{messages}} SET visible_at = {SERVER_MILLISECONDS} + CAST(:hidden AS bigint),
            ready = CAST(:hidden AS bigint) = 0,
            given_back = CASE WHEN CAST(:is_nack AS boolean) THEN attempt
-                             WHEN given_back < attempt THEN given_back ELSE 0 END
+                             WHEN abs(given_back) < attempt THEN given_back ELSE 0 END
      WHERE id = CAST(:id AS bigint) AND receipt_handle = CAST(:receipt AS text) AND {LIMIT_LOCK_WAIT}
 """)
+
+HIDE_HELD = Statement(f"{HIDE.text} AND {_IS_HELD}")
 
 # Does not change a message that is visible, so that a visibility timeout that has expired stays known.
 RELEASE = Statement(f"""
@@ -179,9 +199,10 @@ REDRIVE = Statement(f"""
 """)
 
 UNDO_RECEIVE = Statement(f"""
-    UPDATE {{messages}} SET visible_at = {SERVER_MILLISECONDS}, ready = true, attempt = attempt - 1,
+    UPDATE {{messages}} SET visible_at = {SERVER_MILLISECONDS} + CAST(:delay AS bigint),
+           ready = CAST(:delay AS bigint) = 0, attempt = attempt - 1,
            receipt_handle = CASE WHEN attempt > 1 THEN receipt_handle END,
-           given_back = CASE WHEN CAST(:has_expired AS boolean) THEN 0 ELSE attempt - 1 END
+           given_back = CASE WHEN CAST(:has_expired AS boolean) THEN 1 - attempt ELSE attempt - 1 END
      WHERE id = CAST(:id AS bigint) AND receipt_handle = CAST(:receipt AS text) AND attempt = CAST(:attempt AS integer)
        AND {LIMIT_LOCK_WAIT}
 """)

@@ -107,20 +107,27 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         )
 
     @old_keywords(receipt_handle="message")
-    def ack(self, message: ReceivedMessage | str) -> None:
+    def ack(self, message: ReceivedMessage | str, *, strict: bool = False) -> None:
         """Remove a message that was handled. If the message no longer exists, nothing happens.
 
         `message`: a received message or its receipt handle, here and in the methods below. You can also ack after the
         visibility timeout. If the message was delivered again by then, you get StaleReceipt.
+
+        `strict`: StaleReceipt also if the message no longer exists, or was returned to the queue.
         """
+        if strict:
+            return self._database.delete_row(self._operations.ack_strictly, _valid_receipt(message, "ack"))
         if (receipt := _receipt(message)) is None:
             return None
         return self._database.write(self._operations.ack, receipt)
 
     @old_keywords(receipt_handles="messages")
-    def ack_many(self, messages: Iterable[ReceivedMessage | str]) -> None:
-        """Ack messages in one transaction. If you get StaleReceipt, none of them was removed."""
+    def ack_many(self, messages: Iterable[ReceivedMessage | str], *, strict: bool = False) -> None:
+        """Ack messages in one transaction. If you get StaleReceipt, none of them was removed. `strict` as in `ack`."""
         given = check_list("messages", messages, "messages or receipt handles")
+        if strict:
+            distinct = list(dict.fromkeys(_valid_receipt(message, "ack") for message in given))
+            return self._database.write(self._operations.ack_many_strictly, distinct)
         receipts = [receipt for message in given if (receipt := _receipt(message)) is not None]
         return self._database.write(self._operations.ack_many, receipts)
 
@@ -135,24 +142,28 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
             return None
         return self._database.write(self._operations.nack, receipt, duration)
 
-    def give_back(self, message: ReceivedMessage) -> None:
+    def give_back(self, message: ReceivedMessage, delay: Seconds = 0) -> None:
         """Undo a receive, if you have not begun to handle the message. The delivery does not count as an attempt.
 
-        If the message was delivered again, nothing happens.
+        `delay`: seconds for which the message waits. Its next delivery then has `previous_lease_expired=False`. If the
+        message was delivered again, nothing happens.
         """
         if not isinstance(message, ReceivedMessage):
             raise InvalidType.of("message", message, "a received message")
-        return self._database.write(self._operations.undo_receive, [message])
+        return self._database.write(self._operations.undo_receive, [message], _milliseconds("delay", delay))
 
-    def extend(self, message: ReceivedMessage | str, visibility_timeout: Seconds = 30) -> None:
+    def extend(self, message: ReceivedMessage | str, visibility_timeout: Seconds = 30, *, strict: bool = False) -> None:
         """Keep a message for `visibility_timeout` seconds from now. Its receipt handle stays the same.
 
-        StaleReceipt as in `ack`, and also if the message no longer exists.
+        StaleReceipt as in `ack`, and also if the message no longer exists. `strict`: also if it was returned to the
+        queue.
         """
         duration = _milliseconds("visibility_timeout", visibility_timeout)
         if (receipt := _receipt(message)) is None:
-            raise gone_error(None)
-        return self._database.write(self._operations.extend, receipt, duration)
+            raise gone_error(None, "extend")
+        return self._database.write(
+            self._operations.extend_strictly if strict else self._operations.extend, receipt, duration
+        )
 
     def dead_letter(self, message: ReceivedMessage | str, reason: str = "") -> None:
         """Move a message that cannot be handled to the dead letters, from where `redrive` returns it to the queue.
@@ -208,6 +219,12 @@ def _encode_payload(payload: Payload) -> tuple[str, str]:
 def _milliseconds(field: str, duration: Seconds) -> int:
     seconds(field, duration)
     return ttl_milliseconds(field, duration)
+
+
+def _valid_receipt(message: ReceivedMessage | str, operation: str) -> Receipt:
+    if (receipt := _receipt(message)) is None:
+        raise gone_error(None, operation)
+    return receipt
 
 
 def _receipt(message: ReceivedMessage | str) -> Receipt | None:

@@ -15,7 +15,7 @@ from qstore.clock import milliseconds
 from qstore.errors import FormatError
 from qstore.formats import LOCALQUEUE
 from qstore.localqueue import sqlite_statements as statements
-from qstore.localqueue.interface import Receipt, gone_error, stale_receipt_error
+from qstore.localqueue.interface import Receipt, gone_error, not_held_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage
 from qstore.queues.ids import ranges
 
@@ -48,7 +48,7 @@ def receive(tx: Transaction, max_messages: int, visibility_timeout: int) -> list
         if not rows:
             raise _damaged_index_error(id)
         [(payload_type, payload_data, attempt, given_back)] = rows
-        if given_back:
+        if given_back is not None:
             tx.change(statements.FORGET_GIVEN_BACK, id=id)
         expired = attempt > 1 and not given_back
         received.append(ReceivedMessage(id, f"{id}:{receipt}", attempt, expired, payload_type, payload_data))
@@ -84,6 +84,23 @@ def ack_many(tx: Transaction, receipts: Sequence[Receipt]) -> None:
             _raise_if_stale(tx, id, "ack")
 
 
+def ack_strictly(tx: Transaction, receipt: Receipt) -> None:
+    """Remove a message. StaleReceipt unless it has this receipt and was not given back."""
+    id, uuid = receipt
+    if not tx.change(statements.ACK_HELD, id=id, receipt=uuid):
+        raise not_held_error(id, "ack", exists=tx.row(statements.EXISTS, id=id) is not None)
+
+
+def ack_many_strictly(tx: Transaction, receipts: Sequence[Receipt]) -> None:
+    """Remove all messages as `ack_strictly` does, or none. The receipts are distinct."""
+    removed = set[int]()
+    for receipt in receipts:
+        if receipt[0] in removed:
+            raise stale_receipt_error(receipt[0], "ack")
+        ack_strictly(tx, receipt)
+        removed.add(receipt[0])
+
+
 def nack(tx: Transaction, receipt: Receipt, delay: int) -> None:
     """Make a message visible again after a delay, if it still has this receipt."""
     id, uuid = receipt
@@ -98,8 +115,15 @@ def extend(tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
     id, uuid = receipt
     if not tx.change(statements.HIDE, visible_at=milliseconds(tx.now()) + visibility_timeout, id=id, receipt=uuid):
         _raise_if_stale(tx, id, "extend")
-        raise gone_error(id)
+        raise gone_error(id, "extend")
     tx.change(statements.FORGET_GIVEN_BACK, id=id)
+
+
+def extend_strictly(tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
+    """Hide a message for longer. StaleReceipt unless it has this receipt and was not given back."""
+    id, uuid = receipt
+    if not tx.change(statements.HIDE_HELD, visible_at=milliseconds(tx.now()) + visibility_timeout, id=id, receipt=uuid):
+        raise not_held_error(id, "extend", exists=tx.row(statements.EXISTS, id=id) is not None)
 
 
 def dead_letter(tx: Transaction, receipt: Receipt, reason: str) -> None:
@@ -125,14 +149,14 @@ def delete_dead_letters(tx: Transaction, ids: Sequence[int] | None) -> int:
     return sum(tx.change(statements.DELETE_DEAD_LETTERS, first=first, last=last) for first, last in ranges(ids))
 
 
-def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage]) -> None:
+def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0) -> None:
     """Return messages to the queue as if they had not been received."""
     for message in messages:
         uuid = message.receipt_handle.partition(":")[2]
-        now = milliseconds(tx.now())
-        if tx.change(statements.UNDO_RECEIVE, now=now, id=message.id, receipt=uuid, attempt=message.attempt):
-            expired = message.previous_lease_expired
-            tx.change(statements.FORGET_GIVEN_BACK if expired else statements.MARK_GIVEN_BACK, id=message.id)
+        binds = {"id": message.id, "receipt": uuid, "attempt": message.attempt}
+        if tx.change(statements.UNDO_RECEIVE, visible_at=milliseconds(tx.now()) + delay, **binds):
+            expired = message.previous_lease_expired and not delay
+            tx.change(statements.MARK_STILL_EXPIRED if expired else statements.MARK_GIVEN_BACK, id=message.id)
 
 
 def release(tx: Transaction, id: int) -> bool:

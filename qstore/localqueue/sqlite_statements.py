@@ -73,22 +73,33 @@ FORGET_DELETED = Statement("""
 """)
 
 # Payloads are read as bytes. So a payload that is not UTF-8 raises an error only when it is decoded. The last value is
-# whether the previous worker gave the message back.
+# whether the previous worker gave the message back: 1 if so, 0 after MARK_STILL_EXPIRED, and otherwise NULL.
 RECEIVE = Statement("""
     UPDATE {messages}
     SET visible_at = :visible_at, attempt = attempt + 1,
     receipt_handle = :receipt WHERE id = :id
     RETURNING CAST(payload_type AS BLOB), CAST(payload_data AS BLOB), attempt,
-      EXISTS (SELECT 1 FROM {given_back} AS g WHERE g.id = :id AND g.attempt = {messages}.attempt - 1)
+      (SELECT g.attempt >= 0 FROM {given_back} AS g WHERE g.id = :id AND abs(g.attempt) = {messages}.attempt - 1)
 """)
 
 ACK = Statement("DELETE FROM {messages} WHERE id = :id AND receipt_handle = :receipt")
 
 HIDE = Statement("UPDATE {messages} SET visible_at = :visible_at WHERE id = :id AND receipt_handle = :receipt")
 
+_IS_HELD = "NOT EXISTS (SELECT 1 FROM {given_back} AS g WHERE g.id = :id AND abs(g.attempt) = {messages}.attempt)"
+
+ACK_HELD = Statement(f"{ACK.text} AND {_IS_HELD}")
+
+HIDE_HELD = Statement(f"{HIDE.text} AND {_IS_HELD}")
+
 # Takes the number of deliveries from the message, because a receipt does not contain it.
 MARK_GIVEN_BACK = Statement(
     "INSERT OR REPLACE INTO {given_back} (id, attempt) SELECT id, attempt FROM {messages} WHERE id = :id"
+)
+
+# A negative number: no worker holds the message, but the visibility timeout of the last delivery that counts expired.
+MARK_STILL_EXPIRED = Statement(
+    "INSERT OR REPLACE INTO {given_back} (id, attempt) SELECT id, -attempt FROM {messages} WHERE id = :id"
 )
 
 FORGET_GIVEN_BACK = Statement("DELETE FROM {given_back} WHERE id = :id")
@@ -97,7 +108,8 @@ FORGET_GIVEN_BACK = Statement("DELETE FROM {given_back} WHERE id = :id")
 # removes up to two of these.
 FORGET_OUTDATED = Statement("""
     DELETE FROM {given_back} WHERE id IN (SELECT id FROM {given_back} ORDER BY id LIMIT 2)
-      AND NOT EXISTS (SELECT 1 FROM {messages} AS m WHERE m.id = {given_back}.id AND m.attempt = {given_back}.attempt)
+      AND NOT EXISTS (
+        SELECT 1 FROM {messages} AS m WHERE m.id = {given_back}.id AND m.attempt = abs({given_back}.attempt))
 """)
 
 RELEASE = Statement("UPDATE {messages} SET visible_at = :now WHERE id = :id AND visible_at > :now")
@@ -124,7 +136,7 @@ REDRIVE = Statement("""
 DELETE_DEAD_LETTERS = Statement("DELETE FROM {dead_letters} WHERE id BETWEEN :first AND :last")
 
 UNDO_RECEIVE = Statement("""
-    UPDATE {messages} SET visible_at = :now, attempt = attempt - 1,
+    UPDATE {messages} SET visible_at = :visible_at, attempt = attempt - 1,
       receipt_handle = CASE WHEN attempt > 1 THEN receipt_handle END
     WHERE id = :id AND receipt_handle = :receipt AND attempt = :attempt
 """)

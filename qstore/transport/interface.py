@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Protocol
 
 from pydantic import TypeAdapter
@@ -44,14 +45,17 @@ class TransportOperations(Protocol):
     ) -> list[Lease[EventT]]:
         """Lease the first message of several groups, as that many claims would."""
 
-    def undo_claim(self, tx: Transaction, lease: Lease[EventT]) -> None:
+    def undo_claim(self, tx: Transaction, lease: Lease[EventT], delay: float = 0) -> None:
         """Undo a claim whose lease has not reached its caller. The delivery does not count as an attempt."""
 
     def ack(self, tx: Transaction, lease: Lease[EventT]) -> None:
         """Remove a message, and its group if it was the last one."""
 
-    def ack_many(self, tx: Transaction, leases: Sequence[Lease[EventT]]) -> None:
-        """Remove all messages, or none if a lease is stale."""
+    def ack_strictly(self, tx: Transaction, lease: Lease[EventT]) -> None:
+        """As `ack`, but StaleLease also if the message is gone."""
+
+    def ack_many(self, tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = False) -> None:
+        """Remove all messages, or none if a lease is stale. `strict`: also none if a message is gone."""
 
     def nack(self, tx: Transaction, lease: Lease[EventT], delay: float) -> None:
         """Free a message, or park it until the delay has passed."""
@@ -77,7 +81,8 @@ class TransportOperations(Protocol):
 
 def gone_error(lease: Lease[EventT], operation: str) -> StaleLease:
     """The error for a lease on a message that no longer exists."""
-    return StaleLease(f"cannot {operation} the lease of message {lease.seq}: the message is gone", seq=lease.seq)
+    subject = "the lease of message" if operation == "extend" else "message"
+    return StaleLease(f"cannot {operation} {subject} {lease.seq}: the message is gone", seq=lease.seq, is_gone=True)
 
 
 def overtaken_error(lease: Lease[EventT], operation: str) -> StaleLease:
@@ -92,8 +97,17 @@ def overtaken_error(lease: Lease[EventT], operation: str) -> StaleLease:
     )
 
 
-def stale_error(lease: Lease[EventT], operation: str, locked_by: str | None, until: float | None) -> StaleLease:
-    """The error for a message that does not carry this lease."""
+def stale_error(
+    lease: Lease[EventT], operation: str, locked_by: str | None, until: float | None, ended: int | None = None
+) -> StaleLease:
+    """The error for a message that does not carry this lease.
+
+    `ended`: if the same worker id has the message, how many of its deliveries have ended. This number tells a lease
+    that was extended from one of another delivery.
+    """
+    current = None
+    if until is not None and ended == lease.attempt - 1:
+        current = replace(lease, lock_expiry=until)
     if locked_by is None:
         found = "it is free again"
     elif locked_by == PARKED:
@@ -104,4 +118,5 @@ def stale_error(lease: Lease[EventT], operation: str, locked_by: str | None, unt
         f"cannot {operation} message {lease.seq}: expected it leased to {short_repr(lease.worker_id)} until"
         f" {lease.lock_expiry}, but {found}",
         seq=lease.seq,
+        lease=current,
     )

@@ -24,7 +24,7 @@ from qstore.transport import postgresql_dead_letters as dead_letters
 from qstore.transport import postgresql_statements as statements
 from qstore.transport.interface import PARKED, gone_error
 from qstore.transport.postgresql_leases import HOLDERS, as_float, check_message_is_gone, find_leased
-from qstore.transport.postgresql_tidy import tidy, tidy_sometimes
+from qstore.transport.postgresql_tidy import tidy, tidy_after_ack, tidy_after_claim, tidy_sometimes
 from qstore.transport.records import EventT, Lease
 
 MAX_REPEATS = 20
@@ -70,6 +70,7 @@ def claim_many(
         rows = tx.rows(statement, **binds)
         *_, is_outdated, is_due = rows[0]
         if rows[0][0] is not None:
+            tidy_after_claim(tx, len(rows))
             return [_lease(row, worker_id, adapter) for row in rows]
         if is_due and not has_made_available:
             # In a caller's transaction, these groups stay locked until the caller commits.
@@ -85,10 +86,12 @@ def claim_many(
     return []
 
 
-def undo_claim(tx: Transaction, lease: Lease[EventT]) -> None:
+def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0) -> None:
     """Undo a claim whose lease has not reached its caller. The delivery does not count as an attempt."""
     with suppress(StaleLease):
-        if lease.previous_lease_expired:  # an expired lease, as before the claim
+        if delay > 0:
+            _update_lease(tx, lease, "return", PARKED, delay)
+        elif lease.previous_lease_expired:  # an expired lease, as before the claim
             _update_lease(tx, lease, "return", lease.worker_id, -1, attempts=lease.attempt - 2)
         else:
             _update_lease(tx, lease, "return", None, None)
@@ -111,11 +114,19 @@ def ack(tx: Transaction, lease: Lease[EventT]) -> None:
     """Remove a message. Its group keeps its turn, also if this was the last message."""
     if tx.row(statements.ACK, **_lease_binds(lease)) is None:
         check_message_is_gone(tx, lease, "ack")
-    tidy_sometimes(tx, 0.005)
+    tidy_after_ack(tx, 1)
 
 
-def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]]) -> None:
-    """Remove all messages, or none if a lease is stale."""
+def ack_strictly(tx: Transaction, lease: Lease[EventT]) -> None:
+    """As `ack`, but StaleLease also if the message is gone."""
+    if tx.row(statements.ACK_EXISTING, **_lease_binds(lease)) is None:
+        check_message_is_gone(tx, lease, "ack")
+        raise gone_error(lease, "ack")
+    tidy_after_ack(tx, 1)
+
+
+def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = False) -> None:
+    """Remove all messages, or none if a lease is stale. `strict`: also none if a message is gone."""
     left = {(lease.seq, lease.group_id, lease.worker_id, lease.lock_expiry): lease for lease in leases}
     deadline = time.monotonic() + LOCK_TIMEOUT
     while left:
@@ -123,12 +134,16 @@ def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]]) -> None:
         binds = {"seqs": seqs, "group_ids": group_ids, "worker_ids": worker_ids, "lock_expiries": lock_expiries}
         were_claimed_together = len(set(zip(worker_ids, lock_expiries, strict=True))) == 1
         statement = statements.ACK_SAME_LEASE if were_claimed_together else statements.ACK_MANY
+        if strict:
+            statement = statements.ACK_MANY_EXISTING
         rows = tx.rows(statement, **binds, worker_id=worker_ids[0], lock_expiry=lock_expiries[0])
         found = {seq for (seq,) in rows}
         if len(found) == len(left):
             break
         # Groups are locked by another transaction, messages are gone, or there are two leases for one message.
         found = find_leased(tx, left.values(), "ack")
+        if strict and (gone := [lease for lease in left.values() if lease.seq not in found]):
+            raise gone_error(gone[0], "ack")
         if found and time.monotonic() > deadline:
             raise StoreBusy(
                 "cannot ack the messages: another transaction has locked one of their groups. Nothing was changed:"
@@ -136,7 +151,7 @@ def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]]) -> None:
             )
         left = {key: lease for key, lease in left.items() if lease.seq in found}
         tx.rows(PAUSE)
-    tidy_sometimes(tx, 0.005 * len(leases))
+    tidy_after_ack(tx, len(leases))
 
 
 def nack(tx: Transaction, lease: Lease[EventT], delay: float) -> None:

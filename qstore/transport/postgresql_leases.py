@@ -29,6 +29,10 @@ HOLDERS = Statement(
     "SELECT seq, locked_by, float8send(lock_expiry) FROM {messages} WHERE seq = ANY (CAST(:seqs AS bigint[]))"
 )
 
+ATTEMPTS = Statement(
+    "SELECT attempts FROM {groups} WHERE group_id = CAST(:group_id AS text) AND tried_seq = CAST(:seq AS bigint)"
+)
+
 # For transactions with snapshot isolation: PostgreSQL reports a conflict if the group has changed since the snapshot.
 FIND_GROUP = Statement("SELECT head FROM {groups} WHERE group_id = CAST(:group_id AS text) FOR NO KEY UPDATE")
 
@@ -48,7 +52,10 @@ def find_leased(tx: Transaction, leases: Iterable[Lease[EventT]], operation: str
     holders = {seq: (locked_by, None if until is None else as_float(until)) for seq, locked_by, until in rows}
     for lease in leases:
         if lease.seq in holders and holders[lease.seq] != (lease.worker_id, lease.lock_expiry):
-            raise stale_error(lease, operation, *holders[lease.seq])
+            (locked_by, until), ended = holders[lease.seq], None
+            if locked_by == lease.worker_id:
+                [ended] = tx.row(ATTEMPTS, seq=lease.seq, group_id=lease.group_id) or [0]
+            raise stale_error(lease, operation, locked_by, until, ended)
     return set(holders)
 
 

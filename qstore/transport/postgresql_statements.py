@@ -225,14 +225,24 @@ COUNT_AVAILABLE = _count_available("true")
 # The condition `> 0` lets PostgreSQL use the index on priorities, which does not contain the lowest one.
 COUNT_PRIORITIES = _count_available("g.priority > 0 AND g.priority >= CAST(:min_priority AS integer)")
 
-ACK = Statement(f"""
+# A group keeps its lease if another program deletes the message.
+_HAS_MESSAGE = "(SELECT seq FROM {messages} WHERE seq = head) IS NOT NULL"
+
+
+def _ack(has_lease: str) -> Statement:
+    return Statement(f"""
     WITH g AS (
       UPDATE {{groups}} AS g SET holder = NULL, until = NULL
-       WHERE {HAS_LEASE}
+       WHERE {has_lease}
       RETURNING g.head),
     m AS (DELETE FROM {{messages}} WHERE seq = (SELECT head FROM g))
     SELECT head FROM g
 """)
+
+
+ACK = _ack(HAS_LEASE)
+
+ACK_EXISTING = _ack(f"{HAS_LEASE} AND {_HAS_MESSAGE}")
 
 
 def _ack_many(have_leases: str) -> Statement:
@@ -257,6 +267,8 @@ def _ack_many(have_leases: str) -> Statement:
 
 
 ACK_MANY = _ack_many(HAVE_LEASES)
+
+ACK_MANY_EXISTING = _ack_many(f"{HAVE_LEASES} AND {_HAS_MESSAGE}")
 
 # The same for messages that were claimed together.
 ACK_SAME_LEASE = _ack_many(HAVE_SAME_LEASE)

@@ -4,8 +4,9 @@ An ack does not look whether its group has more messages. So a group keeps its r
 finds that the turn makes no difference: because no group is waiting that was claimed before, or because ten minutes
 have passed. `tidy` also finds messages that another program has inserted, and groups that another program has deleted.
 
-It runs after some acks, and after some claims that found nothing, but not in a caller's transaction. Workers choose
-these calls at random: if they counted their calls instead, many workers would do it at the same time.
+It runs after some claims, but never in a caller's transaction. If all claims of a repository are in such transactions,
+it runs after some acks. Workers choose these calls at random: if they counted their calls instead, many workers would
+do it at the same time.
 """
 
 from __future__ import annotations
@@ -18,6 +19,9 @@ from qstore.transport.postgresql_statements import IS_FREE, LOCK_KEY
 
 MAX_GROUPS = 500
 """About how many groups one call of `tidy` handles."""
+
+TIDY_CHANCE = 0.005
+"""How often `tidy` runs for each message."""
 
 VACUUM_CHANCE = 0.02
 """How often a VACUUM follows: about once in 10,000 messages."""
@@ -106,6 +110,19 @@ IS_OWNER = Statement("SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE 
 
 REPAIRS = ADD_MISSING, ADD_MISSING_IDS, MARK_MESSAGES
 """Statements for groups that are missing because another program has changed the tables."""
+
+
+def tidy_after_claim(tx: Transaction, messages: int) -> None:
+    """Run `tidy` sometimes, in proportion to the messages. Their acks may all be in transactions of the caller."""
+    if tx.is_own:
+        tx.context.tidies_after_claims = True
+        tidy_sometimes(tx, TIDY_CHANCE * messages)
+
+
+def tidy_after_ack(tx: Transaction, messages: int) -> None:
+    """The same after an ack, unless the claims do it."""
+    if not tx.context.tidies_after_claims:
+        tidy_sometimes(tx, TIDY_CHANCE * messages)
 
 
 def tidy_sometimes(tx: Transaction, chance: float) -> None:

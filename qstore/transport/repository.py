@@ -146,19 +146,22 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
             undo=self._undo_claims,
         )
 
-    def ack(self, lease: Lease[EventT]) -> None:
+    def ack(self, lease: Lease[EventT], *, strict: bool = False) -> None:
         """Remove a message that was handled. If the message no longer exists, nothing happens.
 
         You can ack after the lease has expired, as long as no other worker has claimed the message. Then you get
-        StaleLease.
+        StaleLease. You also get it if the message was returned to the queue.
+
+        `strict`: StaleLease also if the message no longer exists.
         """
+        if strict:
+            return self._database.write_at_once(self._operations.ack_strictly, _check_lease(lease))
         return self._database.write(self._operations.ack, _check_lease(lease))
 
-    def ack_many(self, leases: Iterable[Lease[EventT]]) -> None:
-        """Ack messages in one transaction. If you get StaleLease, none of them was removed."""
-        return self._database.write(
-            self._operations.ack_many, [_check_lease(lease) for lease in check_list("leases", leases, "leases")]
-        )
+    def ack_many(self, leases: Iterable[Lease[EventT]], *, strict: bool = False) -> None:
+        """Ack messages in one transaction. If you get StaleLease, none of them was removed. `strict` as in `ack`."""
+        checked = [_check_lease(lease) for lease in check_list("leases", leases, "leases")]
+        return self._database.write(self._operations.ack_many, checked, strict)
 
     def nack(self, lease: Lease[EventT], delay: Seconds = 0) -> None:
         """Return a message to the queue. It can be claimed again at once, or after `delay` seconds.
@@ -167,12 +170,13 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         """
         return self._database.write(self._operations.nack, _check_lease(lease), seconds("delay", delay))
 
-    def give_back(self, lease: Lease[EventT]) -> None:
+    def give_back(self, lease: Lease[EventT], delay: Seconds = 0) -> None:
         """Undo a claim, if you have not begun to handle the message. The delivery does not count as an attempt.
 
-        If another worker has claimed the message, nothing happens.
+        `delay`: seconds for which the group waits. The next delivery then has `previous_lease_expired=False`. If
+        another worker has claimed the message, nothing happens.
         """
-        return self._database.write(self._operations.undo_claim, _check_lease(lease))
+        return self._database.write(self._operations.undo_claim, _check_lease(lease), seconds("delay", delay))
 
     def extend(self, lease: Lease[EventT], visibility: Seconds = 30) -> Lease[EventT]:
         """Keep a message for `visibility` seconds from now. Returns the new lease, which replaces the old one.

@@ -82,9 +82,11 @@ def claim_many(
     return leases
 
 
-def undo_claim(tx: Transaction, lease: Lease[EventT]) -> None:
+def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0) -> None:
     """Undo a claim whose lease has not reached its caller. The delivery does not count as an attempt."""
-    if not lease.previous_lease_expired:
+    if delay > 0:
+        _update_lease(tx, lease, PARKED, tx.now() + delay)
+    elif not lease.previous_lease_expired:
         _update_lease(tx, lease, None, None)
     elif _update_lease(tx, lease, lease.worker_id, tx.now() - 1):  # an expired lease, as before the claim
         _set_attempts(tx, lease, lease.attempt - 2)
@@ -105,8 +107,15 @@ def ack(tx: Transaction, lease: Lease[EventT]) -> None:
         _raise_if_stale(tx, lease, "ack")
 
 
-def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]]) -> None:
-    """Remove all messages, or none if a lease is stale."""
+def ack_strictly(tx: Transaction, lease: Lease[EventT]) -> None:
+    """As `ack`, but StaleLease also if the message is gone."""
+    if not _remove(tx, lease):
+        _raise_if_stale(tx, lease, "ack")
+        raise gone_error(lease, "ack")
+
+
+def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = False) -> None:
+    """Remove all messages, or none if a lease is stale. `strict`: also none if a message is gone."""
     removed = dict[int, Lease[EventT]]()
     for lease in dict.fromkeys(leases):
         if valid := removed.get(lease.seq):
@@ -115,6 +124,8 @@ def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]]) -> None:
             removed[lease.seq] = lease
         else:
             _raise_if_stale(tx, lease, "ack")
+            if strict:
+                raise gone_error(lease, "ack")
 
 
 def nack(tx: Transaction, lease: Lease[EventT], delay: float) -> None:
@@ -230,4 +241,8 @@ def _raise_if_stale(tx: Transaction, lease: Lease[EventT], operation: str) -> No
     row = tx.row(statements.HOLDER, seq=lease.seq)
     if row is not None:
         holder, until = row
-        raise stale_error(lease, operation, holder and holder.decode(errors="replace"), until)
+        locked_by, ended = holder and holder.decode(errors="replace"), None
+        if locked_by == lease.worker_id:
+            group_id = lease.group_id.encode(errors="surrogateescape")
+            [ended] = tx.row(statements.ATTEMPTS, seq=lease.seq, group_id=group_id) or [0]
+        raise stale_error(lease, operation, locked_by, until, ended)

@@ -98,6 +98,10 @@ SET_ATTEMPTS = Statement("""
     UPDATE {group_schedule} SET tried_seq = :seq, attempts = :attempts WHERE group_id = CAST(:group_id AS TEXT)
 """)
 
+ATTEMPTS = Statement(
+    "SELECT attempts FROM {group_schedule} WHERE group_id = CAST(:group_id AS TEXT) AND tried_seq = :seq"
+)
+
 # The following statements change a message only if it still has the lease of the caller.
 ACK = Statement("DELETE FROM {messages} WHERE seq = :seq AND locked_by = :worker_id AND lock_expiry = :lock_expiry")
 

@@ -198,7 +198,7 @@ def test_redrive_of_many_messages_keeps_their_groups_while_another_worker_delete
 
 
 @pytest.mark.parametrize("is_owner", [True, False])
-def test_acks_sometimes_vacuum_the_groups(url: URL, monkeypatch: pytest.MonkeyPatch, is_owner: bool) -> None:
+def test_workers_sometimes_vacuum_the_groups(url: URL, monkeypatch: pytest.MonkeyPatch, is_owner: bool) -> None:
     """Otherwise each claim would read the index entries of all groups that were claimed since the last autovacuum."""
     monkeypatch.setattr("qstore.transport.postgresql_tidy.random.random", lambda: 0.0)
     with postgres.connect(url) as connection:

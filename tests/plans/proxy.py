@@ -25,10 +25,15 @@ class Proxy:
         self.url = url
         self.trips = 0
         self._server = server
+        self._silent: set[socket.socket] = set()
         self._sockets: list[socket.socket] = []
         self._threads: list[Thread] = []
         self._listening = listening
         self._start(self._accept)
+
+    def silence(self) -> None:
+        """Drop all that the clients send on the connections that exist now."""
+        self._silent.update(self._sockets)
 
     def close(self) -> None:
         for each in (self._listening, *self._sockets):
@@ -63,7 +68,8 @@ class Proxy:
     def _to_server(self, client: socket.socket, server: socket.socket) -> None:
         with suppress(OSError):
             while said := client.recv(65536):
-                server.sendall(said)
+                if client not in self._silent:
+                    server.sendall(said)
             server.shutdown(socket.SHUT_WR)
 
     def _to_client(self, server: socket.socket, client: socket.socket) -> None:

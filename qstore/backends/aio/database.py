@@ -50,12 +50,19 @@ def open_database(bind: AsyncBind | Database, naming: Naming | None, store: str,
 def async_database_for(bind: AsyncBind, context: StoreContext) -> Any:
     """The database that runs a store's operations for an async repository."""
     if not is_scoped_session(bind) and isinstance(sync := sync_bind(bind, context.write_to_store), Engine):
-        if opened_path(sync) is not None:
-            return async_file_database(sync, context)
-        return GreenletDatabase(engine_database(sync, context))
+        return async_engine_database(sync, context)
     if context.clock is not None:
         database_for(sync_bind(bind), context)  # refuses the clock if the server has its own
     return CallerSessionDatabase(lambda: cast(Any, sync_bind(bind)), context)
+
+
+def async_engine_database(
+    engine: Engine, context: StoreContext
+) -> AsyncSQLiteDatabase | GreenletDatabase | ThreadDatabase:
+    """The same for the sync engine inside an async one."""
+    if opened_path(engine) is not None:
+        return async_file_database(engine, context)
+    return GreenletDatabase(engine_database(engine, context))
 
 
 def async_file_database(
@@ -107,6 +114,10 @@ class AsyncDatabase(Database):
     @override
     def end_waiting(self) -> None:
         self._database.end_waiting()
+
+    @override
+    def end_silent_calls(self, seconds: float) -> int:
+        return self._database.end_silent_calls(seconds)
 
 
 class AsyncSQLiteDatabase(AsyncDatabase):
@@ -205,6 +216,10 @@ class GreenletDatabase(AsyncDatabase):
         )
         return cast(R, running)
 
+    @override
+    def delete_row(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        return cast(R, _run(self._database, self._database.delete_row, operation, args))
+
 
 class CallerSessionDatabase(Database):
     """A store in the caller's async transaction. Several asyncio tasks may use it: their calls wait for each other."""
@@ -237,6 +252,14 @@ class CallerSessionDatabase(Database):
     def write(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: Any = None) -> R:
         run = partial(self._run, "write")
         return cast(R, run(operation, args) if undo is None else undo_if_cancelled(run, operation, args, undo))
+
+    @override
+    def write_at_once(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        return cast(R, self._run("write_at_once", operation, args))
+
+    @override
+    def delete_row(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        return cast(R, self._run("delete_row", operation, args))
 
     @override
     def take(self, wait: Wait, operation: Callable[..., R], *args: object, undo: object) -> Never:

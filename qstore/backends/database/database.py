@@ -20,6 +20,7 @@ from qstore.backends.database.errors import (
     is_commit_outcome_unknown,
     is_read_only,
     opened_path,
+    search_path_advice,
     sqlstate,
     translate,
 )
@@ -74,6 +75,17 @@ class Database(ABC):
         can return a claimed message to the queue.
         """
 
+    def write_at_once(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        """As `write`, for an operation whose first statement writes. That statement can take SQLite's write lock."""
+        return self.write(operation, *args)
+
+    def delete_row(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        """As `write_at_once`, for an operation whose only change is one DELETE that makes no message available.
+
+        It needs no savepoint, and notifies no listener.
+        """
+        return self.write(operation, *args)
+
     @abstractmethod
     def take(
         self,
@@ -87,6 +99,10 @@ class Database(ABC):
     def end_waiting(self) -> None:
         """Let the calls that wait for messages return without one. The repository was closed."""
         self._is_closed = True
+
+    def end_silent_calls(self, seconds: float) -> int:  # noqa: ARG002  only a server can be silent
+        """Break the connections on which a statement has had no answer for some seconds. Returns their number."""
+        return 0
 
 
 class ClosedDatabase(Database):
@@ -220,7 +236,8 @@ def missing_revision_error(error: Exception, context: StoreContext, engine: Engi
     for revision in REVISIONS[names.store]:
         if any(re.search(rf"\b{names.naming.name(names.store, table.name)}\b", message) for table in revision.tables):
             return FormatError(
-                f"this call needs the revision {revision.id}. If your application's revisions have created the store,"
+                f"this call needs the revision {revision.id}.{search_path_advice(error, names.naming.schema)} If your"
+                " application's revisions have created the store,"
                 " run `alembic revision --autogenerate` and `alembic upgrade head`. Otherwise, run"
                 " `qstore migrate upgrade PLACE`, or call qstore.migrate.upgrade()",
                 found=message,

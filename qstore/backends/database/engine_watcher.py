@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, ClassVar
+from copy import copy
+from typing import Any, ClassVar, Self, cast
 from weakref import WeakKeyDictionary, ref
 
 from sqlalchemy import Connection, Engine, create_engine
@@ -30,9 +31,9 @@ class EngineWatcher(Watcher):
         self._engine = ref(engine)  # otherwise, the engine and its connections would never be collected
 
     @classmethod
-    def of(cls, engine: Engine) -> EngineWatcher:
+    def of(cls, engine: Engine) -> Self:
         """Return the watcher of an engine. All its stores share it."""
-        return cls._of_engines.get(engine) or cls._of_engines.setdefault(engine, cls(engine))
+        return cast("Self", cls._of_engines.get(engine) or cls._of_engines.setdefault(engine, cls(engine)))
 
     @override
     @contextmanager
@@ -72,6 +73,16 @@ class EngineWatcher(Watcher):
         return runner.run(greenlet_spawn(watch, calls)) if self._is_async else watch(calls)
 
     _connection: Connection
+
+
+def with_new_pool(engine: Engine) -> Engine:
+    """Return an engine with the same settings and a pool of its own. It connects when it is first used."""
+    pool = engine.pool.recreate()
+    if type(engine) is not Engine:  # one from `execution_options` changes the pool of the engine that it was made from
+        return Engine(pool, engine.dialect, engine.url, execution_options=engine.get_execution_options())
+    similar = copy(engine)  # keeps the event listeners of the engine
+    similar.pool = pool
+    return similar
 
 
 def _similar_engine(engine: Engine | None) -> Engine:

@@ -75,6 +75,13 @@ def sqlstate(error: BaseException) -> str | None:
     return found
 
 
+def search_path_advice(error: BaseException, schema: str | None) -> str:
+    """Return a sentence for the message if PostgreSQL has not found a table whose name has no schema."""
+    if schema is not None or sqlstate(error) != "42P01":
+        return ""
+    return " If your session changes search_path, pass the schema of the store as schema= to mount() or Naming()."
+
+
 def is_conflict_error(error: BaseException) -> bool:
     """Whether PostgreSQL reported a deadlock or a serialization failure. The transaction can then be repeated."""
     return sqlstate(error) in CONFLICTS

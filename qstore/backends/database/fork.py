@@ -57,7 +57,10 @@ def socket_fd(connection: Any) -> int:
         return -1 if connection.closed else int(connection.fileno())
     if connection.is_closed() or not hasattr(connection, "_transport"):  # asyncpg has no public attribute
         return -1
-    return int(connection._transport.get_extra_info("socket").fileno())
+    try:
+        return int(connection._transport.get_extra_info("socket").fileno())
+    except AttributeError:  # TLS drops the socket one turn of the event loop before the connection is closed
+        return -1
 
 
 class _ForkHooks:

@@ -32,7 +32,7 @@ class StoreContext:
     Mounted stores keep it, so that it is cheap to create a repository for each call.
     """
 
-    __slots__ = ("checked_dialect", "clock", "names", "naming", "now", "sql", "write_to_store")
+    __slots__ = ("checked_dialect", "clock", "names", "naming", "now", "sql", "tidies_after_claims", "write_to_store")
 
     def __init__(self, naming: Naming, store: str, clock: Clock | None) -> None:
         if not isinstance(naming, Naming):
@@ -49,6 +49,8 @@ class StoreContext:
         self.checked_dialect: Dialect | None = None
         """The dialect of the last engine that passed the check for required features."""
         self.sql = sql_texts(self.names)
+        self.tidies_after_claims = False
+        """Whether the transport on PostgreSQL has claimed messages in a transaction of its own."""
 
     def on(self, bind: Engine | Connection) -> StoreContext:
         """Return the context of the store on an engine or connection, whose `schema_translate_map` can move it."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar, TypeVarTuple
 
-from sqlalchemy import Engine
+from sqlalchemy import Engine, PoolProxiedConnection
 from sqlalchemy.exc import DBAPIError
 from typing_extensions import override
 
@@ -18,6 +19,7 @@ from qstore.backends.database.watcher import Watcher
 from qstore.backends.postgresql.engine import autocommit, connected, sleep
 from qstore.backends.postgresql.listener import Listener
 from qstore.backends.postgresql.notifier import notify_listeners
+from qstore.backends.postgresql.silence import shut_down
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 from qstore.backends.sql import server_sql_texts
 from qstore.errors import QstoreError
@@ -42,6 +44,20 @@ class PostgreSQLDatabase(EngineDatabase):
     def __init__(self, engine: Engine, context: StoreContext) -> None:
         super().__init__(engine, context)
         self._sql = server_sql_texts(context.names, engine.dialect)
+        self._running: dict[PostgreSQLTransaction, PoolProxiedConnection] = {}
+        """The transactions that are running, each with its connection."""
+
+    @override
+    def end_silent_calls(self, seconds: float) -> int:
+        # When a statement fails in this way, SQLAlchemy replaces all older connections of the pool.
+        ended, limit = 0, time.monotonic() - seconds
+        for transaction, pooled in self._running.copy().items():
+            if transaction.sent_at <= limit and not transaction.was_silent:
+                transaction.was_silent = True
+                shut_down(pooled.driver_connection)
+                ended += 1
+        Listener.of(self._engine).reconnect(if_sent_before=None if ended else limit)
+        return ended
 
     @property
     @override
@@ -50,14 +66,20 @@ class PostgreSQLDatabase(EngineDatabase):
 
     @contextmanager
     def _transaction(self) -> Iterator[PostgreSQLTransaction]:
-        with connected(self._engine) as connection, autocommit(connection):
+        with connected(self._engine) as connection:
+            transaction = PostgreSQLTransaction(connection, self.context, self._sql, is_own=True)
             try:
-                yield PostgreSQLTransaction(connection, self.context, self._sql, is_own=True)
-            except (QstoreError, *ERRORS):
-                raise
-            except BaseException:  # a signal handler has interrupted a statement, which may still be running
-                connection.invalidate()
-                raise
+                self._running[transaction] = connection.connection
+                with autocommit(connection):
+                    try:
+                        yield transaction
+                    except (QstoreError, *ERRORS):
+                        raise
+                    except BaseException:  # a signal handler has interrupted a statement, which may still be running
+                        connection.invalidate()
+                        raise
+            finally:
+                self._running.pop(transaction, None)
 
     @override
     def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
@@ -72,6 +94,10 @@ class PostgreSQLDatabase(EngineDatabase):
     ) -> R:
         # Operations with `undo` take messages. All others can make some available.
         return self._run(operation, args, _is_write_repeatable, undo, notifies=undo is None)
+
+    @override
+    def delete_row(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        return self._run(operation, args, _is_write_repeatable, None, notifies=False)
 
     def _run(
         self,
@@ -103,8 +129,12 @@ class PostgreSQLDatabase(EngineDatabase):
             sleep(self._engine.dialect, random.uniform(0, delay))  # noqa: S311  avoids a second conflict
         if transaction.cleanup is not None:
             cleanup, values = transaction.cleanup
-            with suppress(QstoreError, *ERRORS):
-                self.write(cleanup, *values)
+            try:
+                with suppress(QstoreError, *ERRORS):
+                    self.write(cleanup, *values)
+            except BaseException:
+                self.undo_interrupted(undo, result)
+                raise
         return result
 
 

@@ -13,8 +13,10 @@ from sqlalchemy.util import await_only
 from typing_extensions import override
 
 from qstore.backends.database.engine_watcher import EngineWatcher
-from qstore.backends.database.watcher import WaitingCalls
+from qstore.backends.database.transaction import StoreContext
+from qstore.backends.database.watcher import Available, CountAvailable, WaitingCalls
 from qstore.backends.postgresql.notifier import CHANNEL, CHECK_INTERVAL, HOLD_LOCK, NOTIFY_INTERVAL
+from qstore.backends.postgresql.silence import shut_down
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 
 POLL_INTERVAL = 0.05
@@ -32,6 +34,9 @@ class Listener(EngineWatcher):
     transaction = PostgreSQLTransaction
     _loop: asyncio.AbstractEventLoop | None = None
     """The event loop of the thread."""
+    _driver: Any = None
+    _sent_at: float | None = None
+    """When the statement that is running was sent."""
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
@@ -58,13 +63,27 @@ class Listener(EngineWatcher):
         with super().connect():
             # Publishers notice within a second that this process listens. Until then, look often.
             self._notified_at = time.monotonic() + CHECK_INTERVAL
-            self._driver: Any = self._connection.connection.driver_connection
+            self._driver = self._connection.connection.driver_connection
             # With psycopg, applications that connect through PgBouncer turn prepared statements off.
             if getattr(self._driver, "prepare_threshold", 0) is None:
                 self._only_polls = True
             if not self._only_polls:
                 self._listen()
             yield
+
+    @override
+    def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
+        self._sent_at = time.monotonic()
+        try:
+            return super().read(context, operation, *args)
+        finally:
+            self._sent_at = None
+
+    def reconnect(self, if_sent_before: float | None) -> None:
+        """Break the connection, so that the thread opens another. With a time: only if an older statement runs."""
+        sent_at = self._sent_at
+        if if_sent_before is None or (sent_at is not None and sent_at <= if_sent_before):
+            shut_down(self._driver)
 
     def _listen(self) -> None:
         def notified(*_: object) -> None:

@@ -10,6 +10,7 @@ import os
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from time import monotonic
 from typing import Any, NamedTuple
 
 from sqlalchemy import Engine, Pool, PoolProxiedConnection
@@ -35,6 +36,7 @@ class DriverTransaction(PostgreSQLTransaction):
 
     @override
     def execute(self, sql: str, binds: Any = ()) -> Any:
+        self.sent_at = monotonic()
         return self._connection.execute(sql, binds)  # type: ignore[call-overload]  # not SQLAlchemy's connection
 
 
@@ -86,10 +88,15 @@ class OpenedPostgreSQLDatabase(PostgreSQLDatabase):
     def _transaction(self) -> Iterator[PostgreSQLTransaction]:
         used = self._take()
         connection = used.statements.connection
+        transaction = DriverTransaction(used.statements, self.context, self._sql, is_own=True)
         try:
             try:
-                yield DriverTransaction(used.statements, self.context, self._sql, is_own=True)
+                self._running[transaction] = used.pooled
+                yield transaction
             finally:
+                self._running.pop(transaction, None)
+                if transaction.was_silent:  # the other connections are probably silent too
+                    self._engine.dispose()
                 used.statements.raise_interruption()
         except BaseException as error:
             if connection.pgconn.transaction_status != self._idle_status:  # the error has interrupted a statement

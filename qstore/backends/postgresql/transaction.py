@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from time import monotonic
 from typing import Any
 
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 from typing_extensions import override
 
-from qstore.backends.database.errors import in_one_line, sqlstate
+from qstore.backends.database.errors import in_one_line, search_path_advice, sqlstate
 from qstore.backends.database.transaction import ConnectionTransaction, StoreContext
 from qstore.backends.sql import ServerSQLTexts, Statement, server_sql_texts
 from qstore.errors import FormatError, QstoreError, StoreBusy
@@ -20,7 +21,7 @@ from qstore.formats import FORMATS
 class PostgreSQLTransaction(ConnectionTransaction):
     """A transaction on PostgreSQL. With `is_own`, the connection commits each statement."""
 
-    __slots__ = ("_is_callers_connection", "_sql")
+    __slots__ = ("_is_callers_connection", "_sql", "sent_at", "was_silent")
 
     def __init__(
         self,
@@ -34,6 +35,10 @@ class PostgreSQLTransaction(ConnectionTransaction):
         super().__init__(connection, context, is_own=is_own)
         self._is_callers_connection = is_callers_connection
         self._sql = server_sql_texts(context.names, connection.dialect) if sql is None else sql
+        self.sent_at = monotonic()
+        """When the latest statement was sent."""
+        self.was_silent = False
+        """Whether the connection was broken because a statement had no answer."""
 
     @property
     def is_lost(self) -> bool:
@@ -42,6 +47,7 @@ class PostgreSQLTransaction(ConnectionTransaction):
 
     def execute(self, sql: str, binds: Any = None) -> Any:
         """Run an SQL text of the driver. Returns its cursor, or a result with the same methods."""
+        self.sent_at = monotonic()
         return self._connection.exec_driver_sql(sql, binds)
 
     @override
@@ -84,10 +90,11 @@ def server_error(error: Exception, context: StoreContext, target: str, *, is_rol
             f" roll back and repeat the whole transaction. {in_one_line(error)}"
         )
     if sqlstate(error) in ("42P01", "42703"):  # no such table or column
-        store = context.names.store
+        store, advice = context.names.store, search_path_advice(error, context.names.naming.schema)
         return FormatError(
-            f"tables or columns of the {store} are missing. Roll back. Then run your migrations, or"
-            " qstore.migrate.upgrade() with the same naming, or pass the naming that they were mounted with",
+            f"tables or columns of the {store} are missing. Roll back.{advice} Run your"
+            " migrations, or qstore.migrate.upgrade() with the same naming, or pass the naming that they were mounted"
+            " with",
             found=in_one_line(error),
             supported=FORMATS[store].marker,
             target=target,

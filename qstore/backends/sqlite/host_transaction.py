@@ -102,6 +102,31 @@ def write_in_savepoint(connection: Connection) -> Iterator[None]:
         raise
 
 
+def can_write_at_once(connection: Connection) -> bool:
+    """Whether a statement that writes becomes part of the caller's transaction, without any statement before it."""
+    driver: Any = connection.connection.driver_connection or _driver(connection)  # usually saves a call
+    if not driver.in_transaction or _autocommit_setting(connection, driver) is True:
+        return False
+    if connection.in_nested_transaction() and savepoint_can_commit(connection):
+        _begin_below_savepoints(connection)
+    return True
+
+
+@contextmanager
+def savepoint(connection: Connection) -> Iterator[None]:
+    """Undo the changes of the block if it fails. The driver must be in a transaction."""
+    execute = connection.exec_driver_sql
+    execute("SAVEPOINT qstore_operation")
+    try:
+        yield
+        execute("RELEASE qstore_operation")
+    except BaseException:
+        if _can_roll_back(connection):
+            execute("ROLLBACK TO qstore_operation")
+            execute("RELEASE qstore_operation")
+        raise
+
+
 @contextmanager
 def rolled_back_if_commit_fails(connection: Connection) -> Iterator[None]:
     """Roll back if a commit fails, because of a deferred constraint or a reader.

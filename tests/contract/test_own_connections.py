@@ -1,0 +1,148 @@
+"""What a worker needs to stay alive: a pool of its own, and an end to calls that get no answer."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from sqlalchemy import URL, AsyncAdaptedQueuePool, Engine, create_engine, event
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import Session
+
+from qstore import AsyncLocalQueueRepository, LocalQueueRepository
+from qstore.backends.database.fork import socket_fd
+from qstore.backends.postgresql.listener import Listener
+from qstore.repository import end_silent_calls, engine_behind, with_own_pool
+from tests import postgres
+from tests.awaiting import EventLoop
+from tests.backends import MOUNTED, HostBackend
+from tests.plans.proxy import start_proxy
+
+ONE_CONNECTION = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.1}
+
+
+@pytest.fixture(params=["sqlite", "postgresql"])
+def store_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[URL]:
+    if request.param == "postgresql":
+        yield request.getfixturevalue("url")
+        return
+    with closing(HostBackend(tmp_path)) as backend:
+        yield engine_behind(backend.localqueue()).url
+
+
+@pytest.mark.parametrize("has_options", [False, True])
+def test_own_pool_works_while_the_application_uses_all_connections(store_url: URL, has_options: bool) -> None:
+    engine = create_engine(store_url, **ONE_CONNECTION)
+    pool, seen = engine.pool, list[object]()
+    event.listen(engine, "begin", seen.append)
+    queue = LocalQueueRepository(engine.execution_options(tag=1) if has_options else engine, naming=MOUNTED)
+    with Session(engine) as session:
+        assert engine_behind(queue.within(session)) is engine
+        session.connection()
+        seen.clear()
+        with with_own_pool(queue) as own:
+            own.send("text")
+    assert seen or has_options
+    assert engine.pool is pool
+    assert [message.payload for message in queue.receive()] == ["text"]
+    engine.dispose()
+
+
+def test_async_own_pool_works_while_the_application_uses_all_connections(store_url: URL) -> None:
+    driver = "sqlite+aiosqlite" if store_url.get_backend_name() == "sqlite" else "postgresql+asyncpg"
+
+    async def run() -> list[Any]:
+        url = store_url.set(drivername=driver)
+        engine = create_async_engine(url, poolclass=AsyncAdaptedQueuePool, **ONE_CONNECTION)
+        queue = AsyncLocalQueueRepository(engine, naming=MOUNTED)
+        assert engine_behind(queue) is engine.sync_engine
+        async with engine.connect(), with_own_pool(queue) as own:
+            await own.send("text")
+        received = await queue.receive()
+        await engine.dispose()
+        return [message.payload for message in received]
+
+    with closing(EventLoop()) as loop:
+        assert loop.run(run()) == ["text"]
+
+
+@pytest.mark.parametrize("backend_name", ["sqlite", "turso"])
+def test_closing_the_copy_of_an_opened_file_does_nothing(tmp_path: Path, backend_name: Any) -> None:
+    async def run() -> int:
+        async with AsyncLocalQueueRepository.open(tmp_path, backend=backend_name) as twin:
+            async with with_own_pool(twin) as copied:
+                await copied.send("third")
+            return len(await twin.receive(2) + await copied.receive())
+
+    with LocalQueueRepository.open(tmp_path, backend=backend_name) as queue:
+        with with_own_pool(queue) as own:
+            own.send("first")
+        own.send("second")
+        assert end_silent_calls(queue, 0) == 0
+    with closing(EventLoop()) as loop:
+        assert loop.run(run()) == 3
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 20
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def listeners(url: URL) -> set[int]:
+    with postgres.connect(url) as connection:
+        query = """SELECT pid FROM pg_locks JOIN pg_database AS d ON d.oid = database
+            WHERE locktype = 'advisory' AND classid = 1903391333 AND datname = current_database()"""
+        return {pid for (pid,) in connection.execute(query)}
+
+
+@pytest.mark.parametrize("kind", ["opened", "psycopg", "psycopg2", "asyncpg", "async psycopg"])
+def test_silent_call_fails_and_later_calls_use_new_connections(url: URL, kind: str) -> None:
+    with ExitStack() as stack:
+        pool = stack.enter_context(ThreadPoolExecutor())
+        proxy = stack.enter_context(start_proxy(url))
+        target = proxy.url.set(drivername=f"postgresql+{kind.rsplit(maxsplit=1)[-1]}")
+        queue: Any
+        calls: Any
+        if kind == "opened":
+            queue = calls = stack.enter_context(LocalQueueRepository.open(proxy.url))
+        elif kind.startswith("async"):
+            loop = stack.enter_context(closing(EventLoop()))
+            awaited = create_async_engine(target)
+            stack.callback(lambda: loop.run(awaited.dispose()))
+            queue = AsyncLocalQueueRepository(awaited, naming=MOUNTED)
+            calls = loop.sync(queue)
+        else:
+            engine: Engine = create_engine(target)
+            stack.callback(engine.dispose)
+            queue = calls = LocalQueueRepository(engine, naming=MOUNTED)
+        calls.purge()
+        if not kind.startswith("async"):  # a second connection in the pool
+            with engine_behind(queue).connect(), engine_behind(queue).connect():
+                pass
+        waiting = pool.submit(calls.receive, wait=20)
+        wait_until(lambda: Listener.of(engine_behind(queue)).has_calls)
+        wait_until(lambda: kind == "psycopg2" or listeners(url))
+        assert end_silent_calls(queue, 30) == 0
+        old_listeners = listeners(url)
+        proxy.silence()
+        hanging = pool.submit(calls.send, "lost")
+        wait_until(lambda: end_silent_calls(queue, 0.2) and hanging.exception(5))
+        assert isinstance(hanging.exception(), DBAPIError)
+        pool.submit(calls.send, "text").result(20)
+        assert [message.payload for message in waiting.result(20)] == ["text"]
+        assert not listeners(url) & old_listeners
+        calls.close()
+
+
+def test_asyncpg_connection_whose_tls_session_has_ended_counts_as_closed() -> None:
+    transport = SimpleNamespace(get_extra_info=lambda _: None)
+    assert socket_fd(SimpleNamespace(is_closed=lambda: False, _transport=transport)) == -1
