@@ -246,7 +246,8 @@ def end_silent_calls(repository: Repository[Any] | AsyncRepository, seconds: flo
     """Break the connections on which a statement of a repository has had no answer from PostgreSQL for some seconds.
 
     Returns their number. Their calls fail with a connection error, and later calls use new connections. This does not
-    block, and any thread can call it. It leaves a caller's transaction alone.
+    block, and any thread can call it. It leaves a caller's transaction alone. From the second call on, it also
+    ends silent pings of the engine's `pool_pre_ping`. The call that waited for the ping then goes on.
     """
     return _sync_of(repository)._database.end_silent_calls(seconds)
 

@@ -15,6 +15,7 @@ from sqlalchemy import URL, AsyncAdaptedQueuePool, Engine, create_engine, event
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
+from sqlalchemy.util import greenlet_spawn
 
 from qstore import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.backends.database.fork import socket_fd
@@ -97,6 +98,11 @@ def wait_until(condition: Callable[[], object]) -> None:
         time.sleep(0.01)
 
 
+def fill_pool(engine: Engine) -> None:
+    with engine.connect(), engine.connect():
+        pass
+
+
 def listeners(url: URL) -> set[int]:
     with postgres.connect(url) as connection:
         query = """SELECT pid FROM pg_locks JOIN pg_database AS d ON d.oid = database
@@ -125,11 +131,12 @@ def test_silent_call_fails_and_later_calls_use_new_connections(url: URL, kind: s
             stack.callback(engine.dispose)
             queue = calls = LocalQueueRepository(engine, naming=MOUNTED)
         calls.purge()
-        if not kind.startswith("async"):  # a second connection in the pool
-            with engine_behind(queue).connect(), engine_behind(queue).connect():
-                pass
+        if kind.startswith("async"):
+            loop.run(greenlet_spawn(fill_pool, engine_behind(queue)))
+        else:
+            fill_pool(engine_behind(queue))
         waiting = pool.submit(calls.receive, wait=20)
-        wait_until(lambda: Listener.of(engine_behind(queue)).has_calls)
+        wait_until(lambda: Listener.of(engine_behind(queue))._driver)
         wait_until(lambda: kind == "psycopg2" or listeners(url))
         assert end_silent_calls(queue, 30) == 0
         old_listeners = listeners(url)
@@ -141,6 +148,22 @@ def test_silent_call_fails_and_later_calls_use_new_connections(url: URL, kind: s
         assert [message.payload for message in waiting.result(20)] == ["text"]
         assert not listeners(url) & old_listeners
         calls.close()
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_call_goes_on_after_a_silent_ping(url: URL, driver: str) -> None:
+    with ThreadPoolExecutor() as pool, start_proxy(url) as proxy, closing(EventLoop()) as loop:
+        engine = create_async_engine(proxy.url.set(drivername=f"postgresql+{driver}"), pool_pre_ping=True)
+        queue = AsyncLocalQueueRepository(engine, naming=MOUNTED)
+        calls = loop.sync(queue)
+        calls.send("first")
+        assert end_silent_calls(queue, 0) == 0
+        proxy.silence()
+        sending = pool.submit(calls.send, "second")
+        wait_until(lambda: end_silent_calls(queue, 0.2))
+        sending.result(20)
+        assert len(calls.receive(10)) == 2
+        loop.run(engine.dispose())
 
 
 def test_asyncpg_connection_whose_tls_session_has_ended_counts_as_closed() -> None:

@@ -19,7 +19,7 @@ from qstore.backends.database.watcher import Watcher
 from qstore.backends.postgresql.engine import autocommit, connected, sleep
 from qstore.backends.postgresql.listener import Listener
 from qstore.backends.postgresql.notifier import notify_listeners
-from qstore.backends.postgresql.silence import shut_down
+from qstore.backends.postgresql.silence import end_silent_pings, shut_down
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 from qstore.backends.sql import server_sql_texts
 from qstore.errors import QstoreError
@@ -50,7 +50,8 @@ class PostgreSQLDatabase(EngineDatabase):
     @override
     def end_silent_calls(self, seconds: float) -> int:
         # When a statement fails in this way, SQLAlchemy replaces all older connections of the pool.
-        ended, limit = 0, time.monotonic() - seconds
+        limit = time.monotonic() - seconds
+        ended = end_silent_pings(self._engine.dialect, limit)
         for transaction, pooled in self._running.copy().items():
             if transaction.sent_at <= limit and not transaction.was_silent:
                 transaction.was_silent = True
