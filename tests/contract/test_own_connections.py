@@ -76,6 +76,9 @@ def test_async_own_pool_works_while_the_application_uses_all_connections(store_u
 
 @pytest.mark.parametrize("backend_name", ["sqlite", "turso"])
 def test_closing_the_copy_of_an_opened_file_does_nothing(tmp_path: Path, backend_name: Any) -> None:
+    if backend_name == "turso":
+        pytest.importorskip("turso")  # an optional extra
+
     async def run() -> int:
         async with AsyncLocalQueueRepository.open(tmp_path, backend=backend_name) as twin:
             async with with_own_pool(twin) as copied:

@@ -21,7 +21,7 @@ from qstore.backends.postgresql.listener import Listener
 from qstore.backends.postgresql.notifier import notify_listeners
 from qstore.backends.postgresql.silence import end_silent_pings, shut_down
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
-from qstore.backends.sql import server_sql_texts
+from qstore.backends.sql import LOCK_TIMEOUT, server_sql_texts
 from qstore.errors import QstoreError
 from qstore.formats import FORMATS
 
@@ -46,19 +46,25 @@ class PostgreSQLDatabase(EngineDatabase):
         self._sql = server_sql_texts(context.names, engine.dialect)
         self._running: dict[PostgreSQLTransaction, PoolProxiedConnection] = {}
         """The transactions that are running, each with its connection."""
+        self._renewing_until = 0.0
 
     @override
     def end_silent_calls(self, seconds: float) -> int:
-        # When a statement fails in this way, SQLAlchemy replaces all older connections of the pool.
         limit = time.monotonic() - seconds
         ended = end_silent_pings(self._engine.dialect, limit)
         for transaction, pooled in self._running.copy().items():
             if transaction.sent_at <= limit and not transaction.was_silent:
                 transaction.was_silent = True
+                self._renewing_until = time.monotonic() + LOCK_TIMEOUT
                 shut_down(pooled.driver_connection)
                 ended += 1
         Listener.of(self._engine).reconnect(if_sent_before=None if ended else limit)
         return ended
+
+    def _wait_for_new_connections(self) -> None:
+        """Wait until the calls on broken connections have failed. Only then does the pool replace the older ones."""
+        while time.monotonic() < self._renewing_until and any(each.was_silent for each in self._running.copy()):
+            sleep(self._engine.dialect, 0.001)
 
     @property
     @override
@@ -111,6 +117,8 @@ class PostgreSQLDatabase(EngineDatabase):
     ) -> R:
         is_done = False
         for delay in (*RETRY_DELAYS, None):
+            if self._renewing_until:
+                self._wait_for_new_connections()
             try:
                 with self._transaction() as transaction:
                     result = operation(transaction, *args)

@@ -94,9 +94,9 @@ class OpenedPostgreSQLDatabase(PostgreSQLDatabase):
                 self._running[transaction] = used.pooled
                 yield transaction
             finally:
-                self._running.pop(transaction, None)
                 if transaction.was_silent:  # the other connections are probably silent too
                     self._engine.dispose()
+                self._running.pop(transaction, None)
                 used.statements.raise_interruption()
         except BaseException as error:
             if connection.pgconn.transaction_status != self._idle_status:  # the error has interrupted a statement
