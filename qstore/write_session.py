@@ -99,7 +99,7 @@ def _begin(session: Session, *, lazy: bool) -> set[Connection]:
         with suppress(UnboundExecutionError):
             _lock(session)
             return connections
-    event.listen(session, "after_begin", _lock_new_transaction)
+    event.listen(session, "after_begin", lock_new_transaction)
     return connections
 
 
@@ -108,7 +108,8 @@ def _lock(session: Any) -> None:
         _lock_connection(session.connection(bind_arguments={"clause": WRITE}))
 
 
-def _lock_new_transaction(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+def lock_new_transaction(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    """Take the write lock when a session begins a transaction. A listener for `after_begin`."""
     if not transaction.nested and _is_written(session, connection):
         with translating_errors(display_name(connection.engine)):
             _lock_connection(connection)

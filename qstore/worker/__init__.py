@@ -1,7 +1,7 @@
 """Workers: they call a function for each message, and take care of retries, crashes and shutdown."""
 
 from qstore.worker.async_worker import AsyncWorker
-from qstore.worker.outcome import Reject, Retry
+from qstore.worker.outcomes import Reject, Retry
 from qstore.worker.reports import WorkerEvent
 from qstore.worker.worker import Worker
 

@@ -5,17 +5,20 @@ from __future__ import annotations
 import inspect
 import os
 import socket
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Mapping
 from secrets import token_hex
 from typing import Any
 
-from sqlalchemy.orm import sessionmaker
+from sqlalchemy.orm import scoped_session, sessionmaker
 
-from qstore.backends.aio.binds import is_async
+from qstore.backends.aio.binds import is_async, is_scoped_session
 from qstore.errors import InvalidInput, InvalidType
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.repository import joins_transaction
 from qstore.transport import AsyncTransportRepository, TransportRepository
+from qstore.transport.repository import HIGHEST_PRIORITY, LOWEST_PRIORITY
+from qstore.validation import check_int
 
 SYNC = TransportRepository, LocalQueueRepository
 ASYNC = AsyncTransportRepository, AsyncLocalQueueRepository
@@ -37,11 +40,12 @@ def check_queue(queue: Any, *, awaited: bool) -> None:
 
 def check_session(queue: Any, session: Any, *, awaited: bool) -> None:
     """Check that `session` creates sessions on the database of the queue."""
-    kind = "async_sessionmaker" if awaited else "sessionmaker"
-    if isinstance(session, sessionmaker) if awaited else not isinstance(session, sessionmaker):
-        raise InvalidType.of("session", session, f"a SQLAlchemy {kind}")
-    if awaited and not (is_async(session) and callable(session)):
-        raise InvalidType.of("session", session, f"a SQLAlchemy {kind}")
+    is_sync = isinstance(session, (sessionmaker, scoped_session))
+    if not (is_async(session) and callable(session) if awaited else is_sync):
+        kind = "async_" if awaited else ""
+        raise InvalidType.of("session", session, f"a SQLAlchemy {kind}sessionmaker or {kind}scoped_session")
+    if isinstance(session, scoped_session) or is_scoped_session(session):
+        return  # it may have sessions only inside `around`. Each attempt checks their database
     try:
         queue.within(session())
     except InvalidInput as error:
@@ -58,7 +62,7 @@ def check_handler(handler: Any, *, with_session: bool, awaited: bool) -> None:
         raise InvalidType.of("handler", handler, "a function")
     expected = "(session, message)" if with_session else "(message)"
     try:
-        signature = inspect.signature(handler)
+        signature = _signature(handler)
     except (TypeError, ValueError):  # some callables that are written in C have no signature
         signature = None
     if signature is not None:
@@ -78,8 +82,28 @@ def check_handler(handler: Any, *, with_session: bool, awaited: bool) -> None:
     if is_coroutine and not awaited:
         raise InvalidType("handler", f"expected a function, found the async function {_name(handler)}: use AsyncWorker")
     is_function = inspect.isfunction(handler) or inspect.ismethod(handler) or inspect.isbuiltin(handler)
-    if awaited and not is_coroutine and is_function and handler.__name__ != "<lambda>":
+    may_return_awaitable = is_function and (handler.__name__ == "<lambda>" or hasattr(handler, "__wrapped__"))
+    if awaited and not is_coroutine and is_function and not may_return_awaitable:
         raise InvalidType("handler", f"expected an async function, found the function {_name(handler)}: use Worker")
+
+
+def check_callbacks(options: Mapping[str, Any], *, awaited: bool) -> None:
+    """Check `on_event` and `around`."""
+    for name, expected in (
+        ("on_event", "a function that takes a WorkerEvent"),
+        ("around", "a function that takes the message and returns a context manager"),
+    ):
+        if (function := options.get(name)) is not None and not callable(function):
+            raise InvalidType.of(name, function, expected)
+        if function is not None and _is_async(function) and not (awaited and name == "on_event"):
+            raise InvalidType(name, f"expected {expected}, found the async function {_name(function)}")
+
+
+def check_min_priority(queue: Any, min_priority: int) -> int:
+    """Check the priority floor, which only the transport has."""
+    if min_priority and not isinstance(queue, (TransportRepository, AsyncTransportRepository)):
+        raise InvalidInput("min_priority", "expected 0, because the localqueue has no priorities. Use the transport")
+    return check_int("min_priority", min_priority, at_least=LOWEST_PRIORITY, at_most=HIGHEST_PRIORITY)
 
 
 def new_worker_id() -> str:
@@ -87,10 +111,18 @@ def new_worker_id() -> str:
     return f"{socket.gethostname()}-{os.getpid()}-{token_hex(2)}"
 
 
-def _is_async(handler: Callable[..., object]) -> bool:
-    found = inspect.unwrap(handler)
-    call = getattr(found, "__call__", None)  # noqa: B004  an object with an async `__call__` is async, too
-    return inspect.iscoroutinefunction(found) or inspect.iscoroutinefunction(call)
+def _is_async(function: Callable[..., object]) -> bool:
+    call = getattr(function, "__call__", None)  # noqa: B004  an object with an async `__call__` is async, too
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(call)
+
+
+def _signature(handler: Callable[..., object]) -> inspect.Signature:
+    """The parameters of the outermost function: a decorator can pass others to the function inside."""
+    if sys.version_info >= (3, 14):  # the annotations can name types that are imported only for type checkers
+        from annotationlib import Format  # noqa: PLC0415  it is new in this version
+
+        return inspect.signature(handler, follow_wrapped=False, annotation_format=Format.FORWARDREF)
+    return inspect.signature(handler, follow_wrapped=False)
 
 
 def _name(handler: Any) -> str:

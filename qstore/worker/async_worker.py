@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, Unpack, overload
 
@@ -15,14 +16,15 @@ from qstore.backends.aio.extra import asynchronous_extra
 from qstore.backends.database.cancellation import wait_for
 from qstore.errors import QstoreError
 from qstore.validation import Seconds
-from qstore.worker.reports import logger
-from qstore.worker.run import INTERVAL, Run
+from qstore.worker.duties import INTERVAL
+from qstore.worker.reports import log
+from qstore.worker.run import Mode, Run
 from qstore.worker.runtime import Tasks
 from qstore.worker.settings import Settings, WorkerOptions
 from qstore.worker.signals import stop_on_signals
 
 if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+    from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
 
     S = TypeVar("S", bound=AsyncSession)
 
@@ -54,10 +56,12 @@ class AsyncLocalQueue(Protocol[M_co]):
 class AsyncWorker:
     """The async twin of `Worker`: it awaits an async function for each message.
 
-    The arguments are the same, but `session` is an async_sessionmaker, and `concurrency` the number of tasks. A handler
-    is cancelled if it runs longer than `timeout`, or if another worker has taken its message.
+    The arguments are the same, but `session` is an async_sessionmaker or async_scoped_session, and `concurrency` the
+    number of tasks. `on_event` and the context manager of `around` can be async. A handler is cancelled if it runs
+    longer than `timeout`, or if another worker has taken its message.
 
     `async with AsyncWorker(…):` handles messages in the background, for example in the lifespan of a web application.
+    If the tables are missing there, the worker logs this, and goes on when they exist.
     """
 
     @overload
@@ -75,7 +79,7 @@ class AsyncWorker:
         queue: AsyncTransport[M] | AsyncLocalQueue[M],
         handler: Callable[[S, M], Awaitable[object]],
         *,
-        session: async_sessionmaker[S],
+        session: async_sessionmaker[S] | async_scoped_session[S],
         **options: Unpack[WorkerOptions],
     ) -> None: ...
     def __init__(
@@ -93,18 +97,23 @@ class AsyncWorker:
         self._is_stopped = False
         self._background: asyncio.Task[int] | None = None
 
+    @property
+    def is_healthy(self) -> bool:
+        """As `Worker.is_healthy`."""
+        return (run := self._run) is not None and run.is_healthy
+
     async def run(self) -> None:
         """As `Worker.run`. If this task is cancelled, the handlers are cancelled and their messages returned."""
-        with stop_on_signals(self.stop):
-            logger.info("started %s", self)
-            await self._start(is_draining=False)
-            logger.info("stopped %s", self)
+        with stop_on_signals(self.stop) if self.settings.handle_signals else nullcontext():
+            log(logging.INFO, "started %s", self)
+            await self._start("run")
+            log(logging.INFO, "stopped %s", self)
 
     async def drain(self) -> int:
         """As `Worker.drain`."""
         self._is_stopped = False
-        with stop_on_signals(self.stop, repeat=True):
-            return await self._start(is_draining=True)
+        with stop_on_signals(self.stop, repeat=True) if self.settings.handle_signals else nullcontext():
+            return await self._start("drain")
 
     def stop(self) -> None:
         """As `Worker.stop`."""
@@ -137,16 +146,16 @@ class AsyncWorker:
 
     async def _run_in_background(self) -> int:
         try:
-            return await self._start(is_draining=False)
-        except Exception:
-            logger.exception("%s has failed, and handles no more messages", self)
+            return await self._start("background")
+        except Exception as error:
+            log(logging.ERROR, "%s has failed, and handles no more messages", self, error=error)
             raise
 
-    async def _start(self, *, is_draining: bool) -> int:
+    async def _start(self, mode: Mode) -> int:
         if self._run is not None:
             raise QstoreError("this worker is already running")
         self._loop, self._change, self._runtime = asyncio.get_running_loop(), asyncio.Event(), Tasks()
-        run = self._run = Run(self.settings, self._runtime, is_draining=is_draining)
+        run = self._run = Run(self.settings, self._runtime, mode)
         if self._is_stopped:
             run.stop()
         supervising = asyncio.ensure_future(self._supervise(run))
@@ -159,40 +168,49 @@ class AsyncWorker:
             raise
         finally:
             self._run, self._is_stopped = None, False
-        if run.error is not None:
-            raise run.error
-        return next(run.handling.finished)
+        return run.result()
 
     def _wake(self) -> None:
         self._runtime.end_claim()
         self._change.set()
 
     async def _supervise(self, run: Run) -> None:
+        duties = asyncio.create_task(greenlet_spawn(run.duties.run))
         tasks = {asyncio.create_task(greenlet_spawn(run.handle_messages)) for _ in range(self.settings.concurrency)}
         try:
-            await self._renew_leases(run, tasks)
+            await self._wait_for_handlers(run, tasks)
         except Exception:  # no handler may go on without a renewal of its lease
             run.stop(grace=0)
             self._wake()
-            await self._renew_leases(run, tasks)
+            await self._wait_for_handlers(run, tasks)
             raise
+        finally:
+            run.duties.end()
+            run.stop()
+            while not duties.done() and not run.is_overdue:
+                await self._wait(run, {duties})
+            for task in (duties, *tasks):
+                task.cancel()
 
-    async def _renew_leases(self, run: Run, tasks: set[asyncio.Task[None]]) -> None:
-        """Renew leases until all tasks have ended."""
-        while tasks:
-            await greenlet_spawn(run.supervise)
-            if len(run.handling.abandoned) >= len(tasks):
-                if run.stops_at is not None:
+    async def _wait_for_handlers(self, run: Run, tasks: set[asyncio.Task[None]]) -> None:
+        """Wait until all tasks have ended, except those whose handlers do not end."""
+        while tasks and not run.is_overdue:
+            if len(abandoned := run.store.abandoned) >= len(tasks):
+                if run.store.is_stopped:
                     await asyncio.wait(tasks, timeout=CANCELLATION_TIME)
                     return
-                latest = max(delivery.ends_at for delivery in run.handling.abandoned)
-                if time.monotonic() >= latest + LONGEST_CLEANUP:
+                if time.monotonic() >= max(delivery.ends_at for delivery in abandoned) + LONGEST_CLEANUP:
                     raise QstoreError(
                         f"all handlers ({len(tasks)}) run longer than the timeout of {self.settings.timeout:g} s, and"
                         " ignore their cancellation. Do not suppress asyncio.CancelledError, for example with `except:`"
                     )
-            changed = asyncio.ensure_future(self._change.wait())
-            done, _ = await asyncio.wait({changed, *tasks}, timeout=INTERVAL, return_when=asyncio.FIRST_COMPLETED)
-            changed.cancel()
-            self._change.clear()
-            tasks -= done
+            await self._wait(run, tasks)
+
+    async def _wait(self, run: Run, tasks: set[asyncio.Task[None]]) -> None:
+        """Wait a moment, and remove the tasks that have ended."""
+        changed = asyncio.ensure_future(self._change.wait())
+        done, _ = await asyncio.wait({changed, *tasks}, timeout=INTERVAL, return_when=asyncio.FIRST_COMPLETED)
+        changed.cancel()
+        self._change.clear()
+        tasks -= done
+        run.supervise()

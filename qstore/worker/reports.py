@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import count
 from typing import Any, Literal
 
 from qstore.worker.delivery import Delivery
+from qstore.worker.runtime import Runtime
 
 logger = logging.getLogger("qstore.worker")
 
-Name = Literal["started", "succeeded", "failed", "dead-lettered", "lost"]
+Name = Literal["started", "succeeded", "failed", "dead-lettered", "lost", "postponed"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +25,8 @@ class WorkerEvent:
     long or has lost its lease, `on_event` is called in another thread or task, while the handler may still run.
 
     `lost`: the worker no longer has the message, so the result of the handler does not count. Another worker has it, or
-    gets it soon. `duration`: seconds since the handler was started. `retry_delay`: only after a failure.
+    gets it soon. `postponed`: the handler has raised `Retry(count=False)`. `duration`: seconds since the handler was
+    started. `retry_delay`: the seconds until the next delivery, if there is one.
     """
 
     name: Name
@@ -35,40 +39,66 @@ class WorkerEvent:
 
 
 TEXTS = {
+    "postponed": (logging.DEBUG, "%s was postponed at attempt %d, next delivery in %.1f s: %s"),
     "failed": (logging.WARNING, "%s failed at attempt %d, next one in %.1f s: %s"),
     "dead-lettered": (logging.ERROR, "%s is a dead letter after attempt %d: %s"),
     "lost": (logging.WARNING, "%s was lost at attempt %d, so its result does not count: %s"),
 }
 
 
-def report(
-    name: Name,
-    delivery: Delivery,
-    worker_id: str,
-    on_event: Callable[[WorkerEvent], object] | None,
-    *,
-    error: BaseException | None = None,
-    reason: str = "",
-    retry_delay: float | None = None,
-) -> None:
-    """Log failures, dead letters and lost messages in one line each, and call `on_event`."""
-    message = delivery.message
-    duration = 0.0 if name == "started" else delivery.duration
-    if name in TEXTS:
-        level, text = TEXTS[name]
-        values = [delivery, message.attempt, *([] if retry_delay is None else [retry_delay]), reason]
-        extra = {
-            "worker_id": worker_id,
-            "message_id": delivery.id,
-            "group_id": getattr(message, "group_id", None),
-            "attempt": message.attempt,
-            "duration": duration,
-            "retry_delay": retry_delay,
-        }
-        has_traceback = error is not None and error.__traceback__ is not None
-        logger.log(level, text, *values, extra=extra, exc_info=error if has_traceback else None)
-    if on_event is not None:
-        try:
-            on_event(WorkerEvent(name, message, worker_id, duration, error, retry_delay))
-        except (Exception, SystemExit):
-            logger.exception("on_event raised an exception for %r", name)
+def log(level: int, text: str, *values: object, error: BaseException | None = None, **extra: object) -> None:
+    """Write a log record. Nothing in the application's setup of logging can end the worker."""
+    if level >= logging.WARNING:
+        logger.disabled = False  # by default, `dictConfig` and `fileConfig` disable all loggers that exist
+    if logger.isEnabledFor(level):
+        with suppress(Exception):
+            file, line, function, _ = logger.findCaller(stacklevel=2)
+            info = (type(error), error, error.__traceback__) if error is not None and error.__traceback__ else None
+            record = logger.makeRecord(logger.name, level, file, line, text, values, info, function)
+            record.__dict__.update(extra)  # `extra=` refuses the names that a factory of records has set
+            logger.handle(record)
+
+
+class Reporter:
+    """Logs failures, dead letters and lost messages in one line each, and calls `on_event`."""
+
+    def __init__(self, worker_id: str, on_event: Callable[[WorkerEvent], object] | None, runtime: Runtime) -> None:
+        self._worker_id, self._on_event, self._runtime = worker_id, on_event, runtime
+        self._finished = count()
+
+    def count_finished(self) -> int:
+        """At the end of the run, return how many messages were acked or became dead letters."""
+        return next(self._finished)
+
+    def __call__(
+        self,
+        name: Name,
+        delivery: Delivery,
+        *,
+        error: BaseException | None = None,
+        reason: str = "",
+        retry_delay: float | None = None,
+    ) -> None:
+        """Report what happened to a message."""
+        if name in ("succeeded", "dead-lettered"):
+            next(self._finished)
+        message = delivery.message
+        duration = 0.0 if name == "started" else delivery.duration
+        if name in TEXTS:
+            log(
+                *TEXTS[name],
+                *(delivery, message.attempt, *([] if retry_delay is None else [retry_delay]), reason),
+                error=error,
+                worker_id=self._worker_id,
+                message_id=delivery.id,
+                group_id=getattr(message, "group_id", None),
+                attempt=message.attempt,
+                duration=duration,
+                retry_delay=retry_delay,
+            )
+        if self._on_event is not None:
+            try:
+                event = WorkerEvent(name, message, self._worker_id, duration, error, retry_delay)
+                self._runtime.finish(self._on_event(event))
+            except (Exception, SystemExit) as failure:  # noqa: BLE001  it is logged
+                log(logging.ERROR, "on_event raised an exception for %r", name, error=failure)

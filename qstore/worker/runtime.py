@@ -12,60 +12,101 @@ import os
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from typing import Any
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
+from typing import Any, Protocol
 
-from sqlalchemy.util import await_only
+from sqlalchemy.util import await_only, greenlet_spawn
 from typing_extensions import override
 
 from qstore.worker.delivery import Delivery
-from qstore.write_session import async_write_session, write_session
+
+
+class Lock(Protocol):
+    """The methods of `threading.Lock` that the worker uses."""
+
+    def acquire(self, *, timeout: float = -1) -> bool:
+        """Wait for the lock. Returns False after the timeout."""
+
+    def release(self) -> None:
+        """Release the lock."""
+
+    def __enter__(self) -> object: ...
+
+    def __exit__(self, kind: Any, error: Any, traceback: Any, /) -> None: ...
+
+
+class Event(Protocol):
+    """The methods of `threading.Event` that the worker uses."""
+
+    def set(self) -> None:
+        """Wake those that wait."""
+
+    def wait(self, timeout: float) -> bool:
+        """Returns whether the event is set."""
 
 
 class Runtime(ABC):
     """Runs the calls of a worker."""
 
+    stalled: str
+    """What has happened if the worker's own code did not run for a while."""
+
     def __init__(self) -> None:
         self._process = os.getpid()
 
-    @contextmanager
-    def ending_forked_children(self) -> Iterator[None]:
-        """End a process that the handler has forked when it leaves the handler. Only the parent has the message."""
-        error: BaseException | None = None
+    def run_handler(self, handler: Callable[..., Any], *args: Any) -> None:
+        """Run the handler. A process that it has forked ends when it leaves the handler."""
         try:
-            yield
-        except BaseException as raised:
-            error = raised
+            result = self._result_of(handler, args)
+        except BaseException as error:
+            self._end_child(error.code if isinstance(error, SystemExit) else 1)
             raise
-        finally:
-            if os.getpid() != self._process:
-                code = error.code if isinstance(error, SystemExit) else error is not None
-                os._exit(code if isinstance(code, int) else 1)
+        self._end_child(0)
+        if result is not None and (inspect.iscoroutine(result) or inspect.isgenerator(result)):
+            result.close()
+            raise TypeError(
+                f"the handler returned a {type(result).__name__}, so its code has not run. Await the coroutine, with an"
+                " AsyncWorker, or remove `yield`"
+            )
+
+    def _end_child(self, code: object) -> None:
+        if os.getpid() != self._process:  # only the parent has the message
+            os._exit(code if isinstance(code, int) else 1)
 
     @abstractmethod
-    def new_lock(self) -> AbstractContextManager[object]:
+    def _result_of(self, handler: Callable[..., Any], args: tuple[Any, ...]) -> Any: ...
+
+    @abstractmethod
+    def new_lock(self) -> Lock:
         """Return a lock."""
 
     @abstractmethod
+    def new_event(self) -> Event:
+        """Return an event."""
+
+    @abstractmethod
+    def finish(self, result: Any) -> Any:
+        """Return the result of a call. A task awaits it first, if that is possible."""
+
     def call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Call a method of the repository."""
+        return self.finish(method(*args, **kwargs))
 
     def claim(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Call a method of the repository that waits for messages."""
         return self.call(method, *args, **kwargs)
 
     @abstractmethod
-    def run_handler(self, delivery: Delivery, handler: Callable[..., Any], *args: Any) -> None:
-        """Run the handler."""
+    def isolate(self, handle: Callable[[Delivery], None], delivery: Delivery) -> None:
+        """Handle a message with context variables of its own."""
 
-    @abstractmethod
-    def open_session(self, factory: Any) -> AbstractContextManager[Any]:
-        """Return a session that takes SQLite's write lock with its first statement, and is committed at the end."""
-
-    @abstractmethod
-    def interrupt(self, delivery: Delivery) -> None:
-        """End a handler as far as that is possible."""
+    def enter(self, manager: Any) -> Callable[..., Any]:
+        """Enter a context manager, and return the function that leaves it. Pass its result to `finish`."""
+        manager.__enter__()
+        leave: Callable[..., Any] = manager.__exit__
+        return leave
 
     @abstractmethod
     def pause(self, duration: float) -> None:
@@ -75,30 +116,27 @@ class Runtime(ABC):
 class Threads(Runtime):
     """Each handler runs in a thread."""
 
+    stalled = "the process was suspended, or a handler kept Python's global interpreter lock,"
+
     @override
-    def new_lock(self) -> AbstractContextManager[object]:
+    def _result_of(self, handler: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+        return handler(*args)
+
+    @override
+    def new_lock(self) -> Lock:
         return threading.Lock()
 
     @override
-    def call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        return method(*args, **kwargs)
+    def new_event(self) -> Event:
+        return threading.Event()
 
     @override
-    def run_handler(self, delivery: Delivery, handler: Callable[..., Any], *args: Any) -> None:
-        with self.ending_forked_children():
-            result = handler(*args)
-        if result is not None and inspect.iscoroutine(result):
-            result.close()
-            raise TypeError("the handler returned a coroutine, which a Worker cannot await: use AsyncWorker")
+    def finish(self, result: Any) -> Any:
+        return result
 
     @override
-    def open_session(self, factory: Any) -> AbstractContextManager[Any]:
-        return write_session(factory, lazy=True)
-
-    @override
-    def interrupt(self, delivery: Delivery) -> None:
-        """End the transaction of the handler on SQLite. Python cannot stop the thread."""
-        delivery.release_write_lock()
+    def isolate(self, handle: Callable[[Delivery], None], delivery: Delivery) -> None:
+        copy_context().run(handle, delivery)
 
     @override
     def pause(self, duration: float) -> None:
@@ -107,6 +145,8 @@ class Threads(Runtime):
 
 class Tasks(Runtime):
     """Each handler runs in an asyncio task."""
+
+    stalled = "the event loop was blocked, for example by a call that belongs in asyncio.to_thread,"
 
     def __init__(self) -> None:
         super().__init__()
@@ -120,6 +160,12 @@ class Tasks(Runtime):
             self._claim.cancel()
 
     @override
+    def _result_of(self, handler: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+        if not inspect.isawaitable(result := handler(*args)):
+            raise TypeError("the handler is no async function, and has run in the event loop: use Worker")
+        return await_only(result)
+
+    @override
     def claim(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._claim = asyncio.ensure_future(method(*args, **kwargs))
         try:
@@ -130,48 +176,36 @@ class Tasks(Runtime):
             raise
 
     @override
-    def new_lock(self) -> AbstractContextManager[object]:
+    def new_lock(self) -> Lock:
         return _AwaitedLock()
 
     @override
-    def call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        return await_only(method(*args, **kwargs))
+    def new_event(self) -> Event:
+        return _AwaitedEvent()
 
     @override
-    def run_handler(self, delivery: Delivery, handler: Callable[..., Any], *args: Any) -> None:
-        async def handle() -> SystemExit | None:
-            try:
-                with self.ending_forked_children():  # in this task: a child must not go on with the other tasks
-                    result = await handler(*args)
-                if inspect.iscoroutine(result):
-                    result.close()
-                    raise TypeError("the handler returned a coroutine: await it")
-            except SystemExit as error:  # a task that raises it ends the event loop
-                return error
-            return None
-
-        task = asyncio.create_task(handle())
-        delivery.cancel = task.cancel
-        if (error := await_only(task)) is not None:
-            raise error
+    def finish(self, result: Any) -> Any:
+        return await_only(result) if inspect.isawaitable(result) else result
 
     @override
-    @contextmanager
-    def open_session(self, factory: Any) -> Iterator[Any]:
-        opened = async_write_session(factory, lazy=True)
-        session = await_only(opened.__aenter__())
+    def isolate(self, handle: Callable[[Delivery], None], delivery: Delivery) -> None:
+        task = asyncio.create_task(greenlet_spawn(handle, delivery))
+        delivery.interrupt = task.cancel
         try:
-            yield session
-        except BaseException as error:
-            if not await_only(opened.__aexit__(type(error), error, error.__traceback__)):
+            await_only(task)
+        except asyncio.CancelledError:
+            if not delivery.is_abandoned:
                 raise
-        else:
-            await_only(opened.__aexit__(None, None, None))
+        finally:
+            delivery.interrupt = None
 
     @override
-    def interrupt(self, delivery: Delivery) -> None:
-        if delivery.cancel is not None:
-            delivery.cancel()
+    def enter(self, manager: Any) -> Callable[..., Any]:
+        if not hasattr(manager, "__aenter__"):
+            return super().enter(manager)
+        await_only(manager.__aenter__())
+        leave: Callable[..., Any] = manager.__aexit__
+        return leave
 
     @override
     def pause(self, duration: float) -> None:
@@ -183,9 +217,26 @@ class _AwaitedLock:
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
+        self.release = self._lock.release
+
+    def acquire(self, *, timeout: float = -1) -> bool:  # noqa: ARG002  a task that has waited too long is cancelled
+        return await_only(self._lock.acquire())
 
     def __enter__(self) -> None:
-        await_only(self._lock.acquire())
+        self.acquire()
 
     def __exit__(self, *_: object) -> None:
-        self._lock.release()
+        self.release()
+
+
+class _AwaitedEvent:
+    """An event of asyncio for code that runs in a greenlet."""
+
+    def __init__(self) -> None:
+        self._event = asyncio.Event()
+        self.set = self._event.set
+
+    def wait(self, timeout: float) -> bool:
+        with suppress(TimeoutError):
+            await_only(asyncio.wait_for(self._event.wait(), timeout))
+        return self._event.is_set()

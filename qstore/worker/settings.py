@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, TypedDict
 
 from qstore.errors import InvalidType
 from qstore.transport.interface import PARKED
 from qstore.validation import Seconds, check_int, check_text, seconds
-from qstore.worker.arguments import check_handler, check_queue, check_session, new_worker_id
-from qstore.worker.outcome import exponential
+from qstore.worker.arguments import (
+    check_callbacks,
+    check_handler,
+    check_min_priority,
+    check_queue,
+    check_session,
+    new_worker_id,
+)
+from qstore.worker.outcomes import exponential
 from qstore.worker.reports import WorkerEvent
 
 LONGEST_ID = 1024
@@ -28,6 +36,9 @@ class WorkerOptions(TypedDict, total=False):
     grace: Seconds
     worker_id: str | None
     on_event: Callable[[WorkerEvent], object] | None
+    around: Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]] | None
+    min_priority: int
+    handle_signals: bool
 
 
 @dataclass(repr=False)
@@ -46,6 +57,11 @@ class Settings:
     grace: float = 25
     worker_id: str = ""
     on_event: Callable[[WorkerEvent], object] | None = None
+    around: Callable[[Any], Any] | None = None
+    min_priority: int = 0
+    handle_signals: bool = True
+    ends_after_timeout: bool = False
+    """Whether the worker stops after a handler has run beyond its timeout, because a new process will replace it."""
 
     @classmethod
     def checked(cls, queue: Any, handler: Any, session: Any, options: WorkerOptions, *, awaited: bool) -> Settings:
@@ -57,6 +73,7 @@ class Settings:
         check_handler(handler, with_session=session is not None, awaited=awaited)
         if session is not None:
             check_session(queue, session, awaited=awaited)
+        check_callbacks(options, awaited=awaited)
         given: dict[str, Any] = {**options}
         if given.get("worker_id") is None:
             given["worker_id"] = new_worker_id()
@@ -66,8 +83,9 @@ class Settings:
         if not callable(self.retry_delay):
             expected = "a function that takes the attempt and returns seconds"
             raise InvalidType.of("retry_delay", self.retry_delay, expected)
-        if self.on_event is not None and not callable(self.on_event):
-            raise InvalidType.of("on_event", self.on_event, "a function that takes a WorkerEvent")
+        if not isinstance(self.handle_signals, bool):
+            raise InvalidType.of("handle_signals", self.handle_signals, "bool")
+        self.min_priority = check_min_priority(self.queue, self.min_priority)
         self.concurrency = check_int("concurrency", self.concurrency, at_least=1, at_most=1000)
         self.visibility = seconds("visibility", self.visibility, above_zero=True)
         self.timeout = seconds("timeout", self.timeout, above_zero=True)
@@ -75,6 +93,10 @@ class Settings:
             self.max_attempts = check_int("max_attempts", self.max_attempts, at_least=1)
         self.grace = seconds("grace", self.grace)
         self.worker_id = check_text("worker_id", self.worker_id, at_most=LONGEST_ID, reserved=PARKED)
+
+    def is_last_attempt(self, message: Any) -> bool:
+        """Whether a message becomes a dead letter if this attempt fails."""
+        return self.max_attempts is not None and message.attempt >= self.max_attempts
 
     def __str__(self) -> str:
         name = getattr(self.handler, "__qualname__", None) or repr(self.handler)

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 import queue as queues
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, Protocol, TypeVar, Unpack, overload
 
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore.errors import QstoreError
 from qstore.validation import Seconds
-from qstore.worker.reports import logger
-from qstore.worker.run import INTERVAL, Run
+from qstore.worker.duties import INTERVAL
+from qstore.worker.reports import log
+from qstore.worker.run import Mode, Run
 from qstore.worker.runtime import Threads
 from qstore.worker.settings import Settings, WorkerOptions
 from qstore.worker.signals import stop_on_signals
@@ -41,10 +43,11 @@ class LocalQueue(Protocol[M_co]):
 class Worker:
     """Calls a function for each message of a transport or localqueue.
 
-    `session`: a sessionmaker for the database of the queue. The handler then gets a session and the message, and its
-    changes are committed together with the ack, so each message takes effect exactly once. On SQLite, the session takes
-    the write lock with its first statement: do slow work before that. Do not commit in the handler. Without `session`,
-    the handler gets only the message, and may get it again after a crash.
+    `session`: a sessionmaker or scoped session for the database of the queue. The handler then gets a session and the
+    message, and its changes are committed together with the ack, so each message takes effect exactly once. This also
+    holds if the handler commits or rolls back by itself. On SQLite, the session takes the write lock with its first
+    statement: do slow work before that. Without `session`, the handler gets only the message, and may get it again
+    after a crash.
 
     The options, with their defaults:
 
@@ -57,6 +60,9 @@ class Worker:
     - `grace=25`: seconds that handlers have to finish after SIGTERM or Ctrl-C.
     - `worker_id=None`: the name in leases and logs. By default, it has the host and the process id.
     - `on_event=None`: a function that gets each `WorkerEvent`.
+    - `around=None`: a function of the message that returns a context manager. It surrounds the handler and the commit.
+    - `min_priority=0`: in the transport, handle only the groups with at least this priority.
+    - `handle_signals=True`: whether SIGTERM and Ctrl-C stop the worker.
     """
 
     @overload
@@ -74,7 +80,7 @@ class Worker:
         queue: Transport[M] | LocalQueue[M],
         handler: Callable[[S, M], object],
         *,
-        session: sessionmaker[S],
+        session: sessionmaker[S] | scoped_session[S],
         **options: Unpack[WorkerOptions],
     ) -> None: ...
     def __init__(
@@ -91,17 +97,23 @@ class Worker:
         self._is_stopped = False
         self._changes: queues.SimpleQueue[None] = queues.SimpleQueue()  # a signal handler may use it at any time
 
+    @property
+    def is_healthy(self) -> bool:
+        """Whether the worker runs, and has reached its store within the last 30 seconds."""
+        return (run := self._run) is not None and run.is_healthy
+
     def run(self) -> None:
         """Handle messages until SIGTERM, Ctrl-C or `stop`.
 
         The worker then claims no more messages, lets its handlers finish within `grace` seconds, and returns the others
-        to the queue. A second signal ends the process at once. If all handlers run longer than `timeout`, you get a
-        QstoreError: exit the process then, because Python cannot stop a thread.
+        to the queue. A second signal ends the process at once. Once the worker has reached its store, it logs errors
+        and goes on. If all handlers run longer than `timeout`, you get a QstoreError: exit the process then, because
+        Python cannot stop a thread.
         """
-        with stop_on_signals(self.stop):
-            logger.info("started %s", self)
-            self._start(is_draining=False)
-            logger.info("stopped %s", self)
+        with stop_on_signals(self.stop) if self.settings.handle_signals else nullcontext():
+            log(logging.INFO, "started %s", self)
+            self._start("run")
+            log(logging.INFO, "stopped %s", self)
 
     def drain(self) -> int:
         """Handle all messages that can be delivered now. Returns how many were acked or became dead letters.
@@ -109,8 +121,8 @@ class Worker:
         For tests and cron jobs. Messages that are delayed, for example after an error, stay in the queue.
         """
         self._is_stopped = False
-        with stop_on_signals(self.stop, repeat=True):
-            return self._start(is_draining=True)
+        with stop_on_signals(self.stop, repeat=True) if self.settings.handle_signals else nullcontext():
+            return self._start("drain")
 
     def stop(self) -> None:
         """Stop the worker, as SIGTERM does. Returns at once; `run` returns when the handlers have ended.
@@ -118,8 +130,8 @@ class Worker:
         You can call this in any thread. If the worker does not run yet, the next `run` returns at once.
         """
         self._is_stopped = True
-        if self._run is not None:
-            self._run.stop()
+        if (run := self._run) is not None:
+            run.stop()
         self._changes.put(None)
 
     def __repr__(self) -> str:
@@ -128,48 +140,63 @@ class Worker:
     def __str__(self) -> str:
         return f"worker {self.settings}"
 
-    def _start(self, *, is_draining: bool) -> int:
+    def _start(self, mode: Mode) -> int:
         if self._run is not None:
             raise QstoreError("this worker is already running")
-        run = self._run = Run(self.settings, Threads(), is_draining=is_draining)
+        run = self._run = Run(self.settings, Threads(), mode)
+        if self._is_stopped:
+            run.stop()
+        duties: set[threading.Thread] = set()
+        handlers: set[threading.Thread] = set()
         try:
-            if self._is_stopped:
-                run.stop()
-            threads: set[threading.Thread] = set()
+            self._start_thread(run.duties.run, "qstore-duties", duties)
             for number in range(1, self.settings.concurrency + 1):
-                name = f"qstore-worker-{number}"
-                threads.add(threading.Thread(target=self._handle_messages, args=[run, threads], name=name, daemon=True))
-            for thread in tuple(threads):
-                thread.start()
-            try:
-                self._supervise(run, threads)
-            except BaseException:  # perhaps of a signal handler. No handler may go on without a renewal of its lease
-                run.stop(grace=0)
-                self._supervise(run, threads)
-                raise
+                self._start_thread(run.handle_messages, f"qstore-worker-{number}", handlers)
+            self._supervise(run, handlers)
+        except BaseException:  # perhaps of a signal handler. No handler may go on without a renewal of its lease
+            run.stop(grace=0)
+            self._supervise(run, handlers)
+            raise
         finally:
+            run.duties.end()
+            run.stop()
+            while duties and not run.is_overdue:
+                self._wait(run)
             self._run, self._is_stopped = None, False
-        if run.error is not None:
-            raise run.error
-        return next(run.handling.finished)
+        return run.result()
 
-    def _handle_messages(self, run: Run, threads: set[threading.Thread]) -> None:
-        run.handle_messages()
-        threads.discard(threading.current_thread())
-        self._changes.put(None)
+    def _start_thread(self, function: Callable[[], None], name: str, running: set[threading.Thread]) -> None:
+        def run() -> None:
+            try:
+                function()
+            finally:
+                running.discard(thread)
+                self._changes.put(None)
+
+        thread = threading.Thread(target=run, name=name, daemon=True)
+        running.add(thread)
+        try:
+            thread.start()
+        except RuntimeError:  # the system allows no more threads
+            running.discard(thread)
+            raise
 
     def _supervise(self, run: Run, threads: set[threading.Thread]) -> None:
-        """Renew leases until all threads have ended, except those whose handlers do not end."""
-        while threads:
-            run.supervise()
-            if len(run.handling.abandoned) >= len(threads) > 0:
-                if run.stops_at is not None:
+        """Wait until all threads have ended, except those whose handlers do not end."""
+        while threads and not run.is_overdue:
+            abandoned = tuple(run.store.abandoned)
+            if len(abandoned) >= len(threads) > 0:
+                if run.store.is_stopped:
                     return
                 # A handler that has lost its lease is also abandoned, but may end soon.
-                if all(time.monotonic() >= delivery.ends_at for delivery in tuple(run.handling.abandoned)):
+                if all(time.monotonic() >= delivery.ends_at for delivery in abandoned):
                     raise QstoreError(
                         f"all handlers ({len(threads)}) run longer than the timeout of {self.settings.timeout:g} s."
                         " Python cannot stop threads: exit this process, and start a new one"
                     )
-            with suppress(queues.Empty):
-                self._changes.get(timeout=INTERVAL)
+            self._wait(run)
+
+    def _wait(self, run: Run) -> None:
+        with suppress(queues.Empty):
+            self._changes.get(timeout=INTERVAL)
+        run.supervise()

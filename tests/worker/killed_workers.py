@@ -31,7 +31,21 @@ MAX_ATTEMPTS = 7
 
 SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGSTOP)
 
-KINDS = ("quick", "quick", "quick", "quick", "quick", "slow", "slow", "exit", "fork", "memory", "block")
+OWN_TRANSACTIONS = ("commit", "commit and fail", "roll back") * 2
+KINDS = (
+    "quick",
+    "quick",
+    "quick",
+    "quick",
+    "quick",
+    "slow",
+    "slow",
+    "exit",
+    "fork",
+    "memory",
+    "block",
+    *OWN_TRANSACTIONS,
+)
 """What the handlers of healthy messages do. Some of them fail at the first attempt."""
 
 KILLERS = ("killer",)
@@ -49,9 +63,19 @@ def handle(session: Session, lease: Any) -> None:
         if is_first:
             return  # the child also returns from the handler
         sys.exit(3)
+    if kind == "roll back":
+        session.add(Effect(message=-1))
+        session.flush()
+        session.rollback()
     session.add(Effect(message=id_of(lease)))
     session.flush()
-    if is_first and kind == "exit":
+    if kind in OWN_TRANSACTIONS:
+        session.commit()
+        time.sleep(random.uniform(0, 0.02))  # so that some workers are killed after the handler's commit
+        session.add(Effect(message=-1))
+        session.flush()
+        session.rollback()
+    if is_first and kind in ("exit", "commit and fail"):
         raise SystemExit(1)
     if is_first and kind == "memory":
         bytearray(1 << 60)

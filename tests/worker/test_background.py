@@ -8,41 +8,36 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from sqlalchemy import MetaData
+from sqlalchemy.ext.asyncio import create_async_engine
 
-from qstore import AsyncTransportRepository, AsyncWorker, Event, QstoreError, WorkerEvent
+from qstore import AsyncTransportRepository, AsyncWorker, Event, FormatError, QstoreError, WorkerEvent, mount
 from tests import postgres
 from tests.worker.test_leases import PATIENCE
 
 
-def test_worker_that_fails_logs_the_error_and_can_start_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_worker_in_the_background_goes_on_when_its_tables_exist(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Until the application ends, only the log tells that messages are no longer handled."""
-
-    async def refuse(*_: Any, **__: Any) -> None:
-        raise QstoreError("no tables")
+    """A web application can start a moment before its migration has run."""
 
     async def main() -> None:
         handled: asyncio.Queue[str] = asyncio.Queue()
-
-        async def work(lease: Any) -> None:
-            await handled.put(lease.event.kind)
-
-        async def run_until_failure_is_logged(worker: AsyncWorker) -> None:
-            async with worker, asyncio.timeout(PATIENCE):
-                while "no tables" not in caplog.text:  # noqa: ASYNC110  the log has no event
-                    await asyncio.sleep(0.01)
-
-        async with AsyncTransportRepository.open(tmp_path) as transport:
-            worker = AsyncWorker(transport, work)
-            with monkeypatch.context() as patch:
-                patch.setattr(AsyncTransportRepository, "claim_many", refuse)
-                with pytest.raises(QstoreError, match="no tables"):
-                    await run_until_failure_is_logged(worker)
-            assert "no tables" in caplog.text
-            await transport.publish("a", Event(kind="placed"))
-            async with worker, asyncio.timeout(PATIENCE):
-                assert await handled.get() == "placed"
+        engine, metadata = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.sqlite"), MetaData()
+        queue = mount(metadata, stores="localqueue").localqueue(engine)
+        worker = AsyncWorker(queue, lambda message: handled.put(message.payload))
+        with pytest.raises(FormatError):
+            await worker.run()
+        async with worker, asyncio.timeout(PATIENCE):
+            while "migrations" not in caplog.text:  # noqa: ASYNC110  the log has no event
+                await asyncio.sleep(0.01)
+            was_healthy = worker.is_healthy
+            async with engine.begin() as connection:
+                await connection.run_sync(metadata.create_all)
+            await queue.send("placed")
+            assert (await handled.get(), was_healthy, worker.is_healthy) == ("placed", False, True)
+        assert not worker.is_healthy
+        await engine.dispose()
 
     asyncio.run(main())
 

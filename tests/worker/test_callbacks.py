@@ -59,22 +59,20 @@ def test_handler_that_calls_sys_exit_is_rolled_back_and_tried_again(file_shop: S
     assert (attempts, file_shop.effects()) == ([1, 2], sent)
 
 
-def test_pauses_between_conflicts_grow(file_shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    pauses: list[float] = []
-    found: list[float] = []
+@pytest.mark.parametrize(("max_attempts", "attempts"), [(1, [1]), (2, [1, 1, 1, 1, 2, 2, 2, 2])])
+def test_handler_is_repeated_at_most_three_times_after_conflicts(
+    file_shop: Shop, max_attempts: int, attempts: list[int]
+) -> None:
+    found: list[int] = []
 
-    def conflict_often(_message: Any) -> None:
-        if len(pauses) < 20:
-            raise StoreBusy("busy")
-        found.extend(pauses)
+    def always_conflict(message: Any) -> None:
+        found.append(message.attempt)
+        raise StoreBusy("busy")
 
-    for kind in (Threads, Tasks):
-        monkeypatch.setattr(kind, "pause", lambda _, duration: pauses.append(duration))
     file_shop.send("a")
-    assert file_shop.worker(conflict_often, in_session=False).drain() == 1
-    assert len(found) == 20
-    assert found == sorted(found)
-    assert 0 < found[0] < 0.1 < found[-1] <= 1
+    file_shop.worker(always_conflict, in_session=False, max_attempts=max_attempts, retry_delay=lambda _: 0).drain()
+    assert found == attempts
+    assert "busy" in file_shop.dead_letters()[0][1]
 
 
 def test_handler_is_not_repeated_if_its_message_was_returned_during_the_pause(

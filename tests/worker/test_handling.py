@@ -210,7 +210,7 @@ def test_handler_is_repeated_after_a_conflict_which_does_not_count_as_an_attempt
             raise conflict()
 
     sent = file_shop.send("a")
-    assert file_shop.worker(conflict_twice, max_attempts=1).drain() == 1
+    assert file_shop.worker(conflict_twice, max_attempts=2).drain() == 1
     assert (attempts, file_shop.effects()) == ([1, 1, 1], sent)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import insert, select
+from sqlalchemy import NullPool, create_engine, insert, select, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
@@ -30,9 +30,10 @@ def until(holds: Callable[[], object]) -> None:
 
 
 def lock_ends(shop: Shop) -> Any:
-    """Return when the lease of the only message ends."""
+    """Return when the lease of each message ends."""
     column = "lock_expiry" if shop.store == "transport" else "visible_at"
-    return shop.rows(f"SELECT {column} FROM qstore_{shop.store}_messages")
+    key = "seq" if shop.store == "transport" else "id"
+    return shop.rows(f"SELECT {column} FROM qstore_{shop.store}_messages ORDER BY {key}")
 
 
 def test_lease_is_renewed_while_the_handler_runs(shop: Shop) -> None:
@@ -60,28 +61,37 @@ def test_lease_that_cannot_be_renewed_does_not_prevent_the_renewal_of_others(
             return call(self, method, *args, **named)
 
         monkeypatch.setattr(kind, "call", call)
-    monkeypatch.setattr("qstore.worker.run.RENEWAL_RETRY", 0)
+    monkeypatch.setattr("qstore.worker.leases.RENEWAL_RETRY", 0)
     sent = file_shop.send("a", "b", "c")
     worker = file_shop.worker(lambda _: until(lambda: len(tried) == 3), in_session=False, concurrency=3, visibility=1)
     assert worker.drain() == len(sent)
 
 
-def test_long_handler_succeeds_with_snapshot_isolation(tmp_path: Path, awaited: bool) -> None:
-    """A renewal during the transaction makes its ack fail. Then the worker runs the handler again, without renewals."""
-    attempts: list[int] = []
+@pytest.mark.parametrize("way", ["engine", "connection", "statement"])
+def test_long_handler_succeeds_with_snapshot_isolation(tmp_path: Path, store: str, awaited: bool, way: str) -> None:
+    """A renewal during the transaction would make its ack fail. If SQL sets the level, the handler runs again."""
+    runs: list[int] = []
 
     def work(session: Session, message: Any) -> None:
-        session.connection(execution_options={"isolation_level": "REPEATABLE READ"})
+        if way == "connection":
+            session.connection(execution_options={"isolation_level": "REPEATABLE READ"})
+        elif way == "statement":
+            session.execute(text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
         session.scalars(select(Effect)).all()
-        attempts.append(message.attempt)
+        runs.append(message.attempt)
         time.sleep(1)
         session.add(Effect(message=id_of(message)))
 
-    with shop_on("postgresql", tmp_path, "transport", awaited=awaited) as shop:
+    with shop_on("postgresql", tmp_path, store, awaited=awaited) as shop:
+        if way == "engine":
+            with shop.engine.begin() as connection:
+                setting = "default_transaction_isolation = 'serializable'"
+                connection.exec_driver_sql(f"ALTER DATABASE {shop.engine.url.database} SET {setting}")
+            shop = Shop(create_engine(shop.engine.url, poolclass=NullPool), shop.database, store, awaited=awaited)  # noqa: PLW2901  the same database
         sent = shop.send("a")
-        assert shop.worker(work, visibility=1.5, max_attempts=1).drain() == 1
+        assert shop.worker(work, visibility=1.5, max_attempts=2 if way == "statement" else 1).drain() == 1
         assert shop.effects() == sent
-        assert set(attempts) == {1}
+        assert runs == [1] or (way == "statement" and set(runs) == {1})
 
 
 def test_handler_that_acks_in_its_session_fails_with_the_reason(shop: Shop) -> None:

@@ -1,0 +1,115 @@
+"""Renews the leases of the messages that a worker holds, and takes messages from handlers whose time is over."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from contextlib import suppress
+
+from qstore.backends.database.errors import in_one_line
+from qstore.worker.delivery import Delivery, State
+from qstore.worker.reports import Reporter, log
+from qstore.worker.retries import Retries
+from qstore.worker.settings import Settings
+from qstore.worker.store import STALE, TRANSIENT, Store
+from qstore.worker.write_turns import WriteTurns
+
+RENEWAL_RETRY = 1.0
+"""Seconds until the next attempt, if a lease could not be renewed."""
+
+
+class Leases:
+    """The duties of a worker that concern its leases."""
+
+    def __init__(self, settings: Settings, store: Store, turns: WriteTurns, retries: Retries, report: Reporter) -> None:
+        self._settings, self._store, self._turns, self._retries, self._report = settings, store, turns, retries, report
+
+    def end_late_handlers(self) -> None:
+        """Try messages again whose handlers run beyond `timeout`, or beyond the grace period."""
+        store, now = self._store, time.monotonic()
+        late = [each for each in tuple(store.held) if now >= min(each.ends_at, store.stops_at)]
+        # First take all messages from their handlers: one of them can hold SQLite's write lock, which is necessary to
+        # return any message.
+        for delivery in [each for each in late if self._take_from_handler(each)]:
+            if now < store.stops_at:
+                error = TimeoutError(f"the handler ran longer than its timeout of {self._settings.timeout:g} s")
+                self._retries.fail(store.spare, delivery, error)
+            elif store.settle(store.spare.nack, delivery, 0):
+                text = "%s was returned to the queue: its handler did not end within the grace period"
+                log(logging.WARNING, text, delivery)
+
+    def renew(self) -> None:
+        """Renew the leases that are due, and return the messages that wait behind a handler that is unusually slow."""
+        store, now = self._store, time.monotonic()
+        held = sorted(store.held.copy(), key=lambda each: each.renew_at)
+        returned = {each for each in held if each.state is State.WAITING and now >= min(each.ends_at, store.stops_at)}
+        due = [each for each in held if each in returned or each.is_due]
+        if due and not self._turns.wait_until_free():
+            return  # no other worker can claim while a session holds the write lock
+        try:
+            for delivery in due:
+                if not (self._return(delivery) if delivery in returned else self._renew(delivery)):
+                    break  # each call would wait for the store. First look whether the worker should stop
+        finally:
+            self._turns.is_wanted = False
+
+    def hold_until_timeout(self, delivery: Delivery) -> None:
+        """Renew a lease once for as long as its handler may run.
+
+        On PostgreSQL with snapshot isolation, a renewal during the handler's transaction would make the ack fail.
+        """
+        with delivery.lock:
+            if delivery.renew_at != math.inf and delivery.state is State.RUNNING:
+                delivery.visibility = self._settings.visibility + max(0, delivery.ends_at - time.monotonic())
+                with suppress(*STALE, *TRANSIENT):
+                    self._store.renew(delivery)
+                    delivery.renew_at = math.inf
+                delivery.visibility = self._settings.visibility
+
+    def is_still_held(self, delivery: Delivery) -> bool:
+        """Whether the store has the message with the worker's lease."""
+        try:
+            self._store.renew(delivery)
+        except (*STALE, *TRANSIENT):
+            return False
+        return True
+
+    def _return(self, delivery: Delivery) -> bool:
+        """Give a message back, unless its handler has just started. Returns False if the store is not available."""
+        if not delivery.abandon(State.WAITING):
+            return True
+        is_available = self._store.give_back(self._store.spare, delivery.message)
+        self._store.held.discard(delivery)
+        return is_available
+
+    def _renew(self, delivery: Delivery) -> bool:
+        """Renew a lease. Returns False if the store is not available."""
+        with delivery.lock:
+            try:
+                if delivery.is_due:
+                    self._store.renew(delivery)
+                return True
+            except STALE as error:
+                reason = in_one_line(error)
+            except Exception as error:  # noqa: BLE001  it is logged
+                log(logging.WARNING, "%s: cannot renew the lease, trying again: %s", delivery, in_one_line(error))
+                delivery.renew_at = time.monotonic() + RENEWAL_RETRY
+                return False
+        if delivery.abandon(State.WAITING) or self._take_from_handler(delivery):
+            self._store.held.discard(delivery)
+            self._report("lost", delivery, reason=reason)
+        return True
+
+    def _take_from_handler(self, delivery: Delivery) -> bool:
+        """Returns False if the handler does not run."""
+        if delivery.state is not State.RUNNING:
+            return False
+        self._store.abandoned.add(delivery)  # first: the handler's thread removes it when it sees the new state
+        if not delivery.abandon(State.RUNNING):
+            self._store.abandoned.discard(delivery)
+            return False
+        self._store.held.discard(delivery)
+        if (interrupt := delivery.interrupt) is not None:
+            interrupt()
+        return True

@@ -1,0 +1,104 @@
+"""What a handler can raise, and what an error means."""
+
+from __future__ import annotations
+
+import random
+import traceback
+from collections.abc import Iterator
+
+from qstore.backends.database.errors import ERRORS, is_busy, is_conflict_error
+from qstore.errors import InvalidType, StoreBusy
+from qstore.validation import Seconds, seconds
+
+LONGEST_REASON = 2000
+"""Characters of an error that a dead letter keeps."""
+
+
+class Retry(Exception):
+    """Raised by a handler: try the message again after `delay` seconds.
+
+    Without a delay, the worker's `retry_delay` decides. The attempt counts, so after `max_attempts` the message becomes
+    a dead letter. With `count=False`, the message is only postponed: this is no attempt, and no warning is logged.
+    """
+
+    delay: float | None = None  # for a subclass whose `__init__` does not call this one
+    count = True
+
+    def __init__(self, delay: Seconds | None = None, *, count: bool = True) -> None:
+        if not isinstance(count, bool):
+            raise InvalidType.of("count", count, "bool")
+        self.delay = None if delay is None else seconds("delay", delay)
+        self.count = count
+        super().__init__("the handler asked for a retry")
+
+
+class Reject(Exception):
+    """Raised by a handler: do not try the message again. It becomes a dead letter with this reason."""
+
+    def __init__(self, reason: str = "") -> None:
+        if not isinstance(reason, str):
+            raise InvalidType.of("reason", reason, "str")
+        self.reason = _storable(reason)
+        super().__init__(self.reason or "the handler rejected the message")
+
+
+def exponential(attempt: int) -> float:
+    """Exponential backoff: about 1 s after the first attempt, then twice as long each time, at most 10 minutes."""
+    return min(600.0, 2.0 ** min(attempt - 1, 10) * random.uniform(0.9, 1.1))  # noqa: S311  spreads the retries
+
+
+def decision(error: BaseException) -> Reject | Retry | None:
+    """What the handler has asked for. In a group, a Reject always counts, and a Retry if there is no other error."""
+    errors = list(_leaves(error))
+    retries = [each for each in errors if isinstance(each, Retry)]
+    if len(retries) == len(errors):
+        return max(retries, key=lambda retry: (retry.count, retry.delay or 0))
+    return next((each for each in errors if isinstance(each, Reject)), None)
+
+
+def is_conflict(error: BaseException) -> bool:
+    """Whether a transaction failed only because of another one, so that it can be repeated at once.
+
+    StoreBusy also stands for other causes, such as a connection that the server has ended.
+    """
+    if isinstance(error, StoreBusy) and not isinstance(error.__cause__, ERRORS):
+        return True
+    cause = error.__cause__ if isinstance(error, StoreBusy) else error
+    return isinstance(cause, ERRORS) and (is_conflict_error(cause) or is_busy(getattr(cause, "orig", None) or cause))
+
+
+def describe(error: BaseException) -> str:
+    """Return the reason that a dead letter stores: that of a Reject, or the type, message and cause of each error."""
+    if isinstance(error, Reject) and hasattr(error, "reason"):
+        return _storable(str(error.reason))
+    text = _storable("; ".join(dict.fromkeys(map(_describe_one, _leaves(error)))))
+    return text if len(text) <= LONGEST_REASON else f"{text[: LONGEST_REASON - 1]}…"
+
+
+def _describe_one(error: BaseException) -> str:
+    if isinstance(error, Reject) and hasattr(error, "reason"):
+        return str(error.reason)
+    if isinstance(error, Retry):  # it often follows from an error that says more
+        error = error.__cause__ or error.__context__ or error
+    text = _line(error)
+    if error.__cause__ is None:
+        return text
+    causes = [each for each in _leaves(error.__cause__) if not str(each) or str(each) not in text]
+    return f"{text} (caused by {'; '.join(map(_line, causes))})" if causes else text
+
+
+def _line(error: BaseException) -> str:
+    return "".join(traceback.format_exception_only(error)).strip()
+
+
+def _leaves(error: BaseException) -> Iterator[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        for each in error.exceptions:
+            yield from _leaves(each)
+    else:
+        yield error
+
+
+def _storable(text: str) -> str:
+    """Replace the characters that no store accepts: NUL and lone surrogates."""
+    return text.replace("\0", "?").encode(errors="replace").decode()

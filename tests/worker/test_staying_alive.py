@@ -1,0 +1,127 @@
+"""A worker goes on after errors, and renews its leases whatever its handlers do."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import Session
+
+from qstore import AsyncLocalQueueRepository, AsyncWorker
+from qstore.worker.runtime import Tasks, Threads
+from tests.worker.shop import Shop, id_of, shop_on
+from tests.worker.test_leases import PATIENCE, lock_ends, until
+from tests.worker.test_shutdown import Running
+
+
+def test_an_unknown_error_does_not_end_a_worker_that_has_started(
+    file_shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    errors: list[Exception] = []
+    for kind in (Threads, Tasks):
+
+        def claim(self: Any, *args: Any, claim: Any = kind.claim, **named: Any) -> Any:
+            if errors:
+                raise errors.pop()
+            return claim(self, *args, **named)
+
+        monkeypatch.setattr(kind, "claim", claim)
+    file_shop.send("a", "a")
+    running = Running(file_shop.worker(lambda _: errors.append(RuntimeError("no primary")), in_session=False))
+    until(lambda: "no primary" in caplog.text and not file_shop.waiting())
+    running.stop()
+
+
+def test_a_worker_stops_although_a_call_of_the_store_never_returns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    def hang(*_: Any, **__: Any) -> list[Any]:
+        has_begun.set()
+        may_end.wait(2 * PATIENCE)
+        return []
+
+    monkeypatch.setattr(Threads, "claim", hang)
+    monkeypatch.setattr("qstore.worker.run.LONGEST_ENDING", 0.2)
+    with shop_on("sqlite", tmp_path, "localqueue") as shop:
+        running = Running(shop.worker(print, in_session=False, grace=0))
+        assert has_begun.wait(PATIENCE)
+        running.stop()
+        may_end.set()
+
+
+def wait_for_renewals(shop: Shop, count: int = 2) -> None:
+    seen = set[str]()
+
+    def has_enough() -> bool:
+        seen.add(str(lock_ends(shop)[0]))
+        return len(seen) > count
+
+    until(has_enough)
+
+
+def test_leases_are_renewed_although_the_handlers_have_all_connections(tmp_path: Path, store: str) -> None:
+    with shop_on("postgresql", tmp_path, store) as shop:
+        small = Shop(create_engine(shop.engine.url, pool_size=1, max_overflow=0), "postgresql", store, awaited=False)
+
+        def handle(session: Session, _message: Any) -> None:
+            session.execute(text("SELECT 1"))
+            wait_for_renewals(shop)
+
+        shop.send("a")
+        assert small.worker(handle, visibility=1, max_attempts=1).drain() == 1
+        assert shop.dead_letters() == []
+        small.engine.dispose()
+
+
+def test_leases_are_renewed_after_a_rollback_and_while_other_sessions_write(tmp_path: Path, store: str) -> None:
+    """On SQLite, the other handlers hold the write lock nearly all the time."""
+    has_ended = threading.Event()
+
+    def handle(session: Session, message: Any) -> None:
+        session.execute(text("SELECT 1"))
+        if id_of(message) == first:
+            session.rollback()
+            wait_for_renewals(shop)
+            has_ended.set()
+        elif not has_ended.wait(0.02):
+            queue = shop.queue.within(session)
+            _ = queue.publish(message.group_id, message.event) if store == "transport" else queue.send("again")
+
+    with shop_on("sqlite", tmp_path, store) as shop:
+        first, *_ = shop.send("a", "b", "c", "d")
+        shop.worker(handle, visibility=1.5, concurrency=4, max_attempts=1).drain()
+        assert (has_ended.is_set(), shop.dead_letters()) == (True, [])
+
+
+def test_a_warning_names_a_blocked_event_loop(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def block(_message: Any) -> None:
+        time.sleep(0.7)  # noqa: ASYNC251  this is the fault of the handler
+
+    async def main() -> None:
+        async with AsyncLocalQueueRepository.open(tmp_path) as queue:
+            await queue.send("order 17")
+            await AsyncWorker(queue, block, visibility=0.3).drain()
+
+    asyncio.run(main())
+    assert "event loop was blocked" in caplog.text
+
+
+def test_a_busy_worker_stays_healthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("qstore.worker.duties.CHECK_INTERVAL", 0)
+
+    def handle(_message: Any) -> None:
+        claimed_at = worker._run.store.reached_at
+        until(lambda: worker._run.store.reached_at > claimed_at)
+        assert worker.is_healthy
+
+    with shop_on("sqlite", tmp_path, "localqueue") as shop:
+        shop.send("a")
+        worker = shop.worker(handle, in_session=False, visibility=3600, max_attempts=1)
+        assert (worker.drain(), shop.dead_letters(), worker.is_healthy) == (1, [], False)
