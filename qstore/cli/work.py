@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import os
 import sys
 import threading
+from contextlib import closing, nullcontext
 from importlib import import_module
+from pathlib import Path
+from types import ModuleType
 from typing import Annotated
 
 import typer
 
-from qstore.errors import QstoreError
+from qstore.cli.processes import Link, Parent
+from qstore.errors import FormatError, QstoreError
 from qstore.validation import check_int
 from qstore.worker import AsyncWorker, Worker
+
+logger = logging.getLogger("qstore.worker")
 
 EXIT_TIME = 10
 """Seconds after which the process ends, although threads of the application are still running."""
@@ -27,56 +34,125 @@ def add_to(app: typer.Typer) -> None:
 
 def work(
     target: Annotated[
-        str, typer.Argument(help="The worker, such as shop.jobs:worker.", metavar="MODULE:WORKER", show_default=False)
+        str,
+        typer.Argument(
+            help="The worker, such as shop.jobs:worker, or a function without arguments that returns it.",
+            metavar="MODULE:WORKER",
+            show_default=False,
+        ),
     ],
     concurrency: Annotated[
         int | None, typer.Option(help="How many messages to handle at a time, instead of the worker's own setting.")
     ] = None,
+    processes: Annotated[
+        int | None,
+        typer.Option(help="Run the worker in so many processes. Replace one that dies, or whose handler hangs."),
+    ] = None,
+    child: Annotated[str | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Run a worker of your application until SIGTERM or Ctrl-C.
 
-    The first signal lets the handlers finish. A second one ends the process at once.
+    The first signal lets the handlers finish. A second one ends the command at once.
 
     Exit codes: 0 after the first signal; 1 or 2 after an error.
     """
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    logging.getLogger("alembic").setLevel(logging.WARNING)  # it logs each of its plugins when it is imported
-    worker = _find(target)
     if concurrency is not None:
-        worker.settings.concurrency = check_int("--concurrency", concurrency, at_least=1, at_most=1000)
-    code = 0
-    try:
-        if isinstance(worker, AsyncWorker):
-            asyncio.run(worker.run())
-        else:
-            worker.run()
-    except QstoreError:  # the program prints it in one line
-        code = 2
-        raise
-    except Exception:
-        logging.getLogger("qstore.worker").exception("the worker has failed")
-        code = 1
-    finally:
-        end = threading.Timer(EXIT_TIME, os._exit, [code])
-        end.daemon = True
-        end.start()
-    raise typer.Exit(code)
+        check_int("--concurrency", concurrency, at_least=1, at_most=1000)
+    if processes is None:
+        raise typer.Exit(_run(target, concurrency, None if child is None else Link(child)))
+    check_int("--processes", processes, at_least=1, at_most=1000)
+    if os.name != "posix":
+        raise QstoreError("--processes needs Linux, macOS or another Unix. Start the command several times instead")
+    _set_up_logging()
+    arguments = ["work", target, *([] if concurrency is None else [f"--concurrency={concurrency}"])]
+    raise typer.Exit(Parent(arguments, processes).run())
 
 
-def _find(target: str) -> Worker | AsyncWorker:
-    module_name, _, name = target.partition(":")
+def _run(target: str, concurrency: int | None, link: Link | None) -> int:
+    """Run the worker in this process. Returns the exit code."""
+    with closing(asyncio.Runner()) as runner:  # it creates an event loop only when one is needed
+        worker = _find(target, runner)
+        _set_up_logging()
+        if concurrency is not None:
+            worker.settings.concurrency = concurrency
+        code = 0
+        try:
+            with nullcontext() if link is None else link.running(worker):
+                if isinstance(worker, AsyncWorker):
+                    runner.run(worker.run())
+                else:
+                    worker.run()
+        except QstoreError as error:  # the program prints it in one line
+            if link is not None and isinstance(error, FormatError):
+                link.cannot_start()
+            code = 2
+            raise
+        except Exception:
+            logger.exception("the worker has failed")
+            code = 1
+        finally:
+            end = threading.Timer(EXIT_TIME, os._exit, [code])
+            end.daemon = True
+            end.start()
+    return code
+
+
+def _set_up_logging() -> None:
+    """Log to stderr, unless the application has a handler that gets the records of the worker."""
+    logger.disabled = False  # by default, `dictConfig` and `fileConfig` disable the loggers that exist
+    root = logging.getLogger()
+    if root.handlers or logger.hasHandlers():
+        return
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    if root.level == logging.WARNING:  # Python's default
+        root.setLevel(logging.INFO)
+    if (alembic := logging.getLogger("alembic")).level == logging.NOTSET:
+        alembic.setLevel(logging.WARNING)  # it logs each of its plugins when it is imported
+
+
+def _find(target: str, runner: asyncio.Runner) -> Worker | AsyncWorker:
+    module_name, _, name = target.rpartition(":")
     if not module_name or not name:
         raise typer.BadParameter(f"expected MODULE:WORKER, such as shop.jobs:worker, found {target!r}")
+    module = _import(module_name, name)
+    found = getattr(module, name, None)
+    if isinstance(found, (Worker, AsyncWorker)):
+        return found
+    workers = [known for known, value in vars(module).items() if isinstance(value, (Worker, AsyncWorker))]
+    missing = f"{module_name} has no worker {name!r}; it has {', '.join(workers) or 'none'}"
+    if not callable(found):
+        raise typer.BadParameter(missing)
+    try:
+        inspect.signature(found).bind()
+    except (TypeError, ValueError) as error:
+        raise typer.BadParameter(f"{missing}. A function that returns a worker must need no arguments") from error
+    worker = found()
+    if inspect.iscoroutine(worker):
+        worker = runner.run(worker)
+    if not isinstance(worker, (Worker, AsyncWorker)):
+        kind = "None" if worker is None else f"a {type(worker).__name__}"
+        raise typer.BadParameter(f"{name}() has returned {kind}, expected a Worker or an AsyncWorker")
+    return worker
+
+
+def _import(module_name: str, name: str) -> ModuleType:
+    path = Path(module_name)
+    if path.name != module_name or module_name.startswith(".") or (path.suffix == ".py" and path.is_file()):
+        raise typer.BadParameter(f"expected the name of a module, found the path {module_name}. {_advice(path, name)}")
     sys.path.insert(0, os.getcwd())
     try:
-        module = import_module(module_name)
+        return import_module(module_name)
     except ModuleNotFoundError as error:
         if error.name is None or not f"{module_name}.".startswith(f"{error.name}."):
             raise
         raise typer.BadParameter(f"there is no module {error.name}, seen from {os.getcwd()}") from error
-    worker = getattr(module, name, None)
-    if isinstance(worker, (Worker, AsyncWorker)):
-        return worker
-    workers = [found for found, value in vars(module).items() if isinstance(value, (Worker, AsyncWorker))]
-    known = f"it has {', '.join(workers)}" if workers else "it has none"
-    raise typer.BadParameter(f"{module_name} has no worker {name!r}; {known}")
+
+
+def _advice(path: Path, name: str) -> str:
+    """Say how to name the module at a path. Imported by its path, it could be loaded again under its real name."""
+    path = Path(os.path.abspath(path))
+    root = Path.cwd() if Path.cwd() in path.parents else path.parent
+    while (root / "__init__.py").is_file() and root != root.parent:
+        root = root.parent
+    module_name = ".".join(path.relative_to(root).parts).removesuffix(".py").removesuffix(".__init__").lstrip(".")
+    return f"Write {module_name}:{name}" + ("" if root == Path.cwd() else f", and run the command in {root}")

@@ -27,6 +27,33 @@ def hang(message):
 
 worker = Worker(queue, handle)
 hanging = Worker(queue, hang, timeout=0.1)
+
+def forgetful():
+    Worker(queue, handle)
+"""
+
+ONCE = """
+import logging, logging.config
+from qstore import AsyncLocalQueueRepository, AsyncWorker, LocalQueueRepository, Reject, Worker
+
+def reject(worker):
+    worker.stop()
+    raise Reject("no such order")
+
+def create():
+    queue = LocalQueueRepository.open("data")
+    queue.send("order 17")
+    worker = Worker(queue, lambda message: reject(worker))
+    return worker
+
+async def create_async():
+    async def handle(message):
+        reject(worker)
+
+    queue = await AsyncLocalQueueRepository.open("data")
+    await queue.send("order 17")
+    worker = AsyncWorker(queue, handle)
+    return worker
 """
 
 SHOP = """
@@ -92,9 +119,49 @@ def test_missing_tables_are_reported_in_one_line(tmp_path: Path, name: str) -> N
         ("nothing:worker", "there is no module nothing"),
         ("jobs:wroker", "jobs has no worker 'wroker'; it has worker, hanging"),
         ("jobs:queue", "jobs has no worker 'queue'"),
+        ("jobs:handle", "A function that returns a worker must need no arguments"),
+        ("jobs:forgetful", "forgetful() has returned None, expected a Worker"),
+        ("./jobs.py:worker", "found the path ./jobs.py. Write jobs:worker"),
+        ("jobs.py:worker", "Write jobs:worker"),
+        (".jobs:worker", "Write jobs:worker"),
+        ("shop/jobs.py:worker", "Write shop.jobs:worker"),
+        ("../jobs.py:worker", "Write jobs:worker, and run the command in /"),
     ],
 )
 def test_wrong_name_of_a_worker_is_explained(directory: Path, target: str, reason: str) -> None:
     done = run("-m", "qstore", "work", target, cwd=directory)
     assert done.returncode == 2
     assert reason in " ".join(done.stderr.split())
+
+
+@pytest.mark.parametrize("name", ["create", "create_async"])
+def test_function_may_return_the_worker(tmp_path: Path, name: str) -> None:
+    (tmp_path / "once.py").write_text(ONCE)
+    done = run("-m", "qstore", "work", f"once:{name}", cwd=tmp_path, warnings_as="default")
+    assert done.returncode == 0, done.stderr
+    assert "INFO qstore.worker: started worker" in done.stderr
+    assert "no such order" in done.stderr
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "logging.basicConfig(filename='log'); worker = create()",
+        "def worker(): logging.basicConfig(filename='log'); return create()",
+        "logging.getLogger('qstore').addHandler(logging.FileHandler('log')); worker = create()",
+        """logging.config.dictConfig({
+            "version": 1,
+            "handlers": {"file": {"class": "logging.FileHandler", "filename": "log"}},
+            "root": {"handlers": ["file"]},
+        }); worker = create()""",
+    ],
+    ids=["at import", "in the function", "only for qstore", "dictConfig"],
+)
+def test_logging_of_the_application_is_left_alone(tmp_path: Path, code: str) -> None:
+    (tmp_path / "once.py").write_text(ONCE + code)
+    done = run("-m", "qstore", "work", "once:worker", cwd=tmp_path, warnings_as="default")
+    assert done.returncode == 0, done.stderr
+    assert "no such order" not in done.stderr
+    log = (tmp_path / "log").read_text()
+    assert "no such order" in log
+    assert "started worker" not in log  # the level is still WARNING

@@ -1,0 +1,225 @@
+"""`qstore work --processes` loses no message, and leaves no process behind."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from qstore import LocalQueueRepository
+
+pytestmark = pytest.mark.slow
+
+PATIENCE = 60
+
+SHOP = """
+import asyncio, os, signal, time
+from pathlib import Path
+from sqlalchemy import MetaData, create_engine
+from qstore import AsyncLocalQueueRepository, AsyncWorker, LocalQueueRepository, Worker, mount
+
+def note(kind, text=""):
+    with open(kind, "a") as file:
+        file.write(f"{os.getpid()} {text}\\n")
+
+def handle(message):
+    note("began", message.payload)
+    if message.payload == "hang" and not Path("has hung").exists():
+        note("has hung")
+        time.sleep(3600)
+    while message.payload == "wait" and not Path("go").exists():
+        time.sleep(0.01)
+    note("done", message.payload)
+
+async def handle_async(message):
+    await asyncio.to_thread(handle, message)
+
+OPTIONS = dict(worker_id="shop", visibility=3, retry_delay=lambda attempt: 0)
+signal.signal(signal.SIGTERM, lambda *_: note("signals"))
+signal.signal(signal.SIGINT, lambda *_: note("signals"))
+note("imports")
+
+def worker(**options):
+    return Worker(LocalQueueRepository.open("data"), handle, **OPTIONS, **options)
+
+async def async_worker():
+    return AsyncWorker(await AsyncLocalQueueRepository.open("data"), handle_async, **OPTIONS)
+
+def impatient():
+    return worker(timeout=1)
+
+def without_tables():
+    return Worker(mount(MetaData()).localqueue(create_engine("sqlite:///shop.db")), handle)
+
+def broken():
+    raise RuntimeError("no settings")
+
+def crashing():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+def slow():
+    time.sleep(3600)
+"""
+
+
+class Command:
+    """The command in a process group of its own, as in a terminal."""
+
+    def __init__(self, directory: Path, queue: LocalQueueRepository) -> None:
+        self.directory, self.queue = directory, queue
+        (directory / "shop.py").write_text(SHOP)
+
+    def start(self, name: str, processes: int, *options: str) -> None:
+        command = [sys.executable, "-m", "qstore", "work", f"shop:{name}", f"--processes={processes}", *options]
+        with (self.directory / "log").open("w") as log:
+            self.process = subprocess.Popen(
+                command, cwd=self.directory, stdout=subprocess.PIPE, stderr=log, start_new_session=True
+            )
+
+    def occupy(self, name: str, processes: int) -> None:
+        """Start the command, and wait until each process is in a handler."""
+        for _ in range(processes):
+            self.queue.send("wait")
+        self.start(name, processes)
+        self.until(lambda: len(set(self.pids("began"))) == processes)
+
+    def release(self) -> None:
+        (self.directory / "go").touch()
+
+    def end(self) -> int:
+        """Return the exit code when all processes have ended. Each of them keeps the pipe of stdout open."""
+        self.process.communicate(timeout=PATIENCE)
+        return self.process.returncode
+
+    def pids(self, kind: str) -> list[int]:
+        """Return the processes that have noted something."""
+        path = self.directory / kind
+        return [int(line.split()[0]) for line in path.read_text().splitlines()] if path.exists() else []
+
+    @property
+    def log(self) -> str:
+        return (self.directory / "log").read_text()
+
+    def until(self, holds: Callable[[], object]) -> None:
+        ends = time.monotonic() + PATIENCE
+        while not holds():
+            assert time.monotonic() < ends, self.log
+            time.sleep(0.02)
+
+    def assert_is_done(self, messages: int) -> None:
+        assert len(self.pids("done")) == messages, self.log
+        assert self.queue.purge() == 0
+
+
+@pytest.fixture
+def command(tmp_path: Path) -> Iterator[Command]:
+    with LocalQueueRepository.open(tmp_path / "data") as queue:
+        command = Command(tmp_path, queue)
+        yield command
+        if command.process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(command.process.pid, signal.SIGKILL)
+            command.end()
+
+
+def test_killed_child_is_replaced_and_sigterm_stops_all(command: Command) -> None:
+    command.occupy("worker", 4)
+    for number in range(1, 5):
+        assert f"started worker shop-{number}:" in command.log
+    killed = command.pids("began")[0]
+    os.kill(killed, signal.SIGKILL)
+    command.until(lambda: len(set(command.pids("began"))) == 5)  # only the new process is free for the message
+    command.process.terminate()
+    command.release()
+    assert command.end() == 0
+    command.assert_is_done(4)
+    assert f"process {killed} was ended by signal 9" in command.log
+    assert sorted(command.pids("signals")) == sorted(set(command.pids("imports")) - {killed})
+
+
+@pytest.mark.parametrize(("name", "number"), [("worker", signal.SIGINT), ("async_worker", signal.SIGTERM)])
+def test_signal_to_all_processes_counts_once(command: Command, name: str, number: int) -> None:
+    """A terminal does this at Ctrl-C, and systemd when it stops a service."""
+    command.occupy(name, 2)
+    os.killpg(command.process.pid, number)
+    time.sleep(0.5)  # for the parent to pass the signal on, while the handlers run
+    command.release()
+    assert command.end() == 0
+    command.assert_is_done(2)
+    assert sorted(command.pids("signals")) == sorted(command.pids("imports"))
+
+
+def test_second_signal_ends_all_at_once(command: Command) -> None:
+    command.occupy("worker", 2)
+    command.process.send_signal(signal.SIGINT)
+    command.process.send_signal(signal.SIGTERM)
+    assert command.end() in (-signal.SIGTERM, -signal.SIGINT)
+    assert "stopped worker" not in command.log
+    assert command.queue.purge() == 2
+
+
+def test_children_of_a_killed_parent_finish_their_messages_and_end(command: Command) -> None:
+    command.occupy("worker", 4)
+    command.process.kill()
+    command.process.wait()
+    command.release()
+    command.end()
+    command.assert_is_done(4)
+    assert command.log.count("stopped worker") == 4
+
+
+def test_child_that_is_still_loading_ends_with_its_parent(command: Command) -> None:
+    command.start("slow", 4)
+    command.until(lambda: command.pids("imports"))
+    command.process.kill()
+    assert command.end() == -signal.SIGKILL
+
+
+@pytest.mark.parametrize(("processes", "concurrency"), [(4, 1), (1, 2)])
+def test_process_whose_handler_never_returns_is_replaced(command: Command, processes: int, concurrency: int) -> None:
+    for payload in ["hang", "one", "two"]:
+        command.queue.send(payload)
+    command.start("impatient", processes, f"--concurrency={concurrency}")
+    command.until(lambda: len(command.pids("imports")) > processes and len(command.pids("done")) == 3)
+    with pytest.raises(ProcessLookupError):
+        os.kill(command.pids("has hung")[0], 0)
+    command.process.terminate()
+    assert command.end() == 0
+    command.assert_is_done(3)
+
+
+@pytest.mark.parametrize(
+    ("name", "code", "reason"),
+    [
+        ("wroker", 2, "shop has no worker 'wroker'"),
+        ("broken", 1, "RuntimeError: no settings"),
+        ("crashing", 1, "was ended by signal 9 before its worker had started"),
+    ],
+)
+def test_application_that_cannot_be_loaded_ends_the_command(
+    command: Command, name: str, code: int, reason: str
+) -> None:
+    command.start(name, 4)
+    assert command.end() == code
+    assert command.log.count(reason) == 1
+
+
+def test_missing_tables_end_the_command(command: Command) -> None:
+    command.start("without_tables", 2)
+    assert command.end() == 2
+    assert "Run your migrations" in command.log
+
+
+def test_replacement_that_cannot_be_loaded_is_tried_three_times(command: Command) -> None:
+    command.occupy("worker", 1)
+    (command.directory / "shop.py").write_text("raise RuntimeError('half deployed')")
+    os.kill(command.pids("began")[0], signal.SIGKILL)
+    assert command.end() == 1
+    assert command.log.count("RuntimeError: half deployed") == 3
