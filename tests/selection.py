@@ -34,7 +34,7 @@ NOT_SAMPLED = ("concurrency/test_kill.py", "concurrency/test_sequences.py", "tra
 SESSIONS = ("session", "async session", "postgres session", "asyncpg session")
 """The back ends in an application's session. `--ci` runs the whole contract on them."""
 
-SAMPLE_SIZE = 2
+SAMPLE_SIZE = 1
 """The number of cases of one test in a sample."""
 
 
