@@ -195,9 +195,11 @@ _ended = count(1)
 def no_leaked_connections() -> Iterator[None]:
     """Fail a test that leaves a connection to the garbage collector."""
     yield
-    if not next(_ended) % 100:
-        gc.unfreeze()
     with warnings.catch_warnings():
         warnings.simplefilter("error", ResourceWarning)
         gc.collect()
+    if not next(_ended) % 100:
+        gc.unfreeze()
+        with warnings.catch_warnings(action="ignore", category=ResourceWarning):  # these objects are not this test's
+            gc.collect()
     gc.freeze()  # the collection after each test skips these objects; it took a third of the time

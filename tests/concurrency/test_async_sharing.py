@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import sqlite3
+import warnings
 from collections import Counter
 from collections.abc import Awaitable
 from contextlib import AsyncExitStack, closing
@@ -247,6 +249,9 @@ def test_engine_can_be_disposed_in_one_loop_while_another_uses_the_store(tmp_pat
     assert not using.is_alive(), "a call hangs"
     assert sorted(done) == list(range(1, 401))
     asyncio.run(engine.dispose())
+    # SQLAlchemy leaves a connection to the garbage collector if its pool is disposed while it is in use.
+    with warnings.catch_warnings(action="ignore", category=ResourceWarning):
+        gc.collect()
 
 
 def test_sync_and_async_repositories_and_processes_share_one_file(tmp_path: Path) -> None:

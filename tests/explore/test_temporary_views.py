@@ -24,7 +24,7 @@ VIEWS = {"messages": "transport", "groups": "transport", "queue": "localqueue", 
 
 @pytest.mark.parametrize("kind", ["opened", "host"])
 def test_sql_views_have_the_columns_and_states_of_the_frames(kind: str, tmp_path: Path) -> None:
-    clock = ManualClock(pd.Timestamp.now("UTC").timestamp())
+    clock = ManualClock(pd.Timestamp.now("UTC").timestamp() - 5)  # the leases of a second have expired by now
     with filled(kind, tmp_path, clock) as backend:
         target = backend.path("transport") if kind == "host" else tmp_path
         with open_view(target) as view:

@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from qstore import migrate, open_engine
-from qstore.formats import FORMATS
+from qstore.formats import newest
 from tests import postgres
 from tests.concurrency.harness import localkv, localqueue, transport
 from tests.concurrency.harness.clock import ServerTimes, SharedClock, SharedCounter, Times
@@ -172,7 +172,7 @@ def _wrong_contents(place: Place) -> Iterator[str]:
         yield from (f"failed check: {path.name}, {fault}" for fault in migrate.check(engine))
         migrate.upgrade(engine)
         yield from (f"failed check: {path.name}, upgraded, {fault}" for fault in migrate.check(engine))
-        if (noted := migrate.current(engine)) != (FORMATS[path.stem].marker,):
+        if (noted := migrate.current(engine)) != (newest(path.stem).id,):
             yield f"failed check: {path.name}, upgraded, is at {noted}"
         engine.dispose()
 
