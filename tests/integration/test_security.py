@@ -111,7 +111,8 @@ RUNS_COMMANDS = {"system", "popen", "load_extension", "enable_load_extension"}
 def test_the_source_never_runs_stored_data() -> None:
     """The source uses no pickle, no eval and no shell commands. It imports only modules whose names are constants."""
     found = {source: list(_find_code_execution(ast.parse(source.read_text(encoding="utf-8")))) for source in SOURCES}
-    assert {source: names for source, names in found.items() if names} == {}
+    # `qstore work --processes` starts its own interpreter, without a shell.
+    assert {source.name: names for source, names in found.items() if names} == {"processes.py": ["subprocess"]}
 
 
 @pytest.mark.parametrize(

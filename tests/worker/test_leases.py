@@ -67,7 +67,9 @@ def test_lease_that_cannot_be_renewed_does_not_prevent_the_renewal_of_others(
     assert worker.drain() == len(sent)
 
 
-@pytest.mark.parametrize("way", ["engine", "connection", "statement"])
+@pytest.mark.parametrize(
+    "way", ["engine", *(pytest.param(way, marks=pytest.mark.slow) for way in ("connection", "statement"))]
+)
 def test_long_handler_succeeds_with_snapshot_isolation(tmp_path: Path, store: str, awaited: bool, way: str) -> None:
     """A renewal during the transaction would make its ack fail. If SQL sets the level, the handler runs again."""
     runs: list[int] = []

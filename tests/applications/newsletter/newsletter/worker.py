@@ -22,7 +22,12 @@ def create_worker() -> qstore.Worker:
     """Create the worker. This needs an application context."""
     app_context = current_app.app_context
     mails = stores.localqueue(db.engine)
-    return qstore.Worker(mails, send_mail, session=db.session, around=lambda message: app_context())
+    return qstore.Worker(
+        mails,
+        send_mail,
+        session=db.session,
+        around=lambda message: app_context(),
+    )
 
 
 @click.command()
