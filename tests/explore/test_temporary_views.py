@@ -33,7 +33,8 @@ def test_sql_views_have_the_columns_and_states_of_the_frames(kind: str, tmp_path
                 found = pd.read_sql(query, view.engines[store])
                 frame = getattr(view, name)(library="pandas", **({} if name == "groups" else {"payload": "text"}))
                 assert list(found.columns) == list(frame.columns)
-                assert found["state"].tolist() == frame["state"].tolist()
+                key = found.columns[0]  # the frame of the groups has another order
+                assert found["state"].tolist() == frame.sort_values(key)["state"].tolist()
                 assert len(pl.read_database(query, view.engines[store], infer_schema_length=None)) == len(frame)
             held: Any = pd.read_sql("SELECT * FROM qstore_messages_view WHERE seq = 1", view.engines["transport"])
             assert 40 < held["lease_left"][0] < 61
