@@ -90,7 +90,7 @@ def with_numpy(values: list[Any]) -> list[Any]:
     return [*values, *scalars, np.str_("a"), np.str_("\0"), np.bytes_(b"a"), np.zeros(2), np.datetime64("2020")]
 
 
-FLAGS = {"create", "portable", "if_not_exists", "read_only", "drop_data", "fair"}
+FLAGS = {"strict", "create", "portable", "if_not_exists", "read_only", "drop_data", "fair"}
 """Arguments that are only used as booleans."""
 
 
