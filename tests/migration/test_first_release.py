@@ -23,6 +23,8 @@ from tests.migration.postgres_schema import Schema, catalog, execute, tables
 from tests.migration.reference_files import NEWEST
 from tests.programs import run
 
+pytestmark = pytest.mark.slow
+
 UPGRADE = "op.upgrade_qstore('transport.v1.2', 'localqueue.v1.2', prefix='qstore_')"
 
 

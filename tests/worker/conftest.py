@@ -21,7 +21,9 @@ def store(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-@pytest.fixture(params=DATABASES)
+@pytest.fixture(
+    params=[pytest.param(it, marks=[pytest.mark.slow] * (it in ("recipe", "open_engine"))) for it in DATABASES]
+)
 def shop(request: pytest.FixtureRequest, tmp_path: Path, store: str, awaited: bool) -> Iterator[Shop]:
     """An application on each kind of database, with each queue and kind of worker."""
     with shop_on(request.param, tmp_path, store, awaited=awaited) as shop:
