@@ -67,7 +67,7 @@ class StoreLocation:
     @contextmanager
     def reading(self) -> Iterator[Connection]:
         """Yield a connection for reading: a new one from an engine, or the caller's connection."""
-        with translating_errors(display_name(self.engine)), reading(self.bind) as connection:
+        with translating_errors(self.engine), reading(self.bind) as connection:
             yield connection
 
 
@@ -194,7 +194,7 @@ def mounted_in(target: Target) -> Naming | None:
     for url in urls_at(target):
         engine = open_engine(url, read_only=True)
         try:
-            with translating_errors(display_name(engine)), engine.connect() as connection:
+            with translating_errors(engine), engine.connect() as connection:
                 return next(iter(_mounted(connection, display_name(engine))), None)
         finally:
             engine.dispose()

@@ -71,7 +71,7 @@ def _open_on_server(store: str, url: URL, *, create: bool) -> Engine:
 
 
 def _create_on_server(store: str, engine: Engine, *, create: bool) -> None:
-    with translating_errors(display_name(engine)), connected(engine) as connection:
+    with translating_errors(engine), connected(engine) as connection:
         state = inspect_store(connection, SERVER, store)
         if state.missing and not create:
             error = missing_tables_error(connection, StoreContext(SERVER, store, None))

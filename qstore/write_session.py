@@ -111,7 +111,7 @@ def _lock(session: Any) -> None:
 def lock_new_transaction(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     """Take the write lock when a session begins a transaction. A listener for `after_begin`."""
     if not transaction.nested and _is_written(session, connection):
-        with translating_errors(display_name(connection.engine)):
+        with translating_errors(connection.engine):
             _lock_connection(connection)
 
 

@@ -116,7 +116,7 @@ def checkpoint(engine: Engine) -> Checkpoint:
             raise BackendUnsupported(f"expected a SQLite engine, found {engine.name}, which needs no checkpoint() call")
         if is_read_only(engine):
             raise BackendUnsupported(f"{display_name(engine)}: expected a writable engine, found a read-only one")
-        with translating_errors(display_name(engine)):
+        with translating_errors(engine):
             busy, log_pages, done_pages = driver.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
     return Checkpoint(bool(busy), int(log_pages), int(done_pages))
 

@@ -310,5 +310,5 @@ def _check_stores(stores: Iterable[str] | None, naming: Naming) -> Sequence[str]
 
 
 def _read(bind: Bind, look: Callable[[Connection], Iterable[T]]) -> list[T]:
-    with translating_errors(display_name(engine_of(bind))), reading(bind) as connection:
+    with translating_errors(engine_of(bind)), reading(bind) as connection:
         return list(look(connection))

@@ -53,14 +53,14 @@ def run_locked(bind: Bind, naming: Naming, stores: Iterable[str], work: Callable
             check_back_end(connection.engine, naming)
             if not connection.in_transaction():
                 connection.begin()  # as SQLAlchemy does before the first statement
-        with translating_errors(display_name(connection.engine)), _locked(connection, savepoint=True):
+        with translating_errors(connection.engine), _locked(connection, savepoint=True):
             return work(connection)
     check_back_end(bind, naming)
     if (path := opened_path(bind)) is not None:
         for store in stores:  # reject a file that is not a store, before the engine changes its journal mode
             inspect_file(path, naming, store, turso=on_turso(bind.url))
     with (
-        translating_errors(display_name(bind)),
+        translating_errors(bind),
         connected(bind) as connection,
         _begin(connection),
         _locked(connection),

@@ -24,7 +24,7 @@ are the seconds between two claims while a handler is running."""
 POLL_INTERVAL = 0.005
 """Seconds between two checks whether the other handlers have ended."""
 
-BATCH_TIME = 0.02
+BATCH_TIME = 0.06
 """Seconds that a thread may need for the messages that it takes at a time."""
 
 MAX_BATCH = 100

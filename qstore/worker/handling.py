@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -63,10 +63,11 @@ class Handling:
         self._acks: deque[Delivery] = deque()
         self._acking = runtime.new_lock()
         self.usual_duration = 1.0
-        """How long handlers have taken recently. One slow handler counts more than many quick ones."""
+        """How long handlers have taken recently. It rises at once, and falls slowly."""
 
-    def handle(self, deliveries: Iterable[Delivery]) -> None:
+    def handle(self, deliveries: list[Delivery]) -> None:
         """Run the handler for some messages. Ack each message, try it again later, or make it a dead letter."""
+        began = time.monotonic()
         for delivery in deliveries:
             try:
                 self._runtime.isolate(self._handle, delivery)
@@ -75,6 +76,9 @@ class Handling:
                 self._on_error(error)
             finally:
                 self._store.abandoned.discard(delivery)
+        if count := sum(delivery.started is not None for delivery in deliveries):
+            mean = (time.monotonic() - began) / count
+            self.usual_duration = mean + max(0, self.usual_duration - mean) * 0.8**count
         self.send_acks(self._store.queue)
 
     def send_acks(self, queue: Any) -> None:
@@ -100,8 +104,6 @@ class Handling:
                 self._runtime.pause(pause or 0)
                 if delivery.is_abandoned:
                     break
-            duration = delivery.duration
-            self.usual_duration = max(duration, 0.9 * self.usual_duration + 0.1 * duration)
         if delivery.state is not State.SUCCEEDED:
             self._store.held.discard(delivery)
 

@@ -21,7 +21,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from qstore.backends.database.errors import ERRORS, display_name, translating_errors
+from qstore.backends.database.errors import ERRORS, translating_errors
 from qstore.backends.postgresql.engine import uses_autocommit
 from qstore.backends.sqlite.host_transaction import is_in_transaction, rolled_back_if_commit_fails, take_write_lock
 from qstore.errors import InvalidInput, QstoreError
@@ -62,8 +62,7 @@ class HandlerTransaction:
         """Held while the connection is given up, which the thread that abandons the handler can do too."""
         self._has_committed = self._has_returned = self._is_closed = False
         self.holds_write_lock = False
-        event.listen(self._session, "after_begin", self._after_begin)
-        event.listen(self._session, "after_transaction_end", self._after_end)
+        _open[self._session] = self
         for each in {session, self._session}:
             each.close = partial(self._close_by_handler, each)
         if engine.name == "postgresql" and _has_snapshot(engine):  # a listener can run the first statement
@@ -95,6 +94,7 @@ class HandlerTransaction:
     def close(self) -> None:
         """Roll back what is not committed, and return the connection."""
         self._is_closed = True
+        del _open[self._session]
         for each in {self._given, self._session}:
             del each.close
         try:
@@ -118,7 +118,7 @@ class HandlerTransaction:
         self._turns.release(self._delivery)
 
     def _after_begin(self, session: Session, transaction: SessionTransaction, connection: Connection) -> None:
-        if transaction.nested or connection is self._connection or self._is_closed:
+        if transaction.nested or connection is self._connection:
             return
         _, root, _, is_own = _connections(transaction)[connection]
         if connection.engine is not self._engine or not is_own:  # another database of `binds=`
@@ -128,7 +128,7 @@ class HandlerTransaction:
         self._join(transaction, root, commits=False)
         if connection.dialect.name == "sqlite":
             if self._turns.take(self._delivery):
-                with translating_errors(display_name(connection.engine)):
+                with translating_errors(connection.engine):
                     take_write_lock(connection)
             self.holds_write_lock = True
             if self._delivery.is_abandoned:  # it must not block other writers if it hangs
@@ -193,6 +193,22 @@ class HandlerTransaction:
         session.expunge_all()
 
 
+_open: dict[Session, HandlerTransaction] = {}
+"""The sessions of running handlers. Listeners on each of them would add a tenth to the time of a quick handler."""
+
+
+@event.listens_for(Session, "after_begin")
+def _after_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    if session in _open:
+        _open[session]._after_begin(session, transaction, connection)
+
+
+@event.listens_for(Session, "after_transaction_end")
+def _after_end(session: Session, transaction: SessionTransaction) -> None:
+    if session in _open:
+        _open[session]._after_end(session, transaction)
+
+
 def _connections(transaction: SessionTransaction) -> dict[Any, Any]:
     return transaction._connections
 
@@ -222,7 +238,7 @@ class _Commit:
         self._connection, self._transaction, self._delivery = connection, transaction, delivery
 
     def commit(self) -> None:
-        with translating_errors(display_name(self._connection.engine)), rolled_back_if_commit_fails(self._connection):
+        with translating_errors(self._connection.engine), rolled_back_if_commit_fails(self._connection):
             self._transaction.commit()
         self._delivery.succeed()
 

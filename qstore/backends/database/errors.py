@@ -39,12 +39,12 @@ ERRORS = (sqlite3.Error, SQLAlchemyError)
 
 
 @contextmanager
-def translating_errors(target: str) -> Iterator[None]:
+def translating_errors(target: str | Engine) -> Iterator[None]:
     """Translate the database errors that are raised inside. Unknown errors are raised unchanged."""
     try:
         yield
     except ERRORS as error:
-        if (known := translate(error, target)) is None:
+        if (known := translate(error, target if isinstance(target, str) else display_name(target))) is None:
             raise
         raise known from error
 
