@@ -5,14 +5,15 @@ Rows are committed at the end, and a file gets its name at the end. So an interr
 
 from __future__ import annotations
 
-import os
 from contextlib import ExitStack
 
 from qstore.backends.urls import Target
 from qstore.discovery import open_stores
 from qstore.naming import Naming
-from qstore.transfer.jsonl import new_file, read_file, write_file
+from qstore.transfer.jsonl import read_file, write_file
+from qstore.transfer.reading import File, open_text
 from qstore.transfer.rows import Track, read_stores, write_stores
+from qstore.transfer.writing import open_output
 
 __all__ = ["copy", "export", "import_"]
 
@@ -34,7 +35,7 @@ def copy(
 
 def export(
     source: Target,
-    file: str | os.PathLike[str],
+    file: File,
     *,
     overwrite: bool = False,
     naming: Naming | None = None,
@@ -44,14 +45,15 @@ def export(
 
     Each store is read from one snapshot, and other processes can write to it during the export. The file appears when
     it is complete. InvalidInput if the file exists. `overwrite=True` replaces an earlier export, but no other file.
+    A name that ends with `.gz` is compressed. `file` can also be a binary stream, which stays open.
     `naming` and `track`: as for `copy`.
     """
-    with new_file(file, overwrite=overwrite) as lines, ExitStack() as closing:
+    with open_output(file, overwrite=overwrite) as lines, ExitStack() as closing:
         return write_file(lines, lambda: read_stores(open_stores(source, closing, naming=naming)), track)
 
 
 def import_(
-    file: str | os.PathLike[str],
+    file: File,
     target: Target,
     *,
     naming: Naming | None = None,
@@ -59,7 +61,9 @@ def import_(
 ) -> dict[str, int]:
     """Create stores from an exported file. Returns the number of rows of each store.
 
+    `file` is a path or a binary stream. It can be compressed with gzip, and saved as UTF-8 or UTF-16.
     InvalidInput if the target has rows, or if the file is damaged or incomplete. Nothing is imported then. `naming`:
     how the tables are named in the database of an application.
     """
-    return write_stores(target, lambda: read_file(file), track, naming)
+    with open_text(file) as text:
+        return write_stores(target, lambda: read_file(text), track, naming)

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import json
-import os
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Container, Iterator
-from contextlib import contextmanager, suppress
-from shutil import copymode
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from itertools import islice
 from typing import IO, Annotated, Any, TypeVar
-from uuid import uuid4
 
 from pydantic import BaseModel, Field, PositiveInt, ValidationError
+from pydantic_core import from_json
 
 from qstore.errors import InvalidInput, short_repr
 from qstore.stores import STORES
 from qstore.transfer import first_layout
+from qstore.transfer.reading import TextFile
 from qstore.transfer.rows import Line, Source, Summary, Track
 from qstore.transfer.tables import tables_of
 
@@ -51,55 +51,56 @@ def write_file(file: IO[bytes], source: Source, track: Track) -> dict[str, int]:
 
 
 @contextmanager
-def read_file(path: str | os.PathLike[str]) -> Iterator[tuple[dict[str, Summary], Iterator[Line]]]:
+def read_file(file: TextFile) -> Iterator[tuple[dict[str, Summary], Iterator[Line]]]:
     """Open an exported file as a source. InvalidInput, also while it is read, if it is damaged or incomplete."""
-    if _is_database_in_use(path):
-        raise InvalidInput("file", f"expected a file that export has written, found a SQLite database: {path}")
-    with open(path, "rb") as file:
-        stores = _header(file).stores
-        yield _read_first_layout(file, stores) if isinstance(stores, list) else (stores, _counted(file, stores))
+    with ExitStack() as readers:
+        texts = readers.enter_context(closing(file.lines()))
+        stores = _header(file.name, next(texts, (0, ""))[1]).stores
+        if isinstance(stores, dict):
+            yield stores, _counted(file.name, texts, stores)
+            return
+        summaries, groups = first_layout.summarize(stores, _lines(file.name, texts, stores, first_layout.parse))
+        if missing := [name for name in stores if name not in summaries]:
+            raise InvalidInput(
+                "file",
+                f"expected the messages of the {missing[0]} in {file.name}, found its end: export the stores again",
+            )
+        again = islice(readers.enter_context(closing(file.lines())), 1, None)
+        yield summaries, first_layout.rows_of(_lines(file.name, again, stores, first_layout.parse), groups)
 
 
-def _header(file: IO[bytes]) -> Header:
-    text = file.readline()
+def _header(name: str, text: str) -> Header:
     try:
         if (layout := _Numbered.model_validate_json(text).qstore_export) > LAYOUT:
             raise InvalidInput(
                 "file",
-                f"expected an export with the layout {LAYOUT}, found the layout {layout} in {file.name}. A newer"
+                f"expected an export with the layout {LAYOUT}, found the layout {layout} in {name}. A newer"
                 " version of qstore has written it: upgrade qstore",
             )
         return Header.model_validate_json(text)
     except ValidationError as error:
-        reason = f"expected a file that export has written, found another one: {file.name}"
-        raise InvalidInput("file", reason) from error
+        found = f"another one: {name}, which begins with {short_repr(text[:40])}" if text else f"an empty one: {name}"
+        if text in ("{", "["):
+            found += ". Each row must be in one line, as `jq -c` writes it"
+        raise InvalidInput("file", f"expected a file that export has written, found {found}") from error
 
 
-def _counted(file: IO[bytes], stores: dict[str, Summary]) -> Iterator[Line]:
+def _counted(name: str, texts: Iterable[tuple[int, str]], stores: dict[str, Summary]) -> Iterator[Line]:
     expected, found = 1 + sum(summary.rows for summary in stores.values()), 1
-    for line in _lines(file, stores, lambda fields: Line(**fields)):
+    for line in _lines(name, texts, stores, lambda fields: Line(**fields)):
         found += 1
         yield line
     if found != expected:
-        raise InvalidInput("file", f"expected {expected:,} lines in {file.name}, found {found:,}")
+        raise InvalidInput("file", f"expected {expected:,} lines in {name}, found {found:,}")
 
 
-def _read_first_layout(file: IO[bytes], names: list[str]) -> tuple[dict[str, Summary], Iterator[Line]]:
-    start = file.tell()
-    stores, groups = first_layout.summarize(names, _lines(file, names, first_layout.parse))
-    if missing := [name for name in names if name not in stores]:
-        raise InvalidInput(
-            "file", f"expected the messages of the {missing[0]} in {file.name}, found its end: export the stores again"
-        )
-    file.seek(start)
-    return stores, first_layout.rows_of(_lines(file, names, first_layout.parse), groups)
-
-
-def _lines(file: IO[bytes], stores: Container[str], parse: Callable[[dict[str, Any]], _L]) -> Iterator[_L]:
+def _lines(
+    name: str, texts: Iterable[tuple[int, str]], stores: Container[str], parse: Callable[[dict[str, Any]], _L]
+) -> Iterator[_L]:
     columns = {(store, table.name): set(table.fields) for store in STORES for table in tables_of(store)}
-    for number, text in enumerate(file, 2):
+    for number, text in texts:
         try:
-            line = parse(json.loads(text, object_hook=_decode))
+            line = parse(_fields(text))
             is_known = (line.store, line.table) in columns
             complete = line.store in stores and (
                 not isinstance(line, Line) or not is_known or line.row.keys() == columns[line.store, line.table]
@@ -107,64 +108,37 @@ def _lines(file: IO[bytes], stores: Container[str], parse: Callable[[dict[str, A
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
             complete = False
         if not complete:
-            raise InvalidInput("file", f"line {number:,} of {file.name} is incomplete or damaged")
+            raise InvalidInput("file", f"line {number:,} of {name} is incomplete or damaged{_cause(text)}")
         if not is_known:
             raise InvalidInput(
                 "file",
-                f"line {number:,} of {file.name} is incomplete or damaged, or a newer version of qstore has written"
+                f"line {number:,} of {name} is incomplete or damaged, or a newer version of qstore has written"
                 f" it: the {line.store} has no table {short_repr(line.table)}. Upgrade qstore, or export again",
             )
         yield line
+
+
+def _fields(text: str) -> Any:
+    encoded = text.encode()  # raises if the file has bytes that are not UTF-8
+    try:
+        fields = from_json(encoded, cache_strings="keys")
+    except ValueError:  # this parser is faster than Python's, but refuses the escapes of lone surrogates
+        fields = json.loads(text)
+    if '"base64"' in text:
+        fields["row"] = {name: _decode(value) for name, value in fields["row"].items()}
+    return fields
+
+
+def _cause(text: str) -> str:
+    """Say why a line is not a row, if that can be seen."""
+    if text.encode(errors="replace").decode() != text:
+        return ": it is not UTF-8. If a program has saved the file in another encoding, convert it back"
+    return ": a second export begins there. Import each one by itself" if '{"qstore_export"' in text[:20] else ""
 
 
 def _encode(value: bytes) -> dict[str, str]:
     return {"base64": b64encode(value).decode()}
 
 
-def _decode(value: dict[str, Any]) -> Any:
-    return b64decode(value["base64"], validate=True) if value.keys() == {"base64"} else value
-
-
-@contextmanager
-def new_file(file: str | os.PathLike[str], *, overwrite: bool) -> Iterator[IO[bytes]]:
-    """Create a file that gets its name when the block has ended without an error.
-
-    If the process is killed in the block, the unfinished file `<name>.<8 characters>.partial` remains.
-    """
-    path = os.path.realpath(file)
-    _check_name(path, overwrite=overwrite)
-    partial = f"{path}.{uuid4().hex[:8]}.partial"
-    try:
-        with open(partial, "xb") as new:
-            if os.path.exists(path):
-                copymode(path, partial)
-            yield new
-            new.flush()
-            os.fsync(new.fileno())
-        if not overwrite:
-            with suppress(OSError):  # the name is taken by now, or the file system has no hard links
-                os.link(partial, path)  # unlike os.replace, this never replaces a file
-                return
-        _check_name(path, overwrite=overwrite)
-        os.replace(partial, path)
-    finally:
-        with suppress(FileNotFoundError):
-            os.unlink(partial)
-
-
-def _check_name(path: str, *, overwrite: bool) -> None:
-    """Raise InvalidInput if there is a file that may not be replaced."""
-    if not os.path.lexists(path):
-        return
-    if not overwrite:
-        raise InvalidInput("file", f"{path} exists. To replace an earlier export, pass overwrite=True")
-    if os.path.isfile(path) and not _is_database_in_use(path):
-        with open(path, "rb") as file:
-            if file.read(16) == b'{"qstore_export"':
-                return
-    raise InvalidInput("file", f"expected a new file or an earlier export, found another file at {path}")
-
-
-def _is_database_in_use(path: str | os.PathLike[str]) -> bool:
-    """Whether the file has a write-ahead log. A process that opens and closes such a file loses SQLite's locks."""
-    return os.path.exists(f"{os.path.realpath(path)}-wal")
+def _decode(value: Any) -> Any:
+    return b64decode(value["base64"], validate=True) if type(value) is dict and value.keys() == {"base64"} else value

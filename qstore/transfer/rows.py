@@ -6,10 +6,11 @@ import re
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import replace
-from itertools import groupby, islice, zip_longest
-from typing import Any, NamedTuple
+from itertools import groupby, zip_longest
+from operator import length_hint
+from typing import Annotated, Any, NamedTuple
 
-from pydantic import BaseModel, NonNegativeInt
+from pydantic import BaseModel, Field
 from sqlalchemy import Connection, CursorResult, Engine, inspect, text
 from sqlalchemy.exc import DataError, IntegrityError, InterfaceError, ProgrammingError
 
@@ -26,7 +27,10 @@ from qstore.stores import LOCALQUEUE, TRANSPORT
 from qstore.transfer.tables import Table, tables_of
 
 BATCH = 10
-"""Rows that are read or written at a time. Only a few, because a row can have 16 MiB or more."""
+"""Rows that are read at a time. Only a few, because a row can have 16 MiB or more."""
+
+WRITTEN_ROWS, WRITTEN_BYTES = 200, 2**20
+"""Rows are collected for one statement until they reach this number, or about this size."""
 
 
 class Line(NamedTuple):
@@ -43,8 +47,8 @@ class Line(NamedTuple):
 class Summary(BaseModel):
     """The number of rows in a store, and the highest id that it has ever generated."""
 
-    rows: NonNegativeInt
-    last_id: NonNegativeInt
+    rows: Annotated[int, Field(ge=0, lt=2**63)]
+    last_id: Annotated[int, Field(ge=0, lt=2**63)]
 
 
 Source = Callable[[], AbstractContextManager[tuple[dict[str, Summary], Iterator[Line]]]]
@@ -201,7 +205,7 @@ def _insert(places: dict[str, StoreLocation], lines: Iterable[Line]) -> None:
     for (store, name), group in groupby(lines, lambda line: line[:2]):
         [table] = [each for each in tables_of(store) if each.name == name]
         columns, values = _column_list(table), ", ".join(f":{column}" for column in table.columns)
-        while batch := list(islice(group, BATCH)):
+        for batch in _batches(group):
             rows = [line.row for line in batch]
             try:
                 _write(places[store], f"INSERT INTO {{{name}}} ({columns}) VALUES ({values})", rows)
@@ -212,11 +216,24 @@ def _insert(places: dict[str, StoreLocation], lines: Iterable[Line]) -> None:
                 raise InvalidInput("source", f"cannot store a row from {batch[0]} to {batch[-1]}: {reason}") from error
 
 
+def _batches(lines: Iterable[Line]) -> Iterator[list[Line]]:
+    batch, size = [], 0
+    for line in lines:
+        batch.append(line)
+        size += sum(map(length_hint, line.row.values()))  # 0 for a number
+        if len(batch) == WRITTEN_ROWS or size >= WRITTEN_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
 def _write(place: StoreLocation, statement: str, rows: list[dict[str, Any]]) -> None:
     """Execute a statement for each row. SQLite also stores text that is not UTF-8; a server refuses it."""
     if place.engine.name == "sqlite":
-        invalid = {name for row in rows for name, value in row.items() if _as_bytes(value) is not value}
-        rows = [{name: _as_bytes(value) for name, value in row.items()} for row in rows]
+        texts = (item for row in rows for item in row.items() if type(item[1]) is str and not item[1].isascii())
+        if invalid := {name for name, value in texts if _as_bytes(value) is not value}:
+            rows = [{name: _as_bytes(value) for name, value in row.items()} for row in rows]
         for name in invalid:
             statement = re.sub(rf":{name}\b", f"CAST(:{name} AS TEXT)", statement)
     _run(place, statement, rows)

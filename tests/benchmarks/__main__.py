@@ -39,6 +39,7 @@ SECTIONS = {
     "settings": "payloads, page size, checkpoints",
     "memory": "peak memory",
     "workers": "workers with an empty handler",
+    "transfer": "import against export",
     "turso": "turso against sqlite3",
 }
 """What each section measures. The section's module has the same name, except for those in `MODULES`."""

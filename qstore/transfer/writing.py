@@ -1,0 +1,69 @@
+"""Creates the file of an export, so that it appears when it is complete and replaces no other file."""
+
+from __future__ import annotations
+
+import gzip
+import os
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from shutil import copymode
+from typing import IO, cast
+from uuid import uuid4
+
+from qstore.errors import InvalidInput
+from qstore.transfer.reading import File, binary_stream, open_text, path_of
+
+
+@contextmanager
+def open_output(file: File, *, overwrite: bool) -> Iterator[IO[bytes]]:
+    """Yield the stream for an export. A file whose name ends with `.gz` is compressed."""
+    if not isinstance(file, (str, os.PathLike)):
+        yield binary_stream(file, "write")
+        file.flush()
+        return
+    path = path_of(file)
+    with _new_file(os.path.realpath(path), overwrite=overwrite) as new:
+        if path.endswith(".gz"):
+            with gzip.GzipFile("", "wb", compresslevel=6, fileobj=new) as compressed:
+                yield cast(IO[bytes], compressed)
+        else:
+            yield new
+
+
+@contextmanager
+def _new_file(path: str, *, overwrite: bool) -> Iterator[IO[bytes]]:
+    """Create a file that gets its name when the block has ended without an error.
+
+    If the process is killed in the block, the unfinished file `<name>.<8 characters>.partial` remains.
+    """
+    _check_name(path, overwrite=overwrite)
+    partial = f"{path}.{uuid4().hex[:8]}.partial"
+    try:
+        with open(partial, "xb") as new:
+            if os.path.exists(path):
+                copymode(path, partial)
+            yield new
+            new.flush()
+            os.fsync(new.fileno())
+        if not overwrite:
+            with suppress(OSError):  # the name is taken by now, or the file system has no hard links
+                os.link(partial, path)  # unlike os.replace, this never replaces a file
+                return
+        _check_name(path, overwrite=overwrite)
+        os.replace(partial, path)
+    finally:
+        with suppress(FileNotFoundError):
+            os.unlink(partial)
+
+
+def _check_name(path: str, *, overwrite: bool) -> None:
+    """Raise InvalidInput if there is a file that may not be replaced."""
+    if not os.path.lexists(path):
+        return
+    if not overwrite:
+        raise InvalidInput("file", f"{path} exists. To replace an earlier export, pass overwrite=True")
+    if os.path.isfile(path):
+        with suppress(InvalidInput), open_text(path) as file, closing(file.lines()) as lines:
+            if next(lines, (0, ""))[1].startswith('{"qstore_export"'):
+                return
+    raise InvalidInput("file", f"expected a new file or an earlier export, found another file at {path}")
