@@ -4,6 +4,8 @@ Exit codes: 0 success; 1 the answer is no (for example, no message was found, or
 with the reason in one line on stderr.
 """
 
+import os
+import re
 import sys
 from typing import Annotated
 
@@ -12,7 +14,8 @@ import typer
 from qstore import __version__
 from qstore.backends.database.errors import ERRORS, in_one_line
 from qstore.cli import demo, inspect, keys, messages, migrate, operators, transfer, work
-from qstore.errors import QstoreError
+from qstore.cli.output import echo
+from qstore.errors import QstoreError, short_repr
 
 __all__ = ["app", "run"]
 
@@ -48,14 +51,31 @@ def run() -> None:
     """Run the program. After an error, print the reason in one line and exit with code 2."""
     try:
         app()
-    except (QstoreError, OSError, UnicodeEncodeError, *ERRORS) as error:
+    except (QstoreError, OSError, UnicodeEncodeError, MemoryError, *ERRORS) as error:
         command = sys.argv[1:3] if sys.argv[1] in GROUPS else sys.argv[1:2]
-        reason = str(error) if isinstance(error, QstoreError) else in_one_line(error)
-        if isinstance(error, UnicodeEncodeError):
-            character = ascii(error.object[error.start])
-            reason = f"the output is in {error.encoding}, which has no {character}. Set PYTHONIOENCODING=utf-8"
-        typer.echo(f"qstore {' '.join(command)}: {' '.join(reason.split())}", err=True)
+        _flush_or_drop_output()
+        echo(f"qstore {' '.join(command)}: {_reason(error)}", err=True)
         sys.exit(2)
+
+
+def _reason(error: BaseException) -> str:
+    if isinstance(error, MemoryError):
+        return "there is not enough memory for this input"
+    if isinstance(error, UnicodeEncodeError):
+        character = error.object[error.start]
+        if "\ud800" <= character <= "\udfff":
+            return f"expected UTF-8, found other bytes in {short_repr(error.object)}"
+        return f"the output is in {error.encoding}, which has no {character!a}. Set PYTHONIOENCODING=utf-8"
+    return re.sub(r"\n\s*", " ", str(error)) if isinstance(error, QstoreError) else in_one_line(error)
+
+
+def _flush_or_drop_output() -> None:
+    """If stdout cannot be written, Python would try again at its exit, print a second error and change the code."""
+    try:
+        if sys.stdout is not None:
+            sys.stdout.flush()
+    except OSError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 GROUPS = ("kv", "migrate")

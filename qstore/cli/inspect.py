@@ -17,22 +17,27 @@ from sqlalchemy.exc import DBAPIError
 from qstore import View, open_view
 from qstore.backends.database.errors import in_one_line
 from qstore.cli.output import (
+    MOST_ROWS,
     Json,
     Place,
     Prefix,
     Schema,
     console,
+    echo_lines,
     naming_of,
     print_json,
     rows_table,
     shell_commands,
     table,
 )
-from qstore.errors import QstoreError
+from qstore.errors import InvalidInput, QstoreError
 from qstore.explore.doctor import doctor as examine
 from qstore.explore.explanation import count_dead_letters
 from qstore.explore.summary import HEADINGS, Summary, cells
 from qstore.stores import LOCALKV, QUEUES
+
+LONGEST_PAUSE = 366 * 86_400
+"""Seconds between two updates of `watch`."""
 
 FULL_WIDTH = 110
 """Width of a terminal, in characters, from which `stats` shows all its columns."""
@@ -101,6 +106,8 @@ def watch(
     schema: Schema = None,
 ) -> None:
     """Show the output of `stats` and update it. Press Ctrl-C to stop."""
+    if not every <= LONGEST_PAUSE:  # also NaN
+        raise InvalidInput("--every", f"expected at most {LONGEST_PAUSE:,} seconds, found {every}")
     found: list[Summary] = []
     with _view(place, prefix, schema) as view, suppress(KeyboardInterrupt):
         updates = _updates(view, every, count)
@@ -151,7 +158,7 @@ def peek(
     what: Annotated[
         RowKind | None, typer.Argument(help="The kind of rows. By default, the first kind that exists.")
     ] = None,
-    most: Annotated[int, typer.Option("-n", help="The maximum number of rows.", min=1)] = 10,
+    most: Annotated[int, typer.Option("-n", help="The maximum number of rows.", min=1, max=MOST_ROWS)] = 10,
     prefix_of_keys: Annotated[str, typer.Option("--starting-with", help="Show only keys with this prefix.")] = "",
     json: Json = False,
     prefix: Prefix = None,
@@ -200,7 +207,7 @@ def explain(
             if json:
                 print_json({"state": found.state, "sentence": sentence, "command": command, **found.data})
             else:
-                typer.echo("\n".join(filter(None, (sentence, command))))
+                echo_lines(sentence, command)
         if not is_asked:
             has_dead_letters = _explain_dead_letters(summaries, place, prefix, schema, json=json)
             if not (questions or has_dead_letters or json):
@@ -235,7 +242,7 @@ def _explain_dead_letters(
                 {"state": "dead", "sentence": sentence, "command": command, "store": store, "dead_letters": count}
             )
         else:
-            typer.echo(f"{sentence}\n{command}")
+            echo_lines(sentence, command)
     return bool(counts)
 
 
@@ -254,5 +261,5 @@ def doctor(place: Place, json: Json = False, prefix: Prefix = None, schema: Sche
         if not has_problems:
             typer.echo("No problems found.")
         for each, command in zip(findings, commands, strict=True):
-            typer.echo("\n".join(filter(None, (str(each), command))))
+            echo_lines(str(each), command)
     raise typer.Exit(1 if has_problems else 0)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated, Any
@@ -12,8 +11,10 @@ import typer
 
 from qstore import LocalKvRepository, open_view
 from qstore.backends.urls import of_store
+from qstore.cli.input import read_bytes
 from qstore.cli.messages import Create
-from qstore.cli.output import Json, Place, Prefix, Schema, naming_of, open_repository, print_json
+from qstore.cli.output import Json, Place, Prefix, Schema, echo, naming_of, open_repository, print_json, stdout
+from qstore.localkv.repository import LARGEST_VALUE
 from qstore.stores import LOCALKV
 
 Key = Annotated[str, typer.Argument(metavar="KEY")]
@@ -28,7 +29,10 @@ def add_to(app: typer.Typer) -> None:
 
 @kv.command()
 def get(place: Place, key: Key, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
-    """Print the value of a key, without any conversion. Exit code 1 if the key does not exist or has expired."""
+    """Print the value of a key. Exit code 1 if the key does not exist or has expired.
+
+    A file or pipe gets the exact bytes. In a terminal, control characters are escaped.
+    """
     with _reading(place, prefix, schema) as store:
         value = store.get(key)
     if json:
@@ -36,9 +40,13 @@ def get(place: Place, key: Key, json: Json = False, prefix: Prefix = None, schem
     elif value is None:
         typer.echo(f"qstore kv get: no key {key!r}", err=True)
     else:
-        sys.stdout.buffer.write(value)
-        if sys.stdout.isatty():
-            typer.echo()
+        output = stdout()
+        if output.isatty():
+            for line in value.decode(errors="backslashreplace").replace("\r\n", "\n").split("\n"):
+                echo(*line.split("\t"))
+        else:
+            output.write(value)
+            output.flush()
     raise typer.Exit(1 if value is None else 0)
 
 
@@ -59,8 +67,8 @@ def put(
     schema: Schema = None,
 ) -> None:
     """Write a key. Exit code 1 if you passed --if-not-exists and the key exists."""
+    data = read_bytes("VALUE", LARGEST_VALUE) if value == "-" else value.encode(errors="surrogateescape")
     with open_repository(LocalKvRepository, place, prefix, schema, create=create) as store:
-        data = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
         written = store.put(key, data, ttl=ttl, if_not_exists=if_not_exists)
     if json:
         print_json({"key": key, "written": written})
@@ -84,7 +92,7 @@ def scan(
             if json:
                 print_json({"key": key, **(_json_fields(value) if values else {})})
             else:
-                typer.echo(f"{key}\t{value.decode(errors='backslashreplace')}" if values else key)
+                echo(key, value.decode(errors="backslashreplace")) if values else echo(key)
 
 
 @kv.command()

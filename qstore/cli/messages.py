@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-import json as jsons
-import sys
 from typing import Annotated, Any
 
 import typer
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository
-from qstore.cli.output import Json, Place, Prefix, Schema, open_repository, print_json
+from qstore.cli.input import confirm, parse_json, read_text
+from qstore.cli.output import Json, Place, Prefix, Schema, echo, json_line, open_repository, print_json, stdout
 from qstore.discovery import display_target
 from qstore.errors import InvalidInput, UndecodablePayload
+from qstore.localqueue.repository import LARGEST_PAYLOAD
+
+LARGEST_SENT = 4 * 1024 * 1024
+"""Bytes that `send` reads. With indentation or in UTF-16, the input can be much larger than the stored payload."""
+
+LARGEST_PUBLISHED = 64 * 1024 * 1024
+"""Bytes that `publish` reads."""
 
 Create = Annotated[bool, typer.Option("--create", help="Create the store if it does not exist.")]
 
@@ -35,9 +41,11 @@ def send(
     schema: Schema = None,
 ) -> None:
     """Send a message to the queue, and print its id."""
+    if payload == "-":
+        payload = read_text("PAYLOAD", LARGEST_PAYLOAD, most=LARGEST_SENT, is_json=as_json)
+    value = parse_json("PAYLOAD", payload) if as_json else payload
     with open_repository(LocalQueueRepository, place, prefix, schema, create=create) as queue:
-        given = _argument_or_stdin(payload)
-        sent = queue.send(_parse_json("PAYLOAD", given) if as_json else given, delay=delay)
+        sent = queue.send(value, delay=delay)
         print_json({"id": sent}) if json else typer.echo(sent)
 
 
@@ -52,8 +60,9 @@ def publish(
     schema: Schema = None,
 ) -> None:
     """Publish a message to a group of the transport, and print its seq."""
+    given = read_text("EVENT", LARGEST_PUBLISHED, is_json=True) if event == "-" else event
     with open_repository(TransportRepository[Event], place, prefix, schema, create=create) as transport:
-        fields = _parse_json("EVENT", _argument_or_stdin(event))
+        fields = parse_json("EVENT", given)
         if not isinstance(fields, dict) or not isinstance(fields.get("kind"), str):
             raise InvalidInput("EVENT", 'expected a JSON object with a "kind", such as \'{"kind": "placed"}\'')
         try:
@@ -77,6 +86,7 @@ def receive(
     schema: Schema = None,
 ) -> None:
     """Receive messages from the queue, and print their receipt handles and payloads. Exit code 1 if there are none."""
+    output = stdout()
     with open_repository(LocalQueueRepository, place, prefix, schema) as queue:
         found = queue.receive(most, visibility_timeout=visibility, wait=wait)
         for message in found:
@@ -88,10 +98,10 @@ def receive(
                 about = {"id": message.id, "receipt_handle": message.receipt_handle, "attempt": message.attempt}
                 print_json({**about, "payload": payload})
             else:
-                shown = payload if isinstance(payload, str) else jsons.dumps(payload, ensure_ascii=False)
-                typer.echo(f"{message.receipt_handle}\t{shown}")
+                text = payload.decode(errors="backslashreplace") if isinstance(payload, bytes) else payload
+                echo(message.receipt_handle, text if isinstance(text, str) else json_line(text))
             if and_ack:
-                sys.stdout.flush()
+                output.flush()
                 queue.ack(message.receipt_handle)
     raise typer.Exit(0 if found else 1)
 
@@ -106,7 +116,7 @@ def ack(
     """Acknowledge messages of the queue, which deletes them. Messages that no longer exist are ignored."""
     with open_repository(LocalQueueRepository, place, prefix, schema) as queue:
         for receipt in receipts:
-            queue.ack(receipt)
+            queue.ack(receipt.lstrip("\ufeff").strip())  # a list in a file can have a byte order mark, and CRLF
     if json:
         print_json({"acked": receipts})
 
@@ -123,20 +133,6 @@ def purge(
     kind: Any = LocalKvRepository if expired else LocalQueueRepository
     with open_repository(kind, place, prefix, schema) as repository:
         if not (expired or yes):
-            typer.echo(f"Remove all messages of the queue in {display_target(place)}? [y/N] ", nl=False, err=True)
-            if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-                typer.echo("Nothing was removed.", err=True)
-                raise typer.Exit(1)
+            confirm(f"Remove all messages of the queue in {display_target(place)}?", "Nothing was removed.")
         removed = repository.purge_expired() if expired else repository.purge()
         print_json({"removed": removed}) if json else typer.echo(f"{removed:,} removed")
-
-
-def _argument_or_stdin(argument: str) -> str:
-    return sys.stdin.read() if argument == "-" else argument
-
-
-def _parse_json(field: str, given: str) -> Any:
-    try:
-        return jsons.loads(given)
-    except ValueError as error:
-        raise InvalidInput(field, f"expected JSON: {error}") from error

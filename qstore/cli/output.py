@@ -9,18 +9,19 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
-from typing import Annotated, Any, TypeVar, get_origin
+from typing import IO, Annotated, Any, TypeVar, get_origin
 
 import typer
 from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 from sqlalchemy import URL
 
 from qstore import migrate
 from qstore.backends.engines import open_application
 from qstore.backends.urls import Target, of_file
 from qstore.discovery import StoreLocation, display_target, mounted_in
-from qstore.errors import FormatError, StoreBusy
+from qstore.errors import FormatError, QstoreError, StoreBusy
 from qstore.explore.durations import format_duration
 from qstore.explore.explanation import escape
 from qstore.formats import FORMATS
@@ -34,10 +35,39 @@ Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Prefix = Annotated[str | None, typer.Option(help="The prefix of qstore's tables in an application's database.")]
 Schema = Annotated[str | None, typer.Option(help="The schema of qstore's tables on PostgreSQL.")]
 
+MOST_ROWS = sys.maxsize
+"""The highest value of the option -n."""
 
-def print_json(data: Any) -> None:
+
+def echo(*fields: str, err: bool = False, nl: bool = True) -> None:
+    """Print one line, with tabs between its fields. Control characters in the fields are escaped."""
+    typer.echo("\t".join(map(escape, fields)), err=err, nl=nl)
+
+
+def echo_lines(*texts: str, err: bool = False) -> None:
+    """Print texts that can have several lines. Empty texts are left out."""
+    for line in "\n".join(filter(None, texts)).split("\n"):
+        echo(line, err=err)
+
+
+def stdout() -> IO[bytes]:
+    """Return the standard output, for a command whose result would be lost without it."""
+    if sys.stdout is None:
+        raise QstoreError("expected a file, a pipe or a terminal for the output, found that stdout is closed")
+    return sys.stdout.buffer
+
+
+def print_json(data: Any, *, err: bool = False) -> None:
     """Print a value as one line of JSON."""
-    typer.echo(json.dumps(data, default=_as_json, ensure_ascii=False).encode(errors="replace").decode())
+    typer.echo(json_line(data), err=err)
+
+
+def json_line(data: Any) -> str:
+    """Convert a value to JSON. The characters that `echo` would escape become escapes of JSON."""
+    text = json.dumps(data, default=_as_json, ensure_ascii=False).encode(errors="replace").decode()
+    if text.isprintable():
+        return text
+    return text.translate({ord(each): f"\\u{ord(each):04x}" for each in set(text) if escape(each) != each})
 
 
 def _as_json(value: Any) -> Any:
@@ -138,7 +168,7 @@ def table(headings: tuple[str, ...], rows: list[tuple[str, ...]], *, left: tuple
     for heading in headings:
         result.add_column(heading, justify="left" if heading in left else "right", overflow="fold")
     for row in rows:
-        result.add_row(*(cell.replace("[", "\\[") for cell in row))
+        result.add_row(*(Text(escape(cell)) for cell in row))
     return result
 
 
@@ -160,4 +190,5 @@ def _format_cell(value: Any) -> str:
 
 def console() -> Console:
     """Return the console for tables. In a file or pipe, tables are not cut to the width of a terminal."""
-    return Console() if sys.stdout.isatty() or "COLUMNS" in os.environ else Console(width=200)
+    has_width = (sys.stdout is not None and sys.stdout.isatty()) or "COLUMNS" in os.environ
+    return Console(width=None if has_width else 200, markup=False, emoji=False, highlight=False)

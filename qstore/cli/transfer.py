@@ -5,21 +5,31 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 from contextlib import ExitStack
-from typing import Annotated, TypeVar
+from pathlib import Path
+from typing import IO, Annotated, TypeVar
 
 import typer
 from rich.console import Console
 from rich.progress import track
 
 from qstore import migrate, transfer
-from qstore.cli.output import Json, Place, Prefix, Schema, naming_of, print_json
+from qstore.cli.input import stdin
+from qstore.cli.output import Json, Place, Prefix, Schema, echo, naming_of, print_json, stdout
 from qstore.discovery import open_stores
-from qstore.errors import InvalidInput
+from qstore.errors import InvalidInput, QstoreError
 
 T = TypeVar("T")
 
 _EMPTY = "A file, a data directory or a database URL. Its stores must have no rows."
-Target = Annotated[str, typer.Argument(help=_EMPTY, metavar="TARGET")]
+
+
+def _not_a_pipe(target: str) -> str:
+    if target == "-":
+        raise InvalidInput("TARGET", "expected a file, a data directory or a URL, found -. For a pipe, use export")
+    return target
+
+
+Target = Annotated[str, typer.Argument(help=_EMPTY, metavar="TARGET", callback=_not_a_pipe)]
 
 
 def add_to(app: typer.Typer) -> None:
@@ -56,12 +66,12 @@ def repair(place: Place, json: Json = False, prefix: Prefix = None, schema: Sche
                 print_json({"store": found.store, "repaired": list(done)})
                 continue
             for line in done or (f"{found.store}: nothing to repair",):
-                typer.echo(line)
+                echo(line)
 
 
 def export(
     place: Place,
-    file: Annotated[str, typer.Argument(help="The file to write.", metavar="FILE")],
+    file: Annotated[str, typer.Argument(help="The file to write. Pass - to write to stdout.", metavar="FILE")],
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace an earlier export.")] = False,
     json: Json = False,
     prefix: Prefix = None,
@@ -69,23 +79,39 @@ def export(
 ) -> None:
     """Write all rows of the stores to a new file of JSON lines.
 
-    Other processes can go on using the stores. The file appears when it is complete.
+    Other processes can go on using the stores. The file appears when it is complete. If its name ends with .gz, it
+    is compressed.
     """
-    if not overwrite and os.path.lexists(file):
-        raise InvalidInput("FILE", f"{file} exists. To replace an earlier export, add --overwrite")
-    rows = transfer.export(place, file, overwrite=overwrite, naming=naming_of(prefix, schema), track=_progress_bar)
-    _print(rows, json, f"exported to {file}")
+    naming, is_stdout = naming_of(prefix, schema), file in ("-", "/dev/stdout", "/dev/fd/1")
+    with ExitStack() as closing:
+        output: str | IO[bytes] = file
+        if is_stdout:
+            output = stdout()
+        elif Path(file).is_fifo():
+            output = closing.enter_context(open(file, "wb", buffering=0))
+        elif not overwrite and os.path.lexists(file):
+            raise InvalidInput("FILE", f"{file} exists. To replace an earlier export, add --overwrite")
+        # A progress bar would be drawn between the rows in a terminal.
+        bar = (lambda rows, _: rows) if is_stdout and stdout().isatty() else _progress_bar
+        try:
+            rows = transfer.export(place, output, overwrite=overwrite, naming=naming, track=bar)
+        except BrokenPipeError as error:
+            raise QstoreError("the export is incomplete, because the reader has closed the pipe") from error
+    _print(rows, json, f"exported to {'stdout' if is_stdout else file}", err=is_stdout)
 
 
 def import_(
-    file: Annotated[str, typer.Argument(help="A file that `qstore export` has written.", metavar="FILE")],
+    file: Annotated[
+        str, typer.Argument(help="A file that `qstore export` has written, or - for stdin.", metavar="FILE")
+    ],
     target: Target,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
     """Create stores from an exported file. If the import is interrupted, run the same command again."""
-    rows = transfer.import_(file, target, naming=naming_of(prefix, schema), track=_progress_bar)
+    given = stdin("FILE") if file == "-" else file
+    rows = transfer.import_(given, target, naming=naming_of(prefix, schema), track=_progress_bar)
     _print(rows, json, "imported and compared")
 
 
@@ -94,9 +120,9 @@ def _progress_bar(rows: Iterable[T], total: int) -> Iterable[T]:
     return track(rows, "", total, console=console) if console.is_terminal else rows
 
 
-def _print(rows: dict[str, int], json: bool, what: str) -> None:
+def _print(rows: dict[str, int], json: bool, what: str, *, err: bool = False) -> None:
     if json:
-        print_json(rows)
+        print_json(rows, err=err)
         return
     for store, count in rows.items():
-        typer.echo(f"{store}: {count:,} rows {what}")
+        echo(f"{store}: {count:,} rows {what}", err=err)

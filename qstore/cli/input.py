@@ -1,0 +1,77 @@
+"""Reads what the commands get from stdin, up to a limit and in the encodings in which people save text."""
+
+from __future__ import annotations
+
+import codecs
+import json
+import os
+import sys
+from contextlib import suppress
+from typing import IO, Any
+
+import typer
+
+from qstore.cli.output import echo
+from qstore.errors import InvalidInput
+from qstore.transfer.reading import binary_format
+
+_MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
+
+
+def stdin(field: str) -> IO[bytes]:
+    """Return the standard input, for an argument that is `-`."""
+    if sys.stdin is None:
+        raise InvalidInput(field, "expected input for -, found that stdin is closed")
+    return sys.stdin.buffer
+
+
+def read_bytes(field: str, limit: int, *, most: int | None = None) -> bytes:
+    """Read stdin. InvalidInput, which names `limit`, as soon as it has more than `most` bytes (by default, `limit`)."""
+    most = most or limit
+    data = stdin(field).read(most + 1)
+    if len(data) > most:
+        raise InvalidInput(field, f"expected at most {limit:,} bytes, found more than {most:,} bytes on stdin")
+    return data
+
+
+def read_text(field: str, limit: int, *, most: int | None = None, is_json: bool = False) -> str:
+    """Read stdin as text, without its byte order mark. In JSON, UTF-16 can also be recognized without a mark."""
+    data = read_bytes(field, limit, most=most)
+    is_detected = is_json or data.startswith(_MARKS)
+    encoding = json.detect_encoding(data) if is_detected else "utf-8"
+    try:
+        text = data.decode(encoding)
+    except UnicodeDecodeError as error:
+        if found := binary_format(data):
+            raise InvalidInput(field, f"expected text on stdin, found {found}") from error
+        if encoding == "utf-8":
+            with suppress(UnicodeDecodeError):  # the user's system may have another encoding
+                return data.decode(sys.stdin.encoding).replace(os.linesep, "\n")
+        found = f"the byte {error.object[error.start]:#04x} at position {error.start:,}"
+        raise InvalidInput(field, f"expected {encoding.upper()} on stdin, found {found}. Save it as UTF-8") from error
+    return text.lstrip("\ufeff").replace(os.linesep, "\n")
+
+
+def parse_json(field: str, text: str) -> Any:
+    """Parse one JSON value. InvalidInput if the text is something else."""
+    text = text.lstrip("\ufeff").rstrip("\x1a")
+    try:
+        return json.loads(text)
+    except RecursionError as error:
+        raise InvalidInput(field, "expected JSON, found a value that is nested too deeply") from error
+    except json.JSONDecodeError as error:
+        if not text.strip():
+            raise InvalidInput(field, "expected JSON, found nothing") from error
+        advice = ". Pass one value for each call" if error.msg == "Extra data" else ""
+        raise InvalidInput(field, f"expected JSON: {error}{advice}") from error
+    except ValueError as error:
+        raise InvalidInput(field, "expected JSON, found a number with thousands of digits. Pass it as text") from error
+
+
+def confirm(question: str, otherwise: str) -> None:
+    """Ask the user. Unless the answer is yes, print `otherwise` and exit with code 1."""
+    echo(f"{question} [y/N] ", nl=False, err=True)
+    answer = b"" if sys.stdin is None else sys.stdin.buffer.readline(100)
+    if answer.removeprefix(codecs.BOM_UTF8).strip().lower() not in (b"y", b"yes"):
+        echo(otherwise, err=True)
+        raise typer.Exit(1)
