@@ -194,7 +194,10 @@ def _work(is_killed: bool, path: str) -> None:
 def _charge_until_killed(session: Session, lease: Lease[Event]) -> None:
     charge(session, lease)
     if session.scalar(select(func.count(Charge.id)).where(Charge.worker == os.getpid())) == KILLED_AFTER:
-        os.kill(os.getpid(), signal.SIGKILL)  # after the charge, and before the commit
+        # This is after the charge, and before the commit.
+        if hasattr(signal, "SIGKILL"):
+            os.kill(os.getpid(), signal.SIGKILL)
+        os._exit(1)  # Windows has no SIGKILL. This also ends the process without any clean-up
 
 
 def _number(engine: Engine, query: Select[Any]) -> int:

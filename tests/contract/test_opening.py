@@ -195,7 +195,13 @@ def test_every_connection_of_an_opened_engine_has_the_settings_of_the_stores(
 ) -> None:
     arguments = {} if durability is None else {"durability": durability}
     engine = open_engine(tmp_path / "a.sqlite", **arguments)
-    expected = {"journal_mode": "wal", "busy_timeout": 5000, "synchronous": synchronous, "foreign_keys": 1}
+    expected = {
+        "journal_mode": "wal",
+        "busy_timeout": 5000,
+        "synchronous": synchronous,
+        "foreign_keys": 1,
+        "fullfsync": 1,
+    }
     try:
         with engine.connect() as one, engine.connect() as other:
             assert _settings(one) == _settings(other) == expected
@@ -209,7 +215,13 @@ def test_every_connection_of_an_opened_async_engine_has_the_settings(
 ) -> None:
     arguments = {} if durability is None else {"durability": durability}
     engine = open_async_engine(tmp_path / "a.sqlite", **arguments)
-    expected = {"journal_mode": "wal", "busy_timeout": 5000, "synchronous": synchronous, "foreign_keys": 1}
+    expected = {
+        "journal_mode": "wal",
+        "busy_timeout": 5000,
+        "synchronous": synchronous,
+        "foreign_keys": 1,
+        "fullfsync": 1,
+    }
 
     async def awaited() -> list[dict[str, Any]]:
         async with engine.connect() as one, engine.connect() as other:
@@ -223,5 +235,5 @@ def test_every_connection_of_an_opened_async_engine_has_the_settings(
 
 
 def _settings(connection: Connection) -> dict[str, Any]:
-    names = ("journal_mode", "busy_timeout", "synchronous", "foreign_keys")
+    names = ("journal_mode", "busy_timeout", "synchronous", "foreign_keys", "fullfsync")
     return {name: connection.execute(text(f"PRAGMA {name}")).scalar() for name in names}

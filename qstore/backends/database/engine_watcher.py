@@ -64,7 +64,7 @@ class EngineWatcher(Watcher):
     def watch(self, calls: WaitingCalls) -> bool:
         if not self._is_async:
             return super().watch(calls)
-        with asyncio.Runner() as runner:
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # psycopg needs this one on Windows
             return self.watch_in(runner, calls)
 
     def watch_in(self, runner: asyncio.Runner, calls: WaitingCalls) -> bool:

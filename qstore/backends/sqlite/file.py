@@ -234,6 +234,7 @@ class StoreFile:
     def _configure(self, connection: sqlite3.Connection) -> None:
         connection.execute("PRAGMA foreign_keys = ON")
         connection.execute(f"PRAGMA synchronous = {self._durability}")
+        connection.execute("PRAGMA fullfsync = ON")  # on macOS, a plain fsync leaves the data in the drive's cache
         connection.execute(f"PRAGMA journal_size_limit = {WAL_LIMIT}")
         # Otherwise SQLite allocates and frees 64 KiB for each statement that fires triggers.
         connection.execute("PRAGMA temp_store = MEMORY")

@@ -132,6 +132,8 @@ def sqlite_open_lock(path: str, patience: float = PATIENCE) -> Iterator[None]:
 
 def is_open_in_turso(path: str) -> bool:
     """Whether a process has the file open with turso, with or without qstore. turso itself locks the file `-tshm`."""
+    if fcntl is None:
+        return False
     query = getattr(fcntl, "F_OFD_GETLK", None)
     try:
         file = os.open(os.path.realpath(path) + "-tshm", os.O_RDONLY | os.O_CLOEXEC)
