@@ -15,7 +15,7 @@ from contextlib import closing, contextmanager
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy import Connection, Engine, Transaction
+from sqlalchemy import Connection, Engine, Transaction, event
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.util import await_only
 
@@ -52,6 +52,7 @@ def take_write_lock(connection: Connection) -> None:
             " this write would be lost. Nothing was written. Create the engine without this argument, or with"
             " isolation_level='AUTOCOMMIT'"
         )
+    ensure_rollback(connection)
     if is_async:
         _take_write_lock_async(connection, statement)
         return
@@ -68,6 +69,18 @@ def take_write_lock(connection: Connection) -> None:
         return
     with busy_timeout(connection, 0) as (cursor, timeout):  # wait in the same queue as the stores on this file
         file.writer.lock.begin(cursor.execute, timeout=timeout)
+
+
+def ensure_rollback(connection: Connection) -> None:
+    """Let a rollback end a transaction that qstore begins, also with AUTOCOMMIT and `skip_autocommit_rollback`."""
+    if getattr(connection.dialect, "skip_autocommit_rollback", False):  # since SQLAlchemy 2.0.43
+        event.listen(connection, "rollback", _roll_back_driver)  # SQLAlchemy adds the same function only once
+
+
+def _roll_back_driver(connection: Connection) -> None:
+    if _can_roll_back(connection):
+        driver: Any = connection.connection.dbapi_connection
+        driver.rollback()
 
 
 _frequent_attempts = WriteLock("", fair=False)
