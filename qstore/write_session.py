@@ -16,6 +16,7 @@ from qstore.backends.aio.extra import asynchronous_extra
 from qstore.backends.binds import WRITE
 from qstore.backends.database.errors import display_name, translating_errors
 from qstore.backends.sqlite.host_transaction import rolled_back_if_commit_fails, take_write_lock
+from qstore.backends.zope import transaction_manager
 from qstore.errors import InvalidInput, InvalidType
 
 if TYPE_CHECKING:
@@ -131,6 +132,12 @@ def _lock_connection(connection: Connection) -> None:
 def _commit(session: Session, connections: set[Connection]) -> None:
     if not session.in_transaction():  # the block has committed
         return
+    if transaction_manager(session) is not None:
+        raise InvalidInput(
+            "bind",
+            "expected a sessionmaker whose sessions qstore may commit, found one that zope.sqlalchemy manages. Nothing"
+            " was committed. Pass a session of it, and commit with the transaction manager",
+        )
     session.flush()
     begun = [connection for connection in connections if not connection.closed]
     with ExitStack() as stack:

@@ -39,6 +39,7 @@ from qstore.backends.sqlite.host_transaction import (
     write_in_savepoint,
 )
 from qstore.backends.sqlite.probe import TURSO, check_version, on_turso
+from qstore.backends.zope import announce_write
 from qstore.clock import Clock
 from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
 from qstore.formats import FORMATS
@@ -175,6 +176,7 @@ class CallerTransactionDatabase(Database):
     @override
     def write(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: object = None) -> R:
         connection, context = self._connection()
+        announce_write(self._bind)
         if connection.dialect.name == "postgresql":
             # An operation with `undo` takes messages. All others can make some available.
             notifies = undo is None and FORMATS[self.context.names.store].is_queue
@@ -195,6 +197,7 @@ class CallerTransactionDatabase(Database):
 
     def _write_at_once(self, operation: Callable[[Transaction, *Ts], R], args: tuple[*Ts], *, deletes_row: bool) -> R:
         connection, context = self._connection()
+        announce_write(self._bind)
         if connection.dialect.name == "postgresql":
             return self._run_on_server(connection, context, operation, args, notifies=not deletes_row)
         try:

@@ -23,6 +23,7 @@ from qstore.backends.sqlite.host_transaction import (
     write_in_savepoint,
 )
 from qstore.backends.sqlite.probe import on_turso
+from qstore.backends.zope import announce_write
 from qstore.errors import StoreBusy
 from qstore.naming import Naming
 
@@ -53,6 +54,7 @@ def run_locked(bind: Bind, naming: Naming, stores: Iterable[str], work: Callable
             check_back_end(connection.engine, naming)
             if not connection.in_transaction():
                 connection.begin()  # as SQLAlchemy does before the first statement
+            announce_write(bind)
         with translating_errors(connection.engine), _locked(connection, savepoint=True):
             return work(connection)
     check_back_end(bind, naming)

@@ -24,6 +24,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from qstore.backends.database.errors import ERRORS, translating_errors
 from qstore.backends.postgresql.engine import uses_autocommit
 from qstore.backends.sqlite.host_transaction import is_in_transaction, rolled_back_if_commit_fails, take_write_lock
+from qstore.backends.zope import announce_write, current_transaction, transaction_manager
 from qstore.errors import InvalidInput, QstoreError
 from qstore.worker.delivery import Delivery
 from qstore.worker.write_turns import WriteTurns
@@ -56,6 +57,8 @@ class HandlerTransaction:
         self._given, self._engine, self._delivery, self._turns = session, engine, delivery, turns
         self._session: Session = getattr(session, "sync_session", session)
         self._before_snapshot = before_snapshot
+        self._zope = transaction_manager(self._session)
+        """The transaction manager, if zope.sqlalchemy manages the session. Only it may commit the session."""
         self._connection: Connection | None = None
         self._root: Any = None
         self._handing_over = threading.Lock()
@@ -74,6 +77,8 @@ class HandlerTransaction:
     def flush(self) -> None:
         """Write the changes of a handler that has returned, and take the connection for the ack."""
         self._has_returned, session = True, self._session
+        if self._zope is not None and current_transaction(self._zope) is None:
+            self._zope.begin()
         if not session.in_transaction():
             session.begin()
         session.flush()
@@ -88,7 +93,7 @@ class HandlerTransaction:
         transaction = self._session.get_transaction()
         if self._connection is not None and transaction is not None:
             self._join(transaction, _Commit(self._connection, self._root, self._delivery), commits=True)
-        self._session.commit()
+        (self._session if self._zope is None else self._zope).commit()
         self._delivery.succeed()
 
     def close(self) -> None:
@@ -98,6 +103,8 @@ class HandlerTransaction:
         for each in {self._given, self._session}:
             del each.close
         try:
+            if self._zope is not None and current_transaction(self._zope) is not None:
+                self._zope.abort()
             self._session.close()
         finally:
             self._release()
@@ -118,6 +125,10 @@ class HandlerTransaction:
         self._turns.release(self._delivery)
 
     def _after_begin(self, session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+        if self._zope is not None and not transaction.nested:
+            # zope.sqlalchemy discards changes by closing the session, which here would keep them.
+            announce_write(session)
+            self._zope.get().addBeforeAbortHook(session.rollback)
         if transaction.nested or connection is self._connection:
             return
         _, root, _, is_own = _connections(transaction)[connection]

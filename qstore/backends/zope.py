@@ -1,0 +1,70 @@
+"""Sessions that zope.sqlalchemy manages, as in most Pyramid applications.
+
+It commits a session only if it knows of a write, and by itself it notices only those of the ORM.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+from weakref import ReferenceType, WeakKeyDictionary, ref
+
+from sqlalchemy import Connection, event
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
+
+from qstore.errors import InvalidInput
+
+MODULE = "zope.sqlalchemy.datamanager"
+
+_sessions: WeakKeyDictionary[Connection, ReferenceType[Session]] = WeakKeyDictionary()
+"""The session of each connection, for callers that pass `session.connection()`."""
+
+
+@event.listens_for(Session, "after_begin")
+def _remember_session(session: Session, _transaction: SessionTransaction, connection: Connection) -> None:
+    if MODULE in sys.modules:
+        _sessions[connection] = ref(session)
+
+
+def _registration(session: Session) -> Any:
+    """Return the result of `zope.sqlalchemy.register` that applies to a session, or None."""
+    if MODULE in sys.modules:
+        for listener in session.dispatch.after_flush:
+            if isinstance(owner := getattr(listener, "__self__", None), sys.modules[MODULE].ZopeTransactionEvents):
+                return owner
+    return None
+
+
+def transaction_manager(session: Session) -> Any:
+    """Return the transaction manager that commits a session. None if zope.sqlalchemy does not manage it."""
+    registration = _registration(session)
+    return None if registration is None else registration.transaction_manager
+
+
+def current_transaction(manager: Any) -> Any:
+    """Return the transaction of a transaction manager. None if the manager is explicit, and none has begun."""
+    try:
+        return manager.get()
+    except sys.modules["transaction.interfaces"].NoTransaction:
+        return None
+
+
+def announce_write(bind: Connection | Session | scoped_session[Any]) -> None:
+    """Tell zope.sqlalchemy that it has to commit a session, if it manages it. InvalidInput if it is read-only."""
+    if MODULE not in sys.modules:
+        return
+    if isinstance(bind, Connection):
+        session = _sessions[bind]() if bind in _sessions else None
+        if session is None or not session.in_transaction():
+            return
+    else:
+        session = bind() if isinstance(bind, scoped_session) else bind
+    if (registration := _registration(session)) is not None:
+        try:
+            registration.mark_changed(session)
+        except AssertionError as error:
+            raise InvalidInput(
+                "session",
+                "expected a session that may write, found one that is registered with zope.sqlalchemy as read-only."
+                " Nothing was written",
+            ) from error
