@@ -63,6 +63,7 @@ class AsyncLocalKvRepository(AsyncRepository):
     exists = awaited(LocalKvRepository.exists)
     get_many = awaited(LocalKvRepository.get_many)
     put = awaited(LocalKvRepository.put)
+    compare_and_set = awaited(LocalKvRepository.compare_and_set)
     put_many = awaited(LocalKvRepository.put_many)
     increment = awaited(LocalKvRepository.increment)
     delete = awaited(LocalKvRepository.delete)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from qstore.backends.database.transaction import Transaction
-from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, Statement
+from qstore.backends.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, Statement
 from qstore.localkv.interface import Items, first_after, not_a_number_error
+from qstore.localkv.sweep import portion
 
 GET = Statement(f"""
     SELECT value, coalesce(expires_at <= {SERVER_MILLISECONDS}, false) FROM {{kv}} WHERE key = CAST(:key AS text)
@@ -100,6 +101,17 @@ PURGE_EXPIRED = Statement(f"""
     DELETE FROM {{kv}} WHERE expires_at IS NOT NULL AND expires_at <= (SELECT now FROM t) AND {LIMIT_LOCK_WAIT}
 """)
 
+# It skips locked keys, so it waits for no other transaction. In a caller's SERIALIZABLE transaction it does nothing:
+# what it reads would make this transaction conflict with all others that write keys.
+SWEEP = Statement(f"""
+    WITH t AS MATERIALIZED (SELECT {SERVER_MILLISECONDS} AS now, {COMMIT_WITHOUT_SYNC})
+    DELETE FROM {{kv}} WHERE key = ANY (ARRAY(
+      SELECT key FROM {{kv}}
+       WHERE expires_at IS NOT NULL AND expires_at <= (SELECT now FROM t)
+         AND (CAST(:is_own AS boolean) OR current_setting('transaction_isolation') <> 'serializable')
+       ORDER BY expires_at LIMIT CAST(:limit AS bigint) FOR UPDATE SKIP LOCKED))
+""")
+
 # If the range of a prefix has no end, `:end` is a text that is sorted after every key. With a condition for NULL,
 # PostgreSQL would not use the index. The pairs `(key, 0) < (…, 0)` are written for the query planner. For a range with
 # two unknown bounds, it expects few rows and sorts them. With the pairs, it expects many rows and reads them in the
@@ -163,17 +175,24 @@ def delete_if_value(tx: Transaction, key: str, expected: bytes) -> bool:
 def put(tx: Transaction, key: str, value: bytes, ttl: int | None) -> bool:
     """Insert or overwrite a key. Returns True."""
     tx.change(PUT, key=key, value=value, ttl=ttl)
+    _sweep_if_due(tx, key, len(value))
     return True
 
 
 def put_if_absent(tx: Transaction, key: str, value: bytes, ttl: int | None) -> bool:
     """Insert a key if it does not exist or is expired. Returns whether it was inserted."""
-    return tx.row(PUT_IF_ABSENT, key=key, value=value, ttl=ttl) is not None
+    if tx.row(PUT_IF_ABSENT, key=key, value=value, ttl=ttl) is None:
+        return False
+    _sweep_if_due(tx, key, len(value))
+    return True
 
 
 def put_if_value(tx: Transaction, key: str, value: bytes, ttl: int | None, expected: bytes) -> bool:
     """Overwrite a key if it is live and has this value. Returns whether it was overwritten."""
-    return tx.change(PUT_IF_VALUE, key=key, value=value, ttl=ttl, expected=expected) == 1
+    if tx.change(PUT_IF_VALUE, key=key, value=value, ttl=ttl, expected=expected) != 1:
+        return False
+    _sweep_if_due(tx, key, len(value))
+    return True
 
 
 def increment(tx: Transaction, key: str, by: int, ttl: int | None) -> int:
@@ -181,6 +200,7 @@ def increment(tx: Transaction, key: str, by: int, ttl: int | None) -> int:
     row = tx.row(INCREMENT, key=key, by=by, ttl=ttl)
     if row is None:
         raise not_a_number_error(key)
+    _sweep_if_due(tx, key, 0)
     return int(row[0])
 
 
@@ -188,6 +208,8 @@ def put_many(tx: Transaction, items: Sequence[tuple[str, bytes]], ttl: int | Non
     """Insert or overwrite keys, all with the same ttl. If `items` contains a key twice, the last value is stored."""
     last = dict(items)
     tx.change(PUT_MANY, keys=list(last), values=list(last.values()), ttl=ttl)
+    if items:
+        _sweep_if_due(tx, items[0][0], sum(map(len, last.values())), len(last))
 
 
 def purge_expired(tx: Transaction) -> int:
@@ -207,6 +229,15 @@ def scan_after(tx: Transaction, prefix: str, after: bytes, limit: int) -> Items:
     end = first_after(prefix) or NO_END
     rows = tx.rows(SCAN_AFTER, after=after.decode(), end=end, limit=limit)
     return [(key.encode(), bytes(value)) for key, value in rows]
+
+
+def _sweep_if_due(tx: Transaction, key: str, size: int, keys: int = 1) -> None:
+    if limit := portion(tx, key, size, keys):
+        tx.clean_up_after_write(_sweep, limit)
+
+
+def _sweep(tx: Transaction, limit: int) -> None:
+    tx.change(SWEEP, limit=limit)
 
 
 def _is_expired(tx: Transaction, key: str, is_expired: bool) -> bool:

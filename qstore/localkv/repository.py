@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from typing import ClassVar, Self
+from typing import Any, ClassVar, Self
 
 from qstore.backends.binds import Bind
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sqlite.file import Durability
 from qstore.backends.urls import FileBackend, Target, of_store
 from qstore.clock import Clock
-from qstore.deprecated import old_keywords
+from qstore.deprecated import old_keywords, warn
 from qstore.errors import InvalidInput, InvalidType, PayloadTooLarge, short_repr
 from qstore.localkv import postgresql, sqlite
 from qstore.localkv.interface import Items, LocalKvOperations
@@ -34,6 +34,16 @@ Value = bytes | bytearray | memoryview
 
 _PORTABLE_KEY = re.compile(r"[A-Za-z0-9\-_:.]*")
 _CURSOR = re.compile(r"[0-9]+")
+
+
+class _AnyValue:
+    """The default of `if_value`. It differs from an explicit None, which warns."""
+
+    def __repr__(self) -> str:
+        return "ANY_VALUE"
+
+
+ANY_VALUE: Any = _AnyValue()
 
 
 class LocalKvRepository(Repository[LocalKvOperations]):
@@ -108,15 +118,18 @@ class LocalKvRepository(Repository[LocalKvOperations]):
         *,
         ttl: Seconds | None = None,
         if_not_exists: bool = False,
-        if_value: Value | None = None,
+        if_value: Value | None = ANY_VALUE,
     ) -> bool:
         """Set the value of a key. Returns True.
 
         `if_not_exists`, `if_value`: change nothing and return False if the key exists, or if it does not have this
         value. If several callers put a new key with `if_not_exists` at the same time, exactly one of them gets True.
         `ttl`: seconds until the key expires, rounded up to milliseconds. None: never, also if it had an expiry before.
+        `if_value=None` sets no condition, and warns. For a condition on the result of `get`, use `compare_and_set`.
         """
-        if if_value is not None:
+        if if_value is None:
+            _warn_of_no_condition("put", "new")
+        elif if_value is not ANY_VALUE:
             if if_not_exists:
                 raise InvalidInput("if_value", "expected only one of if_value and if_not_exists")
             put_if_value = self._operations.put_if_value
@@ -124,6 +137,24 @@ class LocalKvRepository(Repository[LocalKvOperations]):
             return self._database.write(put_if_value, *arguments)
         put = self._operations.put_if_absent if if_not_exists else self._operations.put
         return self._database.write(put, self._key(key), self._value(value), _ttl(ttl))
+
+    def compare_and_set(self, key: str, old: Value | None, new: Value | None, ttl: Seconds | None = None) -> bool:
+        """Set a key to `new` if it has the value `old`. Returns whether it had this value.
+
+        None means that the key is absent or expired, as in the result of `get`. So `old=None` creates the key, and
+        `new=None` deletes it. If several callers change the same value at the same time, exactly one of them gets True.
+        `ttl` as in `put`.
+        """
+        key, milliseconds = self._key(key), _ttl(ttl)
+        expected = None if old is None else self._value(old, "old")
+        if new is None:
+            if expected is None:
+                return self._database.read(self._is_absent, key)
+            return self._database.write(self._operations.delete_if_value, key, expected)
+        value = self._value(new, "new")
+        if expected is None:
+            return self._database.write(self._operations.put_if_absent, key, value, milliseconds)
+        return self._database.write(self._operations.put_if_value, key, value, milliseconds, expected)
 
     def put_many(self, items: Mapping[str, Value], *, ttl: Seconds | None = None) -> None:
         """Set several keys in one transaction, all with the same `ttl`."""
@@ -141,9 +172,11 @@ class LocalKvRepository(Repository[LocalKvOperations]):
         by = check_int("by", by, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
         return self._database.write(self._operations.increment, self._key(key), by, _ttl(ttl))
 
-    def delete(self, key: str, *, if_value: Value | None = None) -> bool:
-        """Delete a key. Returns whether it existed. `if_value`: only if it has this value."""
+    def delete(self, key: str, *, if_value: Value | None = ANY_VALUE) -> bool:
+        """Delete a key. Returns whether it existed. `if_value`: only if it has this value, as in `put`."""
         if if_value is None:
+            _warn_of_no_condition("delete", "None")
+        if if_value is None or if_value is ANY_VALUE:
             return self._database.write(self._operations.delete, self._key(key))
         return self._database.write(self._operations.delete_if_value, self._key(key), self._value(if_value))
 
@@ -167,8 +200,11 @@ class LocalKvRepository(Repository[LocalKvOperations]):
         return self._walk(self._prefix(prefix))
 
     def purge_expired(self) -> int:
-        """Delete all expired keys. Returns their number."""
+        """Delete all expired keys. Returns their number. Writes also delete them, in small portions."""
         return self._database.write(self._operations.purge_expired)
+
+    def _is_absent(self, tx: Transaction, key: str) -> bool:
+        return not self._operations.exists(tx, key)
 
     def _page(self, tx: Transaction, prefix: str, offset: int, limit: int | None) -> ScanPage:
         if limit is None:
@@ -203,18 +239,26 @@ class LocalKvRepository(Repository[LocalKvOperations]):
             _check_portable("prefix", prefix)
         return prefix
 
-    def _value(self, value: Value) -> bytes:
+    def _value(self, value: Value, field: str = "value") -> bytes:
         if type(value) is bytes and len(value) <= self._largest_value:  # the usual case
             return value
         if not isinstance(value, (bytes, bytearray, memoryview)):
-            raise InvalidType.of("value", value, "bytes, bytearray or memoryview")
+            raise InvalidType.of(field, value, "bytes, bytearray or memoryview")
         try:
             size = memoryview(value).nbytes
         except ValueError as error:
-            raise InvalidInput("value", f"expected bytes that can be read: {error}") from error
+            raise InvalidInput(field, f"expected bytes that can be read: {error}") from error
         if size > self._largest_value:
-            raise PayloadTooLarge("value", size=size, limit=self._largest_value)
+            raise PayloadTooLarge(field, size=size, limit=self._largest_value)
         return bytes(value)
+
+
+def _warn_of_no_condition(method: str, new: str) -> None:
+    warn(
+        f"{method}(if_value=None)",
+        f"it sets no condition. If None means that the key is absent, use compare_and_set(key, old, {new})."
+        " Otherwise, omit if_value",
+    )
 
 
 def _check_portable(field: str, key: str) -> None:

@@ -9,6 +9,7 @@ from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import Statement
 from qstore.clock import milliseconds
 from qstore.localkv.interface import NUMBER, Items, first_after, not_a_number_error
+from qstore.localkv.sweep import UNIT_BYTES, portion
 from qstore.validation import HIGHEST_INTEGER
 
 # Other programs can store text in place of a number. SQLite sorts text after every number, so such a key never expires.
@@ -52,6 +53,20 @@ DELETE_IF_VALUE = Statement(f"DELETE FROM {{kv}} WHERE key = :key AND CAST(value
 
 PURGE_EXPIRED = Statement("DELETE FROM {kv} WHERE expires_at IS NOT NULL AND expires_at <= :now")
 
+# The format has no index on the expiry. So sweeps go round the table, and a row in `meta` says where the next one
+# starts. All processes share it, however short they live. Without the row, a sweep starts at the first key.
+SWEEP_START = Statement("SELECT CAST(value AS INTEGER) FROM {meta} WHERE key = 'sweep_after'")
+
+SET_SWEEP_START = Statement("""
+    INSERT INTO {meta} (key, value) VALUES ('sweep_after', :rowid) ON CONFLICT(key) DO UPDATE SET value = :rowid
+""")
+
+RESET_SWEEP_START = Statement("DELETE FROM {meta} WHERE key = 'sweep_after'")
+
+SWEEP_SIZES = Statement("SELECT rowid, length(value) FROM {kv} WHERE rowid > :after ORDER BY rowid LIMIT :limit")
+
+SWEEP = Statement("DELETE FROM {kv} WHERE rowid > :after AND rowid <= :last AND expires_at <= :now")
+
 # Keys are read as bytes, so that a key that is not UTF-8 does not hide the others.
 _SCAN = """
     SELECT CAST(key AS BLOB), CAST(value AS BLOB) FROM {kv}
@@ -92,6 +107,8 @@ def delete_expired(tx: Transaction, key: str) -> None:
 def put(tx: Transaction, key: str, value: bytes, ttl: int | None) -> bool:
     """Insert or overwrite a key. Returns True."""
     tx.change(PUT, key=key, value=value, expires_at=None if ttl is None else _expiry(tx, ttl))
+    if units := portion(tx, key, len(value)):
+        _sweep(tx, units)
     return True
 
 
@@ -99,14 +116,20 @@ def put_if_absent(tx: Transaction, key: str, value: bytes, ttl: int | None) -> b
     """Insert a key if it does not exist or is expired. Returns whether it was inserted."""
     now = milliseconds(tx.now())
     expires_at = None if ttl is None else min(now + ttl, HIGHEST_INTEGER)
-    return tx.change(PUT_IF_ABSENT, key=key, value=value, expires_at=expires_at, now=now) == 1
+    is_written = tx.change(PUT_IF_ABSENT, key=key, value=value, expires_at=expires_at, now=now) == 1
+    if is_written and (units := portion(tx, key, len(value))):
+        _sweep(tx, units)
+    return is_written
 
 
 def put_if_value(tx: Transaction, key: str, value: bytes, ttl: int | None, expected: bytes) -> bool:
     """Overwrite a key if it is live and has this value. Returns whether it was overwritten."""
     now = milliseconds(tx.now())
     expires_at = None if ttl is None else min(now + ttl, HIGHEST_INTEGER)
-    return tx.change(PUT_IF_VALUE, key=key, value=value, expires_at=expires_at, expected=expected, now=now) == 1
+    is_written = tx.change(PUT_IF_VALUE, key=key, value=value, expires_at=expires_at, expected=expected, now=now) == 1
+    if is_written and (units := portion(tx, key, len(value))):
+        _sweep(tx, units)
+    return is_written
 
 
 def increment(tx: Transaction, key: str, by: int, ttl: int | None) -> int:
@@ -119,6 +142,8 @@ def increment(tx: Transaction, key: str, by: int, ttl: int | None) -> int:
     if total is None or abs(total) > HIGHEST_INTEGER:
         raise not_a_number_error(key)
     tx.change(INCREMENT, key=key, value=b"%d" % total)
+    if units := portion(tx, key, 0):
+        _sweep(tx, units)
     return total
 
 
@@ -127,6 +152,8 @@ def put_many(tx: Transaction, items: Sequence[tuple[str, bytes]], ttl: int | Non
     expires_at = None if ttl is None else _expiry(tx, ttl)
     for key, value in items:
         tx.change(PUT, key=key, value=value, expires_at=expires_at)
+    if items and (units := portion(tx, items[0][0], sum([len(value) for _, value in items]), len(items))):
+        _sweep(tx, units)
 
 
 def delete(tx: Transaction, key: str) -> bool:
@@ -157,6 +184,21 @@ def scan_after(tx: Transaction, prefix: str, after: bytes, limit: int) -> Items:
     """Return the items whose keys start with a prefix and come after the key `after`, sorted by key."""
     rows = tx.rows(SCAN_AFTER, after=after, end=_end(prefix), now=milliseconds(tx.now()), limit=limit)
     return [(key, value) for key, value in rows]
+
+
+def _sweep(tx: Transaction, units: int) -> None:
+    """Delete the expired keys among the next ones. Large values count more: the expiry is stored behind them."""
+    start = tx.row(SWEEP_START)
+    after = last = 0 if start is None else start[0]
+    for rowid, size in tx.rows(SWEEP_SIZES, after=after, limit=units):
+        last, units = rowid, units - 1 - size // UNIT_BYTES
+        if units <= 0:
+            break
+    tx.change(SWEEP, after=after, last=last, now=milliseconds(tx.now()))
+    if units <= 0:
+        tx.change(SET_SWEEP_START, rowid=last)
+    elif start is not None:
+        tx.change(RESET_SWEEP_START)
 
 
 def _is_expired(tx: Transaction, key: str, expires_at: int) -> bool:

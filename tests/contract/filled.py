@@ -53,6 +53,7 @@ WRITES: dict[str, Operation] = {
     "delete a message": ("transport", lambda it, filled: it.delete(filled.lease.seq)),
     "put": ("localkv", lambda it, _: it.put("live", b"w", ttl=5)),
     "conditional put": ("localkv", lambda it, _: it.put("expired", b"w", if_not_exists=True)),
+    "compare_and_set": ("localkv", lambda it, _: it.compare_and_set("live", b"v", b"w", ttl=5)),
     "put_many": ("localkv", lambda it, _: it.put_many({"a": b"1", "b": b"2"}, ttl=5)),
     "delete": ("localkv", lambda it, _: it.delete("live")),
     "purge_expired": ("localkv", lambda it, _: it.purge_expired()),

@@ -23,6 +23,38 @@ def test_put_with_if_value_changes_only_a_key_with_this_value(backend: Backend) 
     assert backend.sql("localkv", "SELECT expires_at FROM {kv}") == [(None,)], "as after any put without a ttl"
 
 
+def test_compare_and_set_takes_none_for_an_absent_or_expired_key(backend: Backend, clock: ManualClock) -> None:
+    kv = backend.localkv(clock=clock)
+    for old, new, result, value in [
+        (None, None, True, None),
+        (b"", b"a", False, None),
+        (b"", None, False, None),
+        (None, b"", True, b""),
+        (None, b"a", False, b""),
+        (None, None, False, b""),
+        (b"", b"a", True, b"a"),
+        (b"b", None, False, b"a"),
+        (b"a", None, True, None),
+    ]:
+        assert (kv.compare_and_set("key", old, new), kv.get("key")) == (result, value), (old, new)
+    assert kv.compare_and_set("key", None, b"a", 10)
+    clock.advance(10)
+    assert not kv.compare_and_set("key", b"a", b"b")
+    assert kv.compare_and_set("key", None, b"b")
+    with pytest.raises(InvalidType, match="old"):
+        kv.compare_and_set("key", "b", None)  # type: ignore[arg-type]  # the mistake under test
+
+
+def test_explicit_none_as_if_value_sets_no_condition_and_warns(backend: Backend) -> None:
+    kv = backend.localkv()
+    kv.put("key", b"old")
+    with pytest.warns(DeprecationWarning, match="compare_and_set"):
+        assert kv.put("key", b"new", if_value=None)
+    assert kv.get("key") == b"new"
+    with pytest.warns(DeprecationWarning, match="compare_and_set"):
+        assert kv.delete("key", if_value=None)
+
+
 def test_delete_returns_whether_the_key_existed_and_can_require_a_value(backend: Backend) -> None:
     kv = backend.localkv()
     kv.put("key", b"value")

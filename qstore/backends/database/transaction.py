@@ -32,7 +32,17 @@ class StoreContext:
     Mounted stores keep it, so that it is cheap to create a repository for each call.
     """
 
-    __slots__ = ("checked_dialect", "clock", "names", "naming", "now", "sql", "tidies_after_claims", "write_to_store")
+    __slots__ = (
+        "checked_dialect",
+        "clock",
+        "names",
+        "naming",
+        "now",
+        "sql",
+        "tidies_after_claims",
+        "write_to_store",
+        "writes",
+    )
 
     def __init__(self, naming: Naming, store: str, clock: Clock | None) -> None:
         if not isinstance(naming, Naming):
@@ -51,6 +61,8 @@ class StoreContext:
         self.sql = sql_texts(self.names)
         self.tidies_after_claims = False
         """Whether the transport on PostgreSQL has claimed messages in a transaction of its own."""
+        self.writes = 0
+        """About how many writes the localkv has made."""
 
     def on(self, bind: Engine | Connection) -> StoreContext:
         """Return the context of the store on an engine or connection, whose `schema_translate_map` can move it."""
@@ -99,6 +111,10 @@ class Transaction(ABC):
         """Run a best-effort write after this read, such as deleting an expired key. Its errors are ignored."""
         if self.is_own:
             self.cleanup = operation, args
+
+    def clean_up_after_write(self, operation: Callable[..., object], *args: Any) -> None:
+        """As `clean_up_later`, after a write on PostgreSQL. In a caller's transaction, it runs before the commit."""
+        self.clean_up_later(operation, *args)
 
     def atomic(self) -> AbstractContextManager[None]:
         """Run several statements in one transaction. On PostgreSQL, each statement otherwise commits by itself."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from time import monotonic
 from typing import Any
@@ -13,6 +13,7 @@ from typing_extensions import override
 
 from qstore.backends.database.errors import in_one_line, search_path_advice, sqlstate
 from qstore.backends.database.transaction import ConnectionTransaction, StoreContext
+from qstore.backends.postgresql.before_commit import run_before_commit
 from qstore.backends.sql import ServerSQLTexts, Statement, server_sql_texts
 from qstore.errors import FormatError, QstoreError, StoreBusy
 from qstore.formats import FORMATS
@@ -49,6 +50,18 @@ class PostgreSQLTransaction(ConnectionTransaction):
         """Run an SQL text of the driver. Returns its cursor, or a result with the same methods."""
         self.sent_at = monotonic()
         return self._connection.exec_driver_sql(sql, binds)
+
+    @override
+    def clean_up_after_write(self, operation: Callable[..., object], *args: Any) -> None:
+        if not self._is_callers_connection:
+            self.clean_up_later(operation, *args)
+            return
+        context, is_own = self.context, self.is_own
+
+        def write(connection: Connection) -> None:
+            operation(PostgreSQLTransaction(connection, context, is_own=is_own, is_callers_connection=True), *args)
+
+        run_before_commit(self._connection, write)
 
     @override
     @contextmanager

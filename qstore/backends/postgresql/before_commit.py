@@ -1,0 +1,49 @@
+"""Best-effort writes in a caller's transaction on PostgreSQL. They run last, just before the caller's commit.
+
+Earlier, their row locks would make other transactions wait for the caller's work, and could cause deadlocks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, Transaction, event
+
+from qstore.backends.database.errors import ERRORS
+from qstore.backends.postgresql.engine import commits_each_statement
+
+Write = Callable[[Connection], object]
+
+_pending: WeakKeyDictionary[Transaction, list[Write]] = WeakKeyDictionary()
+
+
+def run_before_commit(connection: Connection, write: Write) -> None:
+    """Run a write when the caller commits, or now with AUTOCOMMIT. It must not refer to the connection."""
+    if commits_each_statement(connection):
+        _attempt(connection, write)
+    elif (transaction := connection.get_transaction()) is not None:
+        _pending.setdefault(transaction, []).append(write)
+        event.listen(connection, "commit", _run_pending)  # SQLAlchemy adds the same function only once
+
+
+def _run_pending(connection: Connection) -> None:
+    transaction = connection.get_transaction()
+    if transaction is None or not (writes := _pending.pop(transaction, None)):
+        return
+    # This fails if an error has ended the transaction.
+    if not _attempt(connection, lambda it: it.exec_driver_sql("SAVEPOINT qstore_clean_up")):
+        return
+    if not all(_attempt(connection, write) for write in writes):
+        connection.exec_driver_sql("ROLLBACK TO qstore_clean_up")
+
+
+def _attempt(connection: Connection, write: Write) -> bool:
+    """Returns whether the write has succeeded. Only the loss of the connection concerns the caller."""
+    try:
+        write(connection)
+    except ERRORS:
+        if connection.invalidated:
+            raise
+        return False
+    return True

@@ -1,0 +1,31 @@
+"""Decides which writes also delete expired keys, and how many keys they look at.
+
+The work is proportional to what is written. Its unit is a key, and each 4 KiB of a value count as one more.
+"""
+
+from __future__ import annotations
+
+from zlib import crc32
+
+from qstore.backends.database.transaction import Transaction
+
+UNIT_BYTES = 4096
+
+INTERVAL = 64
+"""Units that are written between two sweeps, on average."""
+
+PACE = 4
+"""Units that sweeps look at for each unit that is written."""
+
+
+def portion(tx: Transaction, key: str, size: int, keys: int = 1) -> int:
+    """Return the units that a write of `size` bytes sweeps. For most writes, this is 0.
+
+    A counter alone would never become due in a process that writes only a few keys. So it is mixed with the key.
+    """
+    units = keys + size // UNIT_BYTES
+    if units >= INTERVAL:
+        return PACE * units
+    context = tx.context
+    context.writes += 1
+    return PACE * INTERVAL if crc32(f"{context.writes} {key}".encode()) % INTERVAL < units else 0
