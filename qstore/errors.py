@@ -141,10 +141,13 @@ class InvalidType(InvalidInput, TypeError):
 
 
 class PayloadTooLarge(InvalidInput):
-    """A payload is larger than the limit of the store. `size` and `limit` are in bytes."""
+    """A payload is larger than the limit of the store. `size` and `limit` are in bytes.
 
-    def __init__(self, field: str, *, size: int, limit: int) -> None:
-        super().__init__(field, f"expected at most {limit:,} bytes, found {size:,} bytes")
+    If a value is so large that qstore has stopped measuring it, `size` is what it had counted by then.
+    """
+
+    def __init__(self, field: str, *, size: int, limit: int, or_more: bool = False) -> None:
+        super().__init__(field, f"expected at most {limit:,} bytes, found {size:,} bytes{' or more' * or_more}")
         self.size = size
         self.limit = limit
 

@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast
 from pydantic import BaseModel, TypeAdapter
 
 from qstore.errors import InvalidInput, InvalidType, short_repr
+from qstore.scalars import plain_number, plain_seconds
 
 T = TypeVar("T")
 
@@ -68,16 +69,21 @@ def check_choice(field: str, value: str, choices: Collection[str]) -> str:
 
 
 def check_list(field: str, values: Iterable[T], of: str) -> list[T]:
-    """Check that a value is iterable, but not text, bytes, a mapping or a model. Returns its items as a list."""
-    if not isinstance(values, Iterable) or isinstance(values, (str, bytes, bytearray, memoryview, Mapping, BaseModel)):
+    """Check that a value is iterable, but not text, bytes, a mapping, a model or a table. Returns it as a list."""
+    if type(values) is not list and (
+        not isinstance(values, Iterable)
+        or isinstance(values, (str, bytes, bytearray, memoryview, Mapping, BaseModel))
+        or (isinstance(shape := getattr(values, "shape", None), tuple) and (not shape or hasattr(values, "columns")))
+    ):  # a data frame would yield its columns, and not its rows
         raise InvalidType.of(field, values, f"a list, or another iterable, of {of}")
     return list(values)
 
 
 def check_int(field: str, value: int, *, at_least: int, at_most: int | None = None) -> int:
-    """Check an integer (not a `bool`) and its range. Returns a plain `int`."""
+    """Check an integer of Python or numpy (not a `bool`) and its range. Returns a plain `int`."""
     if type(value) is int and at_least <= value and (at_most is None or value <= at_most):  # the usual case
         return value
+    value = plain_number(value)
     if isinstance(value, bool) or not isinstance(value, int):
         raise InvalidType.of(field, value, "int")
     if value < at_least or (at_most is not None and value > at_most):
@@ -120,6 +126,7 @@ def ttl_milliseconds(field: str, ttl: Seconds) -> int:
 def _number(field: str, duration: Seconds) -> int | float:
     if isinstance(duration, timedelta):
         return duration.total_seconds()
+    duration = plain_seconds(duration)
     if isinstance(duration, bool) or not isinstance(duration, (int, float)):
         raise InvalidType.of(field, duration, "seconds (int or float) or a timedelta")
     if isinstance(duration, float) and not math.isfinite(duration):

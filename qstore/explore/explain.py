@@ -63,7 +63,7 @@ def explain_group(reader: Reader, group_id: str, min_priority: int = 0) -> Expla
 
 
 def _explain_group(reader: Reader, group_id: str, min_priority: int) -> Explanation:
-    check_int("min_priority", min_priority, at_least=0, at_most=4)
+    min_priority = check_int("min_priority", min_priority, at_least=0, at_most=4)
     names = reader.place.naming.of(reader.place.store)
     with reader.place.reading() as connection:
         now = reader.now(connection)
@@ -179,7 +179,7 @@ def _count_bytes(count: int) -> str:
 
 def explain_message(reader: Reader, seq: int, min_priority: int = 0) -> Explanation:
     """Explain what a message of the transport waits for: for earlier messages of its group, or for other groups."""
-    check_int("seq", seq, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
+    seq = check_int("seq", seq, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
     now, row = fetch_row(reader, _MESSAGE, seq=seq)
     if row is None and (dead := explain_dead_letter(reader, "seq", seq, now)):
         return dead

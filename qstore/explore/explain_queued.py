@@ -32,7 +32,7 @@ _GIVEN_BACK = {
 
 def explain_queued(reader: Reader, id: int) -> Explanation:
     """Explain what a message of the queue waits for."""
-    check_int("id", id, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
+    id = check_int("id", id, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
     now, row = fetch_row(reader, _QUEUED, id=id)
     if row is None and (dead := explain_dead_letter(reader, "id", id, now)):
         return dead

@@ -82,7 +82,7 @@ def check(payload: Payload | None, chunk: int | None, *, of_bytes: bool = False)
     if payload is not None and payload not in known:
         raise InvalidInput("payload", f"expected None, {' or '.join(map(repr, known))}, found {short_repr(payload)}")
     if chunk is not None:
-        check_int("chunk", chunk, at_least=1)
+        chunk = check_int("chunk", chunk, at_least=1)
 
 
 def _writer(library: Library | None) -> Writer:

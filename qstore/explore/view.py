@@ -157,7 +157,7 @@ class View:
                 raise InvalidInput(
                     "after", f"expected None for {kind}, which have no numbers, found {short_repr(after)}"
                 )
-            check_int("after", after, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
+            after = check_int("after", after, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
         return frames.records(kind, self._reader(_STORE_OF[kind]), check_int("most", most, at_least=1), prefix, after)
 
     def place(self, store: str) -> StoreLocation:

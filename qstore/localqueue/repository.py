@@ -12,7 +12,7 @@ from qstore.backends.sqlite.file import Durability
 from qstore.backends.urls import FileBackend, Target, of_store
 from qstore.clock import Clock
 from qstore.deprecated import old_keywords
-from qstore.errors import InvalidType, PayloadTooLarge
+from qstore.errors import InvalidType
 from qstore.localqueue import postgresql, sqlite
 from qstore.localqueue.interface import LocalQueueOperations, Receipt, gone_error
 from qstore.localqueue.records import ReceivedMessage
@@ -21,7 +21,7 @@ from qstore.open_store import open_store
 from qstore.queues.ids import check_id, check_ids
 from qstore.queues.repository import QueueRepository
 from qstore.repository import close_with
-from qstore.serialization import dump, dump_json
+from qstore.serialization import check_size, dump_json, dump_model
 from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_list, check_text, seconds, ttl_milliseconds
 
 LARGEST_PAYLOAD = 65_536
@@ -206,14 +206,10 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
 def _encode_payload(payload: Payload) -> tuple[str, str]:
     """Return the type and the text of a payload, as the store saves them."""
     if isinstance(payload, str):
-        payload_type, data = "text", check_text("payload", payload, or_empty=True)
-    elif isinstance(payload, BaseModel):
-        payload_type, data = "json", dump("payload", payload)
-    else:
-        payload_type, data = "json", dump_json("payload", payload)
-    if (size := len(data.encode())) > LARGEST_PAYLOAD:
-        raise PayloadTooLarge("payload", size=size, limit=LARGEST_PAYLOAD)
-    return payload_type, data
+        return "text", check_size("payload", check_text("payload", payload, or_empty=True), LARGEST_PAYLOAD)
+    if isinstance(payload, BaseModel):
+        return "json", dump_model("payload", payload, at_most=LARGEST_PAYLOAD)
+    return "json", dump_json("payload", payload, at_most=LARGEST_PAYLOAD)
 
 
 def _milliseconds(field: str, duration: Seconds) -> int:

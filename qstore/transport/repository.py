@@ -19,7 +19,7 @@ from qstore.open_store import open_store
 from qstore.queues.ids import check_id, check_ids
 from qstore.queues.repository import QueueRepository
 from qstore.repository import close_with
-from qstore.serialization import dump
+from qstore.serialization import dump_typed
 from qstore.transport import postgresql, sqlite
 from qstore.transport.interface import PARKED, TransportOperations
 from qstore.transport.records import Event, EventT, Lease
@@ -230,17 +230,9 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
             raise InvalidType.of("event", event, self._model.__qualname__)
         return (
             check_text("group_id", group_id, at_most=LONGEST_ID),
-            dump("event", event, self._adapter, is_valid=self._model is Event and _is_valid_event(event)),
+            dump_typed("event", event, self._adapter, untyped=Event),
             check_int("priority", priority, at_least=LOWEST_PRIORITY, at_most=HIGHEST_PRIORITY),
         )
-
-
-def _is_valid_event(event: object) -> bool:
-    """Whether an `Event` has only its three fields, with their types. This is faster than reading its JSON back."""
-    if type(event) is not Event or event.__pydantic_extra__:
-        return False
-    fields = event.__dict__
-    return type(fields.get("id")) is type(fields.get("kind")) is str and type(fields.get("data")) is dict
 
 
 def _check_claim(worker_id: str, visibility: Seconds, min_priority: int) -> tuple[str, float, int]:

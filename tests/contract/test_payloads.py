@@ -50,11 +50,12 @@ def test_an_event_of_any_pydantic_type_is_returned_unchanged(backend: Backend, e
 
 
 def test_an_event_of_a_subclass_is_stored_with_the_fields_of_the_subclass(checking_backend: Backend) -> None:
-    class Wider(Closed):
+    class Wider(Event):
         more: int = 5
 
-    checking_backend.transport(event_type=Closed).publish("g", Wider())
-    assert checking_backend.sql("transport", "SELECT event FROM {messages}") == [(Wider().model_dump_json(),)]
+    sent = Wider(kind="k")
+    checking_backend.transport().publish("g", sent)
+    assert checking_backend.sql("transport", "SELECT event FROM {messages}") == [(sent.model_dump_json(),)]
 
 
 def test_an_event_is_stored_as_its_own_model_dump_json_returns_it(checking_backend: Backend) -> None:
@@ -208,7 +209,6 @@ def test_every_published_event_can_be_decoded(backend: Backend) -> None:
 
 
 def test_the_shortest_event_that_is_nested_too_deeply_is_refused(checking_backend: Backend) -> None:
-    """`publish` does not read short events back. They are too short to exceed the limits of pydantic's parser."""
     transport = checking_backend.transport()
     for depth in range(180, 210):
         deep = Event(id="", kind="", data={"": json.loads("[" * depth + "]" * depth)})

@@ -1,0 +1,24 @@
+"""Converts numpy's scalars, as data frames return them, without importing numpy."""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+def plain_number(value: Any) -> Any:
+    """Return a number or boolean of numpy as that of Python, and any other value unchanged."""
+    return value.item() if _kind(value) in ("b", "i", "u", "f") else value
+
+
+def plain_seconds(value: Any) -> Any:
+    """Return a `timedelta64` in seconds. Otherwise as `plain_number`."""
+    if _kind(value) != "m":
+        return plain_number(value)
+    try:
+        return float(value / type(value)(1, "s"))
+    except (TypeError, OverflowError):  # months and years have no fixed length
+        return value
+
+
+def _kind(value: Any) -> str | None:
+    return getattr(getattr(value, "dtype", None), "kind", None) if getattr(value, "shape", None) == () else None

@@ -1,0 +1,154 @@
+"""Compares a value with what a receiver would get, and says where they differ."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping, Set
+from dataclasses import fields, is_dataclass, replace
+from datetime import datetime
+from decimal import Decimal
+from typing import Any
+
+from pydantic import BaseModel
+
+from qstore.serialization.losses import SECRETS, Loss
+
+_EXPECTED = "expected a value that arrives as it was sent, found"
+_CHANGED = Loss(
+    f"{_EXPECTED} one that would change",
+    "Make sure that the field is not excluded, that its aliases for reading and writing agree, and that its validators"
+    " and serializers keep the value",
+)
+_PRIVATE = Loss(f"{_EXPECTED} a private attribute that would be lost", "Make it a field, or send a copy without it")
+_KEYS = Loss(f"{_EXPECTED} keys that would change or be lost", "Declare the type of the keys, or use str keys")
+_ABSENT = object()
+
+
+def equal(sent: Any, arrived: Any) -> bool:
+    """Compare with `==`. False for values that cannot be compared in this way, such as arrays."""
+    try:
+        return bool(sent == arrived)
+    except (ValueError, TypeError, ArithmeticError):
+        return False
+
+
+class Comparison:
+    """Finds the first difference between two values.
+
+    `untyped`: a model whose own fields and additional fields are not compared, because only their JSON must arrive.
+    """
+
+    def __init__(self, untyped: type[BaseModel] | None) -> None:
+        self._untyped = untyped
+        self.has_skipped = False
+
+    def difference(self, sent: Any, arrived: Any) -> Loss | None:
+        """Return None if the values are the same for their receiver."""
+        if isinstance(sent, BaseModel):
+            return self._of_models(sent, arrived)
+        if is_dataclass(sent) and not isinstance(sent, type):
+            if type(sent) is not type(arrived):
+                return _other_type(sent, arrived)
+            names = [each.name for each in fields(sent)]
+            return self._first((name, getattr(sent, name, None), getattr(arrived, name, None)) for name in names)
+        if equal(sent, arrived):
+            return None
+        if isinstance(sent, Mapping) and isinstance(arrived, Mapping):
+            return self._of_mappings(sent, arrived)
+        if isinstance(sent, Set) and isinstance(arrived, Set):
+            return None if self._pairs(sent, arrived) is not None else _CHANGED
+        if isinstance(sent, datetime) and isinstance(arrived, datetime):
+            # `==` is False for two zones during the hour in which clocks change. Subtraction uses UTC.
+            are_aware = sent.utcoffset() is not None and arrived.utcoffset() is not None
+            return None if are_aware and not sent - arrived else _CHANGED
+        if type(sent) is not type(arrived):
+            return _other_type(sent, arrived)
+        return self._of_one_type(sent, arrived)
+
+    def _of_one_type(self, sent: Any, arrived: Any) -> Loss | None:
+        if isinstance(sent, (list, tuple, deque)):
+            if len(sent) != len(arrived):
+                return _CHANGED
+            return self._first(zip(range(len(sent)), sent, arrived, strict=True))
+        if isinstance(sent, (float, Decimal)):
+            return None if str(sent) == str(arrived) else _CHANGED  # NaN is not equal to itself
+        if isinstance(sent, SECRETS):
+            return self.difference(sent.get_secret_value(), arrived.get_secret_value())
+        if hasattr(sent, "equals"):  # a data frame
+            return None if sent.equals(arrived) else _CHANGED
+        if hasattr(sent, "tolist"):  # an array
+            return self.difference(sent.tolist(), arrived.tolist())
+        if type(sent).__eq__ is object.__eq__ and not callable(sent):  # no two objects of this class are equal
+            return self._of_mappings(_attributes(sent), _attributes(arrived))
+        return _CHANGED
+
+    def _of_models(self, sent: BaseModel, arrived: Any) -> Loss | None:
+        if type(arrived) is self._untyped and isinstance(sent, type(arrived)):
+            self.has_skipped = True
+            return None
+        if not isinstance(arrived, BaseModel) or _class_of(sent) is not _class_of(arrived):
+            return _other_type(sent, arrived)
+        declared = type(sent).model_fields
+        names = list(declared)
+        if self._untyped is not None and isinstance(sent, self._untyped):
+            self.has_skipped = True
+            inherited = {name: each.annotation for name, each in self._untyped.model_fields.items()}
+            names = [name for name in names if not _is_untyped(declared[name], inherited.get(name))]
+        elif loss := self._of_attributes(sent.model_extra or {}, arrived.model_extra or {}):
+            return loss
+        if loss := self._first((name, vars(sent).get(name), vars(arrived).get(name)) for name in names):
+            return loss
+        if loss := self._of_attributes(sent.__pydantic_private__ or {}, arrived.__pydantic_private__ or {}):
+            return replace(_PRIVATE, path=loss.path[:1])
+        return None
+
+    def _of_attributes(self, sent: dict[str, Any], arrived: dict[str, Any]) -> Loss | None:
+        return self._first((name, sent.get(name, _ABSENT), arrived.get(name, _ABSENT)) for name in sent | arrived)
+
+    def _of_mappings(self, sent: Mapping[Any, Any], arrived: Mapping[Any, Any]) -> Loss | None:
+        if (keys := self._pairs(sent.keys(), arrived.keys())) is None:
+            return _KEYS
+        return self._first((key, child, arrived[keys.get(key, key)]) for key, child in sent.items())
+
+    def _pairs(self, sent: Set[Any], arrived: Set[Any]) -> dict[Any, Any] | None:
+        """Find the counterpart of each member that `==` does not find. None if one has no counterpart."""
+        if len(sent) != len(arrived):
+            return None
+        pairs, left = {}, [member for member in arrived if member not in sent]
+        for member in sent - arrived:
+            index = next((index for index, other in enumerate(left) if not self.difference(member, other)), None)
+            if index is None:
+                return None
+            pairs[member] = left.pop(index)
+        return pairs
+
+    def _first(self, children: Iterable[tuple[object, Any, Any]]) -> Loss | None:
+        for key, sent, arrived in children:
+            if sent is not arrived and (loss := self.difference(sent, arrived)):
+                return loss.under(key)
+        return None
+
+
+def _is_untyped(field: Any, inherited: object) -> bool:
+    return field.annotation == inherited == dict[str, Any] and not field.exclude
+
+
+def _class_of(model: BaseModel) -> type:
+    """Return the class without its type arguments: `Box(…)` is equal to `Box[int](…)`."""
+    return model.__pydantic_generic_metadata__["origin"] or type(model)
+
+
+def _attributes(value: object) -> dict[str, Any]:
+    slots = (name for kind in type(value).__mro__ for name in vars(kind).get("__slots__", ()))
+    named = {name: getattr(value, name, None) for name in slots if not name.startswith("__")}
+    return named | dict(getattr(value, "__dict__", {}))
+
+
+def _other_type(sent: object, arrived: object) -> Loss:
+    if sent is _ABSENT or arrived is _ABSENT or sent is None or arrived is None:
+        return _CHANGED
+    name = type(sent).__name__
+    return Loss(
+        f"{_EXPECTED} {name}, which would arrive as {type(arrived).__name__}",
+        f"Declare {name} as the type. In a union, give each class a Literal field with a value of its own",
+    )

@@ -1,0 +1,145 @@
+"""Converts values to JSON with pydantic, and refuses those that would arrive changed."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, TypeVar
+
+from pydantic import BaseModel, TypeAdapter, ValidationError
+from pydantic_core import PydanticSerializationError, from_json
+
+from qstore.errors import InvalidInput, InvalidType
+from qstore.scalars import plain_number
+from qstore.serialization.comparison import Comparison, equal
+from qstore.serialization.decoding import problems, read
+from qstore.serialization.losses import MASK, Loss, find_loss
+from qstore.serialization.plain import check_size
+
+T = TypeVar("T")
+
+LARGEST_JSON = 2**30
+"""Bytes. No database accepts more in one value."""
+
+
+def dump_typed(field: str, value: T, adapter: TypeAdapter[T], *, untyped: type[BaseModel] | None = None) -> str:
+    """Convert a value to JSON. InvalidInput, for the argument `field`, unless the adapter reads it back as equal.
+
+    `untyped`: a model whose additional fields and `dict[str, Any]` fields only have to arrive as their JSON.
+    """
+    is_plain_model = _is_plain_model(type(value))  # type: ignore[arg-type]  # classes are hashable
+    dumped = _to_json(field, value, adapter, is_plain_model)
+    if len(dumped) > LARGEST_JSON // 4:
+        check_size(field, dumped, LARGEST_JSON)
+    try:
+        arrived = read(dumped, adapter)
+    except (ValueError, TypeError) as error:  # pydantic does not wrap the TypeError of a validator
+        raise _unreadable(field, value, adapter, dumped, error) from error
+    if MASK not in dumped and (_same_fields(value, arrived) if is_plain_model else equal(value, arrived)):
+        return dumped
+    comparison = Comparison(untyped)
+    difference = comparison.difference(value, arrived)
+    # A secret or NaN explains a difference best. It can also be where the comparison has not looked.
+    if (difference or comparison.has_skipped or MASK in dumped) and (
+        loss := _loss(value, adapter, dumped) or difference
+    ):
+        raise loss.error(field)
+    return dumped
+
+
+def dump_model(field: str, model: BaseModel, *, at_most: int) -> str:
+    """Convert a model for a receiver that gets only its JSON. PayloadTooLarge for more than `at_most` bytes."""
+    dumped = check_size(field, _to_json(field, model, None, _is_plain_model(type(model))), at_most)
+    try:
+        arrived = from_json(dumped, allow_inf_nan=False)
+    except ValueError as error:
+        raise _unreadable(field, model, None, dumped, error) from error
+    if not equal(model.__dict__, arrived) and (loss := _loss(model, None, dumped)):
+        raise loss.error(field)
+    return dumped
+
+
+def _to_json(field: str, value: Any, adapter: TypeAdapter[Any] | None, is_plain_model: bool) -> str:
+    """For a model, do what `model_dump_json()` does, as the file formats require."""
+    try:
+        if is_plain_model:  # takes half the time of the method
+            dumped: bytes = value.__pydantic_serializer__.to_json(value, fallback=_unknown)
+        elif isinstance(value, BaseModel) or adapter is None:
+            return str(value.model_dump_json())
+        else:
+            dumped = adapter.dump_json(value, warnings="error", fallback=_unknown)
+    except (ValueError, TypeError) as error:
+        if loss := _loss(value, adapter, ""):
+            raise loss.error(field) from error
+        kind = InvalidType if isinstance(error, (PydanticSerializationError, TypeError)) else InvalidInput
+        where = ""
+        if isinstance(value, BaseModel) and (name := _failing_field(value)):
+            where = f" at {name}"
+        raise kind(
+            field,
+            f"expected a value that pydantic can convert to JSON{where}: {str(error)[:500]}. Convert it first, or give"
+            " its field a serializer. For binary data, use pydantic's Base64Bytes",
+        ) from error
+    return dumped.decode()
+
+
+def _unknown(value: object) -> object:
+    if (number := plain_number(value)) is value or type(number) is type(value):
+        raise TypeError(f"the type {type(value).__qualname__} is unknown")
+    return number
+
+
+def _failing_field(model: BaseModel) -> str | None:
+    for name, _ in model:
+        try:
+            model.__pydantic_serializer__.to_json(model, include={name}, fallback=_unknown, warnings=False)
+        except (ValueError, TypeError):
+            return name
+    return None
+
+
+@lru_cache(maxsize=1000)
+def _is_plain_model(kind: type) -> bool:
+    """Whether a class is a model that does not define `model_dump_json` itself."""
+    return issubclass(kind, BaseModel) and kind.model_dump_json is BaseModel.model_dump_json
+
+
+def _same_fields(sent: Any, arrived: Any) -> bool:
+    """Compare two models as pydantic does, but faster, and also if their class defines `==` in another way."""
+    try:
+        return bool(
+            type(sent) is type(arrived)
+            and sent.__dict__ == arrived.__dict__
+            and sent.__pydantic_extra__ == arrived.__pydantic_extra__
+            and sent.__pydantic_private__ == arrived.__pydantic_private__
+        )
+    except (ValueError, TypeError, ArithmeticError):  # as in `equal`
+        return False
+
+
+def _loss(value: Any, adapter: TypeAdapter[Any] | None, dumped: str) -> Loss | None:
+    """Look for a loss in those parts of a value that pydantic writes."""
+    with suppress(ValueError, TypeError):  # a set of models cannot become a set of dicts, for example
+        if isinstance(value, BaseModel):
+            value = value.__pydantic_serializer__.to_python(value, warnings=False)
+        elif adapter is not None:
+            value = adapter.dump_python(value, warnings=False)
+    try:
+        return find_loss(value, dumped)
+    except RecursionError:  # the value contains itself, which the conversion to JSON reports
+        return None
+
+
+def _unreadable(
+    field: str, value: object, adapter: TypeAdapter[Any] | None, dumped: str, error: Exception
+) -> InvalidInput:
+    if loss := _loss(value, adapter, dumped):
+        return loss.error(field)
+    found = problems(error) if isinstance(error, ValidationError) else str(error)
+    if "recursion limit" in found:
+        remedy = "Nest it at most 200 levels deep"
+    else:
+        remedy = "Correct the value, or make the serializers and validators of its type agree"
+    return InvalidInput(
+        field, f"expected a value that can be read back from JSON. It would fail with: {found}. {remedy}"
+    )
