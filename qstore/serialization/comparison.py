@@ -25,10 +25,10 @@ _ABSENT = object()
 
 
 def equal(sent: Any, arrived: Any) -> bool:
-    """Compare with `==`. False for values that cannot be compared in this way, such as arrays."""
+    """Compare with `==`. False for values that cannot be compared in this way, such as arrays and cycles."""
     try:
         return bool(sent == arrived)
-    except (ValueError, TypeError, ArithmeticError):
+    except (ValueError, TypeError, ArithmeticError, RecursionError):
         return False
 
 
@@ -40,10 +40,19 @@ class Comparison:
 
     def __init__(self, untyped: type[BaseModel] | None) -> None:
         self._untyped = untyped
+        self._seen: dict[tuple[int, int], object] = {}
         self.has_skipped = False
 
     def difference(self, sent: Any, arrived: Any) -> Loss | None:
         """Return None if the values are the same for their receiver."""
+        if (pair := (id(sent), id(arrived))) in self._seen:  # a private attribute can refer to its model's parent
+            return None
+        self._seen[pair] = sent, arrived  # keeps their ids in use
+        if loss := self._compare(sent, arrived):
+            del self._seen[pair]
+        return loss
+
+    def _compare(self, sent: Any, arrived: Any) -> Loss | None:
         if isinstance(sent, BaseModel):
             return self._of_models(sent, arrived)
         if is_dataclass(sent) and not isinstance(sent, type):
@@ -78,7 +87,8 @@ class Comparison:
             return None if sent.equals(arrived) else _CHANGED
         if hasattr(sent, "tolist"):  # an array
             return self.difference(sent.tolist(), arrived.tolist())
-        if type(sent).__eq__ is object.__eq__ and not callable(sent):  # no two objects of this class are equal
+        compare: object = type(sent).__eq__
+        if compare is object.__eq__ and not callable(sent):  # no two objects of this class are equal
             return self._of_mappings(_attributes(sent), _attributes(arrived))
         return _CHANGED
 

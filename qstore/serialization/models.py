@@ -78,7 +78,7 @@ def _to_json(field: str, value: Any, adapter: TypeAdapter[Any] | None, is_plain_
         raise kind(
             field,
             f"expected a value that pydantic can convert to JSON{where}: {str(error)[:500]}. Convert it first, or give"
-            " its field a serializer. For binary data, use pydantic's Base64Bytes",
+            " its field a serializer. For binary data, set ser_json_bytes and val_json_bytes to 'base64'",
         ) from error
     return dumped.decode()
 
@@ -113,7 +113,7 @@ def _same_fields(sent: Any, arrived: Any) -> bool:
             and sent.__pydantic_extra__ == arrived.__pydantic_extra__
             and sent.__pydantic_private__ == arrived.__pydantic_private__
         )
-    except (ValueError, TypeError, ArithmeticError):  # as in `equal`
+    except (ValueError, TypeError, ArithmeticError, RecursionError):  # as in `equal`
         return False
 
 

@@ -68,6 +68,15 @@ class Locked(BaseModel):
         return 2 * self.n
 
 
+class Tree(BaseModel):
+    children: list[Tree] = []
+    _parent: Tree | None = None
+
+    def model_post_init(self, _: Any) -> None:
+        for child in self.children:
+            child._parent = self
+
+
 class Totalled(Event):
     prices: tuple[int, ...]
 
@@ -111,7 +120,7 @@ REFUSED: dict[str, tuple[Any, Any, str]] = {
     "Any": (*holder(Any, {"a": Decimal(1) / 3}), "Decimal, which would arrive as str at x.a"),
     "keys": (dict[Any, int], {1: 1}, "keys that would change"),
     "NaN": (*holder(float | None, nan), "finite .* at x. Send None"),
-    "bytes": (*holder(bytes, b"\xff"), "at x: .*Base64Bytes"),
+    "bytes": (*holder(bytes, b"\xff"), "at x: .*base64"),
     "secret": (*holder(SecretStr, SECRET), "secret .* at x. .*get_secret_value"),
     "secret in a dataclass": (Login, Login(SECRET), "secret .* at token"),
     "secret in data": (Totalled, Totalled(kind="k", prices=(), data={"a": SECRET}), "secret .* at data.a"),
@@ -169,6 +178,11 @@ def test_times_are_compared_in_utc(tmp_path: Path) -> None:
 def test_a_lock_or_a_cached_property_is_no_difference(tmp_path: Path) -> None:
     event = Locked(n=2)
     assert event.double == sent_through(tmp_path, Locked, event).double == 4
+
+
+def test_private_attributes_that_the_model_restores_may_form_a_cycle(tmp_path: Path) -> None:
+    tree = sent_through(tmp_path, Tree, Tree(children=[Tree()]))
+    assert tree.children[0]._parent is tree
 
 
 def test_without_a_type_the_json_arrives(tmp_path: Path, queue: LocalQueueRepository) -> None:

@@ -153,8 +153,8 @@ def test_a_generated_model_arrives_or_is_refused(cases: list[tuple[Kind, BaseMod
                 assert [message.payload for message in queue.receive(100)] == payloads
 
 
-@seeded
-@given(st.lists(JSON.filter(lambda value: not isinstance(value, str) or "\0" not in value), min_size=15, max_size=15))
+@settings(seeded, max_examples=5)
+@given(st.lists(JSON.filter(lambda value: not isinstance(value, str) or "\0" not in value), min_size=25, max_size=25))
 def test_a_generated_json_value_arrives(values: list[Any]) -> None:
     with TemporaryDirectory() as folder:
         data = Path(folder, "data")
