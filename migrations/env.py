@@ -18,12 +18,13 @@ from alembic.util import CommandError
 from sqlalchemy import URL, Connection, create_engine
 
 from qstore import migrate
-from qstore.backends.database.errors import ERRORS, in_one_line
+from qstore.backends.database.errors import ERRORS, hide_passwords, in_one_line
 from qstore.backends.database.inspection import inspect_store
 from qstore.backends.database.schema import create_missing, create_tables, lost_revisions
 from qstore.backends.engines import open_engine
 from qstore.backends.files import store_in_file
 from qstore.backends.sqlite.probe import on_turso
+from qstore.backends.targets import read_file_name
 from qstore.backends.urls import of_file
 from qstore.errors import QstoreError
 from qstore.formats import FORMATS
@@ -42,7 +43,8 @@ class Command:
     def __init__(self) -> None:
         self.given = context.get_x_argument(as_dictionary=True)
         if unknown := self.given.keys() - ARGUMENTS:
-            raise CommandError(f"-x {', '.join(sorted(unknown))} is unknown; known are {', '.join(sorted(ARGUMENTS))}")
+            names = hide_passwords(", ".join(sorted(unknown)))
+            raise CommandError(f"-x {names} is unknown; known are {', '.join(sorted(ARGUMENTS))}")
         if self.given.get("drop_data", "yes") != "yes":
             raise CommandError("-x drop_data takes yes, or is left out")
         self.naming = Naming(self.given.get("prefix"), self.given.get("schema"))
@@ -60,6 +62,7 @@ class Command:
     def run(self) -> None:
         """Run the command on each database, or print its SQL."""
         if data_dir := self.given.get("data_dir"):
+            data_dir = read_file_name(data_dir, "data_dir")
             for store in FORMATS:
                 self.run_on(of_file(os.path.join(data_dir, f"{store}.sqlite")), [store])
         elif target := self.given.get("url"):

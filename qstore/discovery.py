@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -15,7 +14,7 @@ from qstore.backends.binds import Bind, engine_of, reading
 from qstore.backends.database.errors import display_name, translating_errors, without_passwords
 from qstore.backends.database.inspection import StoreState, inspect_store, mounted_prefixes
 from qstore.backends.engines import open_application, open_engine
-from qstore.backends.urls import Target, of_file, of_store
+from qstore.backends.urls import Target, is_directory, of_file, of_store
 from qstore.errors import FormatError, InvalidInput, QstoreError
 from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
@@ -41,7 +40,7 @@ class StoreLocation:
     @property
     def engine(self) -> Engine:
         """The engine of the bind."""
-        return engine_of(self.bind)
+        return engine_of(self.bind, self.naming)
 
     @property
     def kind(self) -> Store:
@@ -67,16 +66,13 @@ class StoreLocation:
     @contextmanager
     def reading(self) -> Iterator[Connection]:
         """Yield a connection for reading: a new one from an engine, or the caller's connection."""
-        with translating_errors(self.engine), reading(self.bind) as connection:
+        with translating_errors(self.engine), reading(self.bind, self.naming) as connection:
             yield connection
 
 
 def urls_at(target: Target) -> list[URL]:
     """Return the URLs of the databases of a target. Files that do not exist are left out."""
-    if isinstance(target, (str, os.PathLike)) and os.path.isdir(target):
-        urls = [of_store(target, store) for store in FORMATS]
-    else:
-        urls = [of_file(target)]
+    urls = [of_store(target, store) for store in FORMATS] if is_directory(target) else [of_file(target)]
     # A directory can have been created since the check above, by a copy to the same target.
     return [url for url in urls if url.get_backend_name() != "sqlite" or _is_file(url.database or "")]
 
@@ -115,7 +111,7 @@ def create_stores(
         for store in missing:
             STORES[store].repository.open(of_store(target, store)).close()
     elif missing:
-        if isinstance(target, (str, os.PathLike)) and os.path.isdir(target):
+        if is_directory(target):
             raise InvalidInput("naming", f"expected no prefix for a data directory, found {mounted.prefix!r}")
         engine = open_application(target)
         closing.callback(engine.dispose)
@@ -145,7 +141,7 @@ def display_target(target: Target) -> str:
     try:
         url = of_file(target)
     except QstoreError:
-        return re.sub(r"//[^?]*@", "//***@", str(target)).partition("?")[0]
+        return "the target"  # nobody can tell which part of an invalid URL is the password
     return url.database or "" if url.get_backend_name() == "sqlite" else without_passwords(url)
 
 
@@ -156,15 +152,15 @@ def find_stores(bind: Bind, naming: Naming | None = None) -> list[StoreLocation]
     """
     places, refusals = _search_database(bind, naming)
     if not places:
-        raise _no_store_error(naming, refusals, display_name(engine_of(bind)))
+        raise _no_store_error(naming, refusals, display_name(engine_of(bind, naming)))
     return places
 
 
 def _search_database(bind: Bind, naming: Naming | None) -> tuple[list[StoreLocation], list[FormatError]]:
     """Return the stores in a database. If there are none, also return why the database is not a native store."""
-    target = display_name(engine_of(bind))
+    target = display_name(engine_of(bind, naming))
     refusals: list[FormatError] = []
-    with translating_errors(target), reading(bind) as connection:
+    with translating_errors(target), reading(bind, naming) as connection:
         for each in [naming] if naming is not None else [*_mounted(connection, target), NATIVE]:
             places = list(_stores_with_naming(bind, connection, each, refusals))
             if places:
@@ -189,7 +185,7 @@ def _stores_with_naming(
 
 def mounted_in(target: Target) -> Naming | None:
     """Return the names under which an application's database contains stores. None if they have their own database."""
-    if isinstance(target, (str, os.PathLike)) and os.path.isdir(target):
+    if is_directory(target):
         return None
     for url in urls_at(target):
         engine = open_engine(url, read_only=True)

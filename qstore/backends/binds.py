@@ -8,11 +8,13 @@ from contextlib import contextmanager
 from typing import Any
 
 from sqlalchemy import ClauseElement, Connection, Engine, delete, table
+from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore.backends.database.errors import translating_errors
 from qstore.backends.postgresql.engine import connected
-from qstore.errors import InvalidType
+from qstore.errors import InvalidInput, InvalidType
+from qstore.naming import Naming
 
 CallerTransaction = Connection | Session | scoped_session[Any]
 """With one of these, qstore joins the caller's transaction."""
@@ -33,28 +35,49 @@ def without_sessionmaker(bind: Bind, write: ClauseElement = WRITE) -> Engine | C
         return found
 
 
-def engine_of(bind: Bind) -> Engine:
+def write_for(naming: object) -> ClauseElement:
+    """Return a statement by which a session with several engines finds the one of the mounted stores of a naming."""
+    if isinstance(naming, Naming) and naming.metadata is not None:
+        for mounted_as, mounted in naming.metadata.info.get("qstore_mounts", {}).items():
+            if mounted_as.prefix == naming.prefix:
+                write: ClauseElement = mounted._contexts[mounted.stores[0]].write_to_store
+                return write
+    return WRITE
+
+
+def resolve(bind: Bind, naming: Naming | None = None) -> Engine | Connection:
+    """Return the engine of a sessionmaker, or the connection of a session, for the stores of a naming."""
+    write = write_for(naming)
+    try:
+        bind = without_sessionmaker(bind, write)
+        if isinstance(bind, (Session, scoped_session)):
+            with translating_errors("the caller's database"):
+                return bind.connection(bind_arguments=None if write is WRITE else {"clause": write})
+    except UnboundExecutionError as error:
+        raise InvalidInput(
+            "bind",
+            "expected a session with an engine for the stores, found none. If the session has `binds`, pass"
+            " naming=stores.naming, where `stores` is what mount() returned. Or pass the engine",
+        ) from error
+    if not isinstance(bind, (Engine, Connection)):
+        raise InvalidType.of("bind", bind, "a SQLAlchemy Engine, Connection or Session")
+    return bind
+
+
+def engine_of(bind: Bind, naming: Naming | None = None) -> Engine:
     """Return the engine of a bind."""
-    bind = without_sessionmaker(bind)
-    if isinstance(bind, Engine):
-        return bind
-    if isinstance(bind, Connection):
-        return bind.engine
-    if isinstance(bind, (Session, scoped_session)):
-        with translating_errors("the caller's database"):
-            return bind.connection().engine
-    raise InvalidType.of("bind", bind, "a SQLAlchemy Engine, Connection or Session")
+    return resolve(bind, naming).engine
 
 
 @contextmanager
-def reading(bind: Bind) -> Iterator[Connection]:
+def reading(bind: Bind, naming: Naming | None = None) -> Iterator[Connection]:
     """Return a connection for reading. One that was opened from an engine is closed afterwards."""
-    bind = without_sessionmaker(bind)
-    if isinstance(bind, Engine):
-        with connected(bind) as connection:
+    found = resolve(bind, naming)
+    if isinstance(found, Engine):
+        with connected(found) as connection:
             yield connection
     else:
-        yield bind if isinstance(bind, Connection) else bind.connection()
+        yield found
 
 
 def same_database(one: Engine, other: Engine) -> bool:

@@ -3,27 +3,38 @@
 from __future__ import annotations
 
 import os
-import re
 from typing import Literal
 
-from sqlalchemy import URL, make_url
-from sqlalchemy.exc import ArgumentError
+from sqlalchemy import URL
 
 from qstore.backends.postgresql.pooler import pooled_url
 from qstore.backends.sqlite.engine import refuse_memory
 from qstore.backends.sqlite.probe import ASYNC_TURSO, TURSO
-from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
-from qstore.validation import check_choice, check_text
+from qstore.backends.targets import Target, expand, read_target
+from qstore.errors import BackendUnsupported, InvalidInput
+from qstore.validation import check_choice
 
-Target = str | os.PathLike[str] | URL
-"""A path, a SQLAlchemy URL in a string, or a URL object."""
+__all__ = ["FileBackend", "Target", "is_directory", "of_file", "of_store"]
 
 FileBackend = Literal["sqlite", "turso"]
 """The library that opens files: SQLite (`sqlite3`) or turso (extra `turso`)."""
 
 _OF_TURSO = ("sqlite+turso", TURSO, ASYNC_TURSO)
 
-_URL = re.compile(r"[A-Za-z][A-Za-z0-9_]*(\+[A-Za-z0-9_]+)?://")
+_DRIVERS = {
+    "": "psycopg",
+    "psycopg": "psycopg",
+    "psycopg_async": "psycopg",
+    "psycopg2": "psycopg",
+    "asyncpg": "asyncpg",
+}
+"""For the driver in the URL of an application, the one that qstore uses. Sync engines always use psycopg."""
+
+
+def is_directory(target: Target) -> bool:
+    """Whether a target is a directory that exists."""
+    path = read_target(target)
+    return isinstance(path, str) and os.path.isdir(path)
 
 
 def of_store(target: Target, store: str, backend: FileBackend = "sqlite", *, pooled: bool = False) -> URL:
@@ -34,24 +45,26 @@ def of_store(target: Target, store: str, backend: FileBackend = "sqlite", *, poo
     """
     if pooled:
         return pooled_url(of_file(target, backend))
-    if _given_url(target) is None:
-        path = _path(target)
-        is_new_directory = os.fspath(target).endswith(("/", os.sep)) or not os.path.splitext(path)[1]  # type: ignore[arg-type]  # it is no URL
-        if os.path.isdir(path) or (is_new_directory and not os.path.lexists(path)):
-            return of_file(os.path.join(path, f"{store}.sqlite"), backend)
-    return of_file(target, backend)
+    path = read_target(target)
+    if isinstance(path, str):
+        is_new_directory = path.endswith(os.sep) or not os.path.splitext(path)[1]
+        if os.path.isdir(path) or (is_new_directory and not os.path.lexists(os.path.abspath(path))):
+            path = os.path.join(path, f"{store}.sqlite")
+    return _url(path, backend)
 
 
 def of_file(target: Target, backend: FileBackend = "sqlite") -> URL:
     """Return the URL of a target. The path of a file becomes absolute. `backend`: the library that opens a file."""
-    url = _given_url(target)
+    return _url(read_target(target), backend)
+
+
+def _url(url: str | URL, backend: FileBackend) -> URL:
+    if isinstance(url, str):
+        return URL.create(_driver(backend, None), database=os.path.abspath(url))
+    url = url.set(drivername=url.drivername.lower())
     driver = _driver(backend, url)
-    if url is None:
-        return URL.create(driver, database=_path(target))
-    if url.get_backend_name() == "postgresql":
+    if url.get_backend_name() in ("postgresql", "postgres"):
         return _of_server(url)
-    if url.get_backend_name() == "postgres":
-        raise BackendUnsupported("expected postgresql://, found postgres://, which SQLAlchemy does not support")
     if url.get_backend_name() != "sqlite":
         raise BackendUnsupported(
             f"qstore does not support {url.get_backend_name()}. This version supports sqlite and postgresql"
@@ -66,7 +79,11 @@ def of_file(target: Target, backend: FileBackend = "sqlite") -> URL:
             "target",
             f"expected a SQLite URL without parameters, found {', '.join(url.query)}. Pass a path in place of the URL",
         )
-    return url.set(drivername=driver, database=os.path.abspath(url.database or ""))
+    path = os.path.abspath(expand(url.database or "", "target"))
+    if (url.host or url.username or path != path.rstrip("\r\n")) and not os.path.exists(path):
+        found = "a host after two slashes" if url.host or url.username else "a line break at its end"
+        raise InvalidInput("target", f"expected sqlite:///relative/path or sqlite:////absolute/path, found {found}")
+    return URL.create(driver, database=path)
 
 
 def _driver(backend: FileBackend, url: URL | None) -> str:
@@ -80,31 +97,12 @@ def _driver(backend: FileBackend, url: URL | None) -> str:
 
 
 def _of_server(url: URL) -> URL:
-    if url.drivername == "postgresql":
-        return url.set(drivername="postgresql+psycopg")
-    if url.get_driver_name() not in ("psycopg", "asyncpg"):
-        raise BackendUnsupported(f"expected the driver psycopg or asyncpg, found {url.get_driver_name()}")
-    return url
-
-
-def _given_url(target: Target) -> URL | None:
-    if isinstance(target, URL):
-        return target
-    if isinstance(target, str) and _URL.match(target):
-        if target.partition("?")[0].count("@") > 1:
-            # SQLAlchemy would take a part of the password for the host, and the error of the DNS lookup would show it.
-            raise InvalidInput("target", "found more than one @ in the URL. In a user, password or database, write %40")
-        try:
-            return make_url(target)
-        except (ArgumentError, ValueError) as error:  # ValueError: the port is not a number
-            raise InvalidInput("target", "expected a SQLAlchemy URL or a path, found an invalid URL") from error
-    return None
-
-
-def _path(target: Target) -> str:
-    path = os.fspath(target) if isinstance(target, os.PathLike) else target
-    if not isinstance(path, str):
-        raise InvalidType.of("target", target, "a path (str or os.PathLike), or a SQLAlchemy URL")
-    check_text("target", path)
-    refuse_memory(path)
-    return os.path.abspath(path)
+    driver = url.drivername.partition("+")[2]
+    if driver not in _DRIVERS:
+        raise BackendUnsupported(
+            f"expected the driver psycopg, psycopg2 or asyncpg, found {driver}. Begin the URL with postgresql://"
+        )
+    user, password = url.query.get("user", url.username), url.query.get("password")
+    if isinstance(user, str) and isinstance(password, str):  # the repr of an engine shows the parameters
+        url = url.set(username=user, password=password).difference_update_query(["user", "password"])
+    return url.set(drivername=f"postgresql+{_DRIVERS[driver]}")

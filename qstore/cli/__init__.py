@@ -12,14 +12,15 @@ from typing import Annotated
 import typer
 
 from qstore import __version__
-from qstore.backends.database.errors import ERRORS, in_one_line
+from qstore.backends.database.errors import ERRORS, hide_passwords, in_one_line
 from qstore.cli import demo, inspect, keys, messages, migrate, operators, transfer, work
 from qstore.cli.output import echo
+from qstore.cli.passwords import Commands
 from qstore.errors import QstoreError, short_repr
 
 __all__ = ["app", "run"]
 
-app = typer.Typer(no_args_is_help=True, pretty_exceptions_enable=False, rich_markup_mode=None)
+app = typer.Typer(cls=Commands, no_args_is_help=True, pretty_exceptions_enable=False, rich_markup_mode=None)
 
 
 def _print_version(wanted: bool) -> None:
@@ -37,7 +38,7 @@ def commands(
     """Inspect, use and copy durable queues and key-value stores.
 
     PLACE is a file, a data directory (with transport.sqlite, localkv.sqlite and localqueue.sqlite) or a URL
-    (postgresql+psycopg://…). For the database of an application, also pass --prefix if the command has this option.
+    (postgresql://…). For the database of an application, also pass --prefix if the command has this option.
 
     Exit codes: 0 success; 1 the answer is no, or a check found a problem; 2 an error.
     """
@@ -54,7 +55,7 @@ def run() -> None:
     except (QstoreError, OSError, UnicodeEncodeError, MemoryError, *ERRORS) as error:
         command = sys.argv[1:3] if sys.argv[1] in GROUPS else sys.argv[1:2]
         _flush_or_drop_output()
-        echo(f"qstore {' '.join(command)}: {_reason(error)}", err=True)
+        echo(f"qstore {' '.join(command)}: {hide_passwords(_reason(error))}", err=True)
         sys.exit(2)
 
 

@@ -14,6 +14,7 @@ from rich.syntax import Syntax
 from rich.table import Table
 
 from qstore import demo as demonstration
+from qstore.backends.targets import read_file_name
 
 
 def add_to(app: typer.Typer) -> None:
@@ -29,7 +30,11 @@ def demo(
 ) -> None:
     """Show how an application uses qstore. Then kill a worker while it works, and check that nothing is lost."""
     console = Console()
-    place = nullcontext(str(directory)) if directory else tempfile.TemporaryDirectory(prefix="qstore-demo-")
+    place = (
+        nullcontext(read_file_name(directory, "dir"))
+        if directory
+        else tempfile.TemporaryDirectory(prefix="qstore-demo-")
+    )
     with place as path:
         demonstration.prepare_directory(path)
         _heading(console, "Stores in files of their own")

@@ -13,9 +13,10 @@ from sqlalchemy import Engine, inspect
 
 from qstore import migrate as migrations
 from qstore.backends.engines import open_application, open_engine
+from qstore.backends.targets import read_target
 from qstore.backends.urls import of_file, of_store
 from qstore.cli.output import Json, Place, Prefix, Schema, naming_of, print_json
-from qstore.discovery import mounted_in
+from qstore.discovery import display_target, mounted_in
 from qstore.errors import FormatError
 from qstore.formats import FORMATS, revisions_by_id
 from qstore.naming import NATIVE, Naming, default_naming
@@ -170,9 +171,10 @@ def _open_databases(
     """Open each database of a place. Yields its engine, its table names and its stores (None: those it can have)."""
     wanted = _store_names(chosen)
     given = naming_of(prefix, schema)
-    if os.path.isdir(place) or place.endswith(os.sep):
+    path = read_target(place)
+    if isinstance(path, str) and (os.path.isdir(path) or path.endswith(os.sep)):
         if make:
-            os.makedirs(place, exist_ok=True)
+            os.makedirs(path, exist_ok=True)
         files = {store: str(of_store(place, store).database) for store in wanted or FORMATS}
         found = [store for store, path in files.items() if make or os.path.exists(path)]
         if not found:
@@ -192,7 +194,7 @@ def _open_databases(
             "there is no database; `qstore migrate upgrade` creates it",
             found="no file",
             supported=", ".join(fmt.marker for fmt in FORMATS.values()),
-            target=place,
+            target=display_target(place),
         )
     naming = given or mounted_in(place) or default_naming(url.get_backend_name())
     with _engine(place, write=write or make, native=naming.native) as engine:

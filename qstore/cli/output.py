@@ -19,6 +19,7 @@ from sqlalchemy import URL
 
 from qstore import migrate
 from qstore.backends.engines import open_application
+from qstore.backends.targets import read_target
 from qstore.backends.urls import Target, of_file
 from qstore.discovery import StoreLocation, display_target, mounted_in
 from qstore.errors import FormatError, QstoreError, StoreBusy
@@ -148,7 +149,7 @@ def shell_commands(command: str, place: str, prefix: str | None, schema: str | N
 
 def _shell_target(place: str) -> str:
     """Return a place for the shell. The URL of a server can contain a password, so prefer its environment variable."""
-    if not place.startswith("postgres"):
+    if isinstance(read_target(place), str) or (place.startswith("sqlite") and "@" not in place):
         return shlex.quote(place)
     variables = (name for name, value in os.environ.items() if value == place and name.isidentifier())
     return next((f'"${name}"' for name in variables), shlex.quote(display_target(place)))
@@ -156,7 +157,8 @@ def _shell_target(place: str) -> str:
 
 def _target(place: str) -> Target:
     """Return the URL of a file, because a repository opens a URL under any file name. Others are returned unchanged."""
-    if os.path.isfile(place) or place.endswith((".sqlite", ".db", ".sqlite3")):
+    path = read_target(place)
+    if (isinstance(path, str) and os.path.isfile(path)) or place.endswith((".sqlite", ".db", ".sqlite3")):
         url: URL = of_file(place)
         return url
     return place

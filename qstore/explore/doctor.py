@@ -15,7 +15,7 @@ from sqlalchemy.orm import sessionmaker
 
 from qstore import migrate
 from qstore.backends.binding import in_memory
-from qstore.backends.binds import Bind, engine_of, reading, without_sessionmaker
+from qstore.backends.binds import Bind, engine_of, reading, resolve
 from qstore.backends.database.dialects import has_one_writer
 from qstore.backends.database.errors import display_name, in_one_line
 from qstore.backends.database.inspection import find_earlier_naming
@@ -75,7 +75,7 @@ def doctor(target: Target | Bind, *, naming: Naming | None = None) -> list[Findi
     second which processes read from the file.
     """
     if isinstance(target, sessionmaker):
-        target = without_sessionmaker(target)
+        target = resolve(target, naming)
     if isinstance(target, Engine) and in_memory(target):
         return [Finding(display_name(target), "memory", sqlite.IN_MEMORY)]
     try:
@@ -83,9 +83,9 @@ def doctor(target: Target | Bind, *, naming: Naming | None = None) -> list[Findi
     except (QstoreError, SQLAlchemyError) as error:
         if isinstance(error, InvalidInput):
             raise
-        place = display_target(target) if isinstance(target, PLACES) else display_name(engine_of(target))
+        place = display_target(target) if isinstance(target, PLACES) else display_name(engine_of(target, naming))
         reason = str(error) if isinstance(error, QstoreError) else in_one_line(error)
-        holders = _find_lock_holders(target) if isinstance(error, StoreBusy) else ()
+        holders = _find_lock_holders(target, naming) if isinstance(error, StoreBusy) else ()
         return [
             Finding(place, "cannot be opened", reason.removeprefix(f"{place}: ")),
             *(Finding(place, "write lock", sentence) for sentence in holders),
@@ -95,10 +95,10 @@ def doctor(target: Target | Bind, *, naming: Naming | None = None) -> list[Findi
         return sorted(found, key=lambda each: each.severity == "hint")
 
 
-def _find_lock_holders(target: Target | Bind) -> list[str]:
+def _find_lock_holders(target: Target | Bind, naming: Naming | None) -> list[str]:
     """Name the processes whose locks keep others from reading."""
     if not isinstance(target, PLACES):
-        return _describe_lock_holders(engine_of(target))
+        return _describe_lock_holders(engine_of(target, naming))
     engine = viewing.create(of_file(target))
     try:
         return _describe_lock_holders(engine)
@@ -124,7 +124,7 @@ def _findings(view: View, *, own: bool) -> Iterator[Finding]:
                 checked.add(engine)
                 one_writer = has_one_writer(engine.dialect)
                 checks = sqlite.checks(engine, own=own) if one_writer else server.checks()
-                yield from _run_checks(display_name(engine), place.bind, checks)
+                yield from _run_checks(display_name(engine), resolve(place.bind, place.naming), checks)
             yield from _check_store(view, store)
         except (QstoreError, SQLAlchemyError) as error:
             reason = str(error) if isinstance(error, QstoreError) else in_one_line(error)

@@ -11,7 +11,6 @@ from sqlalchemy import URL, Engine, NullPool, create_engine
 
 from qstore.backends.database.errors import BUSY_TIMEOUT
 from qstore.backends.postgresql import engine as postgresql
-from qstore.backends.postgresql.pooler import is_pooled
 from qstore.backends.sqlite.engine import prepare
 from qstore.backends.sqlite.file import FileConnection, StoreFile
 from qstore.backends.sqlite.probe import check_version, log_waits, on_turso
@@ -31,7 +30,8 @@ def create(url: URL, *, immutable: bool = False) -> Engine:
             raise InvalidInput("immutable", "expected a file, found the URL of a server")
         engine = postgresql.create(url, read_only=True)
         # Through PgBouncer, only a transaction can be read-only, and not a session.
-        return engine if is_pooled(url) else engine.execution_options(isolation_level="AUTOCOMMIT")
+        is_pooled = engine.get_execution_options().get("qstore_pooled")
+        return engine if is_pooled else engine.execution_options(isolation_level="AUTOCOMMIT")
     path = url.database or ""
     if on_turso(url):
         if immutable:

@@ -10,7 +10,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore.backends.aio.binds import is_async
-from qstore.backends.binds import Bind, without_sessionmaker
+from qstore.backends.binds import Bind, resolve
 from qstore.backends.urls import Target
 from qstore.clock import Clock
 from qstore.discovery import StoreLocation, display_target, find_stores, urls_at
@@ -44,7 +44,7 @@ def open_view(
     if naming is not None and not isinstance(naming, Naming):
         raise InvalidType.of("naming", naming, "a Naming")
     if isinstance(target, sessionmaker):
-        target = without_sessionmaker(target)
+        target = resolve(target, naming)
     if isinstance(target, (Engine, Connection, Session, scoped_session)):
         return View(find_stores(target, naming), clock=clock)
     return _opened(target, naming, clock, immutable=immutable)

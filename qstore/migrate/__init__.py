@@ -11,7 +11,7 @@ from sqlalchemy import Connection, Engine
 
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.aio.database import run_sync
-from qstore.backends.binds import Bind, engine_of, reading, without_sessionmaker
+from qstore.backends.binds import Bind, engine_of, reading, resolve, write_for
 from qstore.backends.database.errors import display_name, opened_path, translating_errors
 from qstore.backends.database.inspection import find_earlier_naming, inspect_store
 from qstore.backends.database.schema import (
@@ -131,7 +131,7 @@ def current(bind: Bind, *, naming: Naming | None = None) -> tuple[str, ...]:
             if revision is not None:
                 yield revision
 
-    return tuple(sorted(_read(bind, look)))
+    return tuple(sorted(_read(bind, naming, look)))
 
 
 def check(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> tuple[str, ...]:
@@ -140,7 +140,7 @@ def check(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | N
     This reads all messages, to compare the side tables with them.
     """
     naming, chosen = _naming_and_stores(bind, naming, stores)
-    return tuple(_read(bind, lambda it: (wrong for store in chosen for wrong in _faults(it, naming, store))))
+    return tuple(_read(bind, naming, lambda it: (wrong for store in chosen for wrong in _faults(it, naming, store))))
 
 
 def repair(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> tuple[str, ...]:
@@ -201,7 +201,7 @@ def _awaited(function: Callable[Concatenate[Bind, P], T]) -> _Awaited[P, T]:
     """The same function for async binds. It runs in a thread on a file, and through the async driver on a server."""
 
     async def awaited(bind: AsyncBind | Engine, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await run_sync(bind, lambda it: function(it, *args, **kwargs))
+        return await run_sync(bind, lambda it: function(it, *args, **kwargs), write_for(kwargs.get("naming")))
 
     parameters = dict(signature(function).parameters)
     parameters["bind"] = parameters["bind"].replace(annotation="AsyncBind | Engine")
@@ -282,14 +282,12 @@ def _naming_and_stores(bind: Bind, naming: Naming | None, stores: Iterable[str] 
 
 
 def _naming(bind: Bind, naming: Naming | None) -> Naming:
-    return _check_naming(naming, engine_of(bind).dialect.name)
+    return _check_naming(naming, engine_of(bind, naming).dialect.name)
 
 
 def _translated(bind: Bind, naming: Naming) -> Naming:
     """The naming in the schema to which the `schema_translate_map` of the bind moves it."""
-    bind = without_sessionmaker(bind)
-    found = bind if isinstance(bind, (Engine, Connection)) else bind.connection()
-    return naming.translated(found.get_execution_options())
+    return naming.translated(resolve(bind, naming).get_execution_options())
 
 
 def _check_naming(naming: Naming | None, dialect: str) -> Naming:
@@ -309,6 +307,6 @@ def _check_stores(stores: Iterable[str] | None, naming: Naming) -> Sequence[str]
     ]
 
 
-def _read(bind: Bind, look: Callable[[Connection], Iterable[T]]) -> list[T]:
-    with translating_errors(engine_of(bind)), reading(bind) as connection:
+def _read(bind: Bind, naming: Naming, look: Callable[[Connection], Iterable[T]]) -> list[T]:
+    with translating_errors(engine_of(bind, naming)), reading(bind, naming) as connection:
         return list(look(connection))

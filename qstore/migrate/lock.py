@@ -10,7 +10,7 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.binding import check_back_end
-from qstore.backends.binds import Bind, without_sessionmaker
+from qstore.backends.binds import Bind, resolve
 from qstore.backends.database.dialects import has_one_writer
 from qstore.backends.database.errors import display_name, opened_path, sqlstate, translating_errors
 from qstore.backends.files import inspect_file
@@ -47,10 +47,10 @@ def run_locked(bind: Bind, naming: Naming, stores: Iterable[str], work: Callable
 
     If the bind is a Connection or Session, `work` becomes part of the caller's transaction.
     """
-    bind = without_sessionmaker(bind)
+    bind = resolve(bind, naming)
     if not isinstance(bind, Engine):
         with translating_errors("the caller's database"):
-            connection = bind if isinstance(bind, Connection) else bind.connection()
+            connection = bind
             check_back_end(connection.engine, naming)
             if not connection.in_transaction():
                 connection.begin()  # as SQLAlchemy does before the first statement

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from tempfile import TemporaryFile
 from typing import IO, Any
 
+from qstore.backends.targets import read_file_name
 from qstore.errors import InvalidInput, InvalidType
 
 File = str | os.PathLike[str] | IO[bytes]
@@ -114,7 +115,7 @@ def open_text(file: File) -> Iterator[TextFile]:
     with ExitStack() as closing:
         stream: IO[bytes]
         if isinstance(file, (str, os.PathLike)):
-            name = path_of(file)
+            name = read_file_name(file)
             if is_database_in_use(name):
                 raise InvalidInput("file", f"expected a file that export has written, found a SQLite database: {name}")
             stream = closing.enter_context(open(name, "rb"))
@@ -155,12 +156,6 @@ def binary_stream(file: IO[bytes], method: str) -> IO[bytes]:
     if isinstance(file, io.TextIOBase) or not hasattr(file, method):
         raise InvalidType.of("file", file, "a path or a binary stream")
     return file
-
-
-def path_of(file: str | os.PathLike[str]) -> str:
-    """Return a path with `~` expanded, unless the working directory has a folder of this name."""
-    path = os.fspath(file)
-    return path if os.path.lexists("~") else os.path.expanduser(path)
 
 
 def is_database_in_use(path: str) -> bool:

@@ -10,8 +10,9 @@ from shutil import copymode
 from typing import IO, cast
 from uuid import uuid4
 
+from qstore.backends.targets import read_file_name
 from qstore.errors import InvalidInput
-from qstore.transfer.reading import File, binary_stream, open_text, path_of
+from qstore.transfer.reading import File, binary_stream, open_text
 
 
 @contextmanager
@@ -21,7 +22,7 @@ def open_output(file: File, *, overwrite: bool) -> Iterator[IO[bytes]]:
         yield binary_stream(file, "write")
         file.flush()
         return
-    path = path_of(file)
+    path = read_file_name(file)
     with _new_file(os.path.realpath(path), overwrite=overwrite) as new:
         if path.endswith(".gz"):
             with gzip.GzipFile("", "wb", compresslevel=6, fileobj=new) as compressed:

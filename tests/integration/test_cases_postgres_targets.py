@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 from sqlalchemy import URL, Engine, create_engine, event
 
@@ -18,7 +15,7 @@ from tests.backends import MOUNTED
     [
         "postgresql+psycopg:///nowhere?host=/nonexistent&user=u&password=SECRET",
         "postgresql+psycopg://u:SECRET@/nowhere?host=/nonexistent",
-        "postgresql+psycopg2://u:SECRET@localhost/nowhere",
+        "postgresql+psycopg2://u:SECRET@/nowhere?host=/nonexistent",
         "postgresql+psycopg://u:SECRET@localhost/nowhere?bogus=1",
         "postgresql://u:SECRET@localhost:x/nowhere",
         "postgresql://u:pa@ss:SECRET@localhost/nowhere",
@@ -37,18 +34,6 @@ def test_no_error_contains_the_password(target: str) -> None:
 def test_an_invalid_url_raises_invalid_input() -> None:
     with pytest.raises(InvalidInput):
         TransportRepository.open("postgresql://u:p@localhost:x/nowhere").close()
-
-
-def test_a_sync_repository_refuses_an_async_driver() -> None:
-    """`open_engine` does the same. This runs in another process, because a missing `await` causes a warning."""
-    code = (
-        "from qstore import BackendUnsupported, TransportRepository\n"
-        "try: TransportRepository.open('postgresql+asyncpg:///nowhere?host=/nonexistent')\n"
-        "except BackendUnsupported as error: print('Use postgresql+psycopg' in str(error))\n"
-        "except Exception as error: print(repr(error))\n"
-    )
-    arguments = [sys.executable, "-W", "ignore", "-c", code]
-    assert subprocess.run(arguments, capture_output=True, text=True, timeout=30, check=True).stdout == "True\n"
 
 
 def test_no_repr_or_error_contains_a_password_from_the_query_of_the_url() -> None:

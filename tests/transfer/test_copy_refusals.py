@@ -191,8 +191,7 @@ def test_database_of_another_application_is_refused_as_source_and_target(tmp_pat
     ("url", "named"),
     [
         ("mysql://me:s3cret@host/x", "mysql"),
-        ("postgresql+asyncpg://me:s3cret@host/x", "asyncpg"),
-        ("postgresql+psycopg2://me:s3cret@host/x", "psycopg2"),
+        ("postgresql+pg8000://me:s3cret@host/x", "pg8000"),
         ("sqlite://", "memory"),
         ("postgresql://me:s3cret@host:port/x", "URL"),
     ],

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Never, TypeVar, TypeVarTuple, cast
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy import ClauseElement, Connection, Engine
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 from typing_extensions import override
@@ -281,9 +281,9 @@ async def _run(database: Database, method: Callable[..., R], operation: Callable
     return await greenlet_spawn(method, operation, *args)  # a cancelled statement is cancelled at the server
 
 
-async def run_sync(bind: AsyncBind | Engine, function: Callable[[Bind], R]) -> R:
+async def run_sync(bind: AsyncBind | Engine, function: Callable[[Bind], R], write: ClauseElement) -> R:
     """Run a longer sync function, such as a migration, in a thread or through the async driver."""
-    sync = bind if isinstance(bind, Engine) else sync_bind(bind)
+    sync = bind if isinstance(bind, Engine) else sync_bind(bind, write)
     if isinstance(sync, Engine) and (file := sync.get_execution_options().get("qstore_file")) is not None:
         sync = engine_on(file)
         try:

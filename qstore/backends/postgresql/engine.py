@@ -19,7 +19,9 @@ from sqlalchemy.util import await_only
 from qstore.backends.database.errors import display_name, encoding_error, in_one_line, sqlstate, translate
 from qstore.backends.database.fork import Sockets, renew_pool_after_fork, socket_fd
 from qstore.backends.postgresql.event_loop import renew_in_other_loops, use_running_loop
+from qstore.backends.postgresql.parameters import for_asyncpg, for_psycopg, given_options
 from qstore.backends.postgresql.pooler import is_pooled, load_array_types, pooled_engine_arguments, without_parameter
+from qstore.backends.postgresql.search_path import refuse_hidden_stores
 from qstore.backends.sql import SERVER_LOCK_TIMEOUT
 from qstore.errors import BackendUnsupported, StoreBusy
 
@@ -38,21 +40,18 @@ _PLANNER_SETTINGS = {"enable_seqscan": "off", "jit": "off", "plan_cache_mode": "
 
 
 def create(url: URL, *, read_only: bool, for_store: bool = False) -> Engine:
-    """Create an engine. It connects when it is first used.
+    """Create an engine with psycopg, whichever driver the URL names. It connects when it is first used.
 
     `for_store`: only qstore uses it. Then the planner gets settings that suit the statements of the stores.
     """
-    if url.get_driver_name() != "psycopg":
-        raise BackendUnsupported(
-            f"expected a sync driver, found {url.drivername}. Use postgresql+psycopg, open_async_engine or an Async"
-            " repository"
-        )
+    url = for_psycopg(url)
     arguments = _engine_arguments(url, read_only=read_only, for_store=for_store)
     if for_store:  # each operation is one statement, so there is no transaction to roll back afterwards
         arguments |= {"isolation_level": "AUTOCOMMIT", "pool_reset_on_return": None}
     with driver_extra(url):
         engine = create_sync_engine(**arguments)
     engine.update_execution_options(qstore_opened=for_store)
+    refuse_hidden_stores(engine, url)
     renew_pool_after_fork(engine, forget=Sockets(engine.pool).close_in_child)
     return engine
 
@@ -61,8 +60,18 @@ def create_async(url: URL, *, read_only: bool, for_store: bool = False) -> Async
     """As `create`, with an async driver."""
     from sqlalchemy.ext.asyncio import create_async_engine  # noqa: PLC0415  needs the extra
 
+    if url.get_driver_name() != "asyncpg":
+        url = for_psycopg(url)
     with driver_extra(url):
-        engine = create_async_engine(**_engine_arguments(url, read_only=read_only, for_store=for_store))
+        try:
+            engine = create_async_engine(**_engine_arguments(url, read_only=read_only, for_store=for_store))
+        except ImportError as missing:
+            url = url.set(drivername="postgresql+asyncpg")  # an async application may have only this driver
+            try:
+                engine = create_async_engine(**_engine_arguments(url, read_only=read_only, for_store=for_store))
+            except ImportError:
+                raise missing from None
+    refuse_hidden_stores(engine.sync_engine, url)
     if is_pooled(url) and url.get_driver_name() == "asyncpg":
         event.listen(engine.sync_engine, "connect", load_array_types)
     renew_pool_after_fork(engine.sync_engine, forget=Sockets(engine.sync_engine.pool).close_in_child)
@@ -71,9 +80,13 @@ def create_async(url: URL, *, read_only: bool, for_store: bool = False) -> Async
 
 
 def _engine_arguments(url: URL, *, read_only: bool, for_store: bool) -> dict[str, Any]:
+    plain, translated = for_asyncpg(url) if url.get_driver_name() == "asyncpg" else (url, {})
     if is_pooled(url):
-        return pooled_engine_arguments(url, read_only=read_only)
-    return {"url": without_parameter(url), "connect_args": _connect_args(url, read_only=read_only, for_store=for_store)}
+        arguments = pooled_engine_arguments(plain, read_only=read_only)
+    else:
+        connect_args = _connect_args(url, read_only=read_only, for_store=for_store)
+        arguments = {"url": without_parameter(plain), "connect_args": connect_args}
+    return arguments | {"connect_args": translated | arguments["connect_args"]}
 
 
 def _connect_args(url: URL, *, read_only: bool, for_store: bool) -> dict[str, Any]:
@@ -81,12 +94,11 @@ def _connect_args(url: URL, *, read_only: bool, for_store: bool) -> dict[str, An
     settings = _SETTINGS | (_PLANNER_SETTINGS if for_store else {})
     if read_only:
         settings["default_transaction_read_only"] = "on"
+    given = given_options(url)  # of several values for a setting, the server takes the last one
+    options = " ".join([*(f"-c {name}={value}" for name, value in settings.items()), given]).rstrip()
     if url.get_driver_name() != "psycopg":
-        return {"server_settings": settings}
-    given = url.query.get("options", ())  # of several values for a setting, the server takes the last one
-    options = [f"-c {name}={value}" for name, value in settings.items()]
-    arguments: dict[str, Any] = {"options": " ".join([*options, *([given] if isinstance(given, str) else given)])}
-    return arguments | ({"prepare_threshold": 1} if for_store else {})
+        return {"server_settings": {"options": options} if given else settings}
+    return {"options": options} | ({"prepare_threshold": 1} if for_store else {})
 
 
 @contextmanager

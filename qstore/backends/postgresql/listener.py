@@ -35,6 +35,8 @@ class Listener(EngineWatcher):
     _loop: asyncio.AbstractEventLoop | None = None
     """The event loop of the thread."""
     _driver: Any = None
+    _needs_transactions = False
+    """Through PgBouncer, only a transaction keeps a statement in the session that has prepared it."""
     _sent_at: float | None = None
     """When the statement that is running was sent."""
 
@@ -67,9 +69,23 @@ class Listener(EngineWatcher):
             # With psycopg, applications that connect through PgBouncer turn prepared statements off.
             if getattr(self._driver, "prepare_threshold", 0) is None:
                 self._only_polls = True
+            if not self._only_polls and not self._has_own_session():
+                self._only_polls = self._needs_transactions = True
+            if self._needs_transactions:
+                self._connection.execution_options(isolation_level="READ COMMITTED")
             if not self._only_polls:
                 self._listen()
             yield
+
+    def _has_own_session(self) -> bool:
+        """Whether the connection leads straight to the server. PgBouncer tells its clients a made-up process id."""
+        if hasattr(self._driver, "pgconn"):  # psycopg
+            with self._connection.begin():
+                found = self._connection.exec_driver_sql("SELECT pg_backend_pid()").scalar()
+            return bool(found == self._driver.info.backend_pid)
+        # Without arguments, asyncpg prepares no statement, and returns only the number of rows.
+        status = await_only(self._driver.execute(f"SELECT WHERE pg_backend_pid() = {self._driver.get_server_pid():d}"))
+        return bool(status == "SELECT 1")
 
     @override
     def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
