@@ -23,7 +23,7 @@ from qstore.cli.output import (
 )
 from qstore.discovery import display_target
 from qstore.errors import InvalidInput
-from qstore.explore.explanation import escape
+from qstore.escaping import escape
 from qstore.stores import QUEUES
 
 

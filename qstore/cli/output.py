@@ -23,8 +23,8 @@ from qstore.backends.targets import read_target
 from qstore.backends.urls import Target, of_file
 from qstore.discovery import StoreLocation, display_target, mounted_in
 from qstore.errors import FormatError, QstoreError, StoreBusy
+from qstore.escaping import escape
 from qstore.explore.durations import format_duration
-from qstore.explore.explanation import escape
 from qstore.formats import FORMATS
 from qstore.naming import Naming
 from qstore.stores import STORES

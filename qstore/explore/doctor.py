@@ -23,8 +23,10 @@ from qstore.backends.sql import Statement
 from qstore.backends.urls import Target, of_file
 from qstore.discovery import StoreLocation, display_target
 from qstore.errors import InvalidInput, QstoreError, StoreBusy
+from qstore.escaping import escape
 from qstore.explore import engine as viewing
 from qstore.explore import server, sqlite
+from qstore.explore.aggregates import blockage
 from qstore.explore.explanation import time_until
 from qstore.explore.opening import open_view
 from qstore.explore.reading import Reader
@@ -65,7 +67,7 @@ class Finding:
     severity: Literal["problem", "hint"] = "problem"
 
     def __str__(self) -> str:
-        return f"{'hint: ' if self.severity == 'hint' else ''}{self.subject}: {self.sentence}"
+        return escape(f"{'hint: ' if self.severity == 'hint' else ''}{self.subject}: {self.sentence}")
 
 
 def doctor(target: Target | Bind, *, naming: Naming | None = None) -> list[Finding]:
@@ -222,18 +224,18 @@ def _check_groups(view: View) -> Iterator[tuple[str, str, str]]:
             f" worker can claim {'it' if stuck == 1 else 'them'}; release {'it' if stuck == 1 else 'each of them'}"
         )
         yield "stuck", sentence, f"release PLACE {seq} --store transport"
-    groups = view.peek("groups", 10**9)
-    if orphaned := sum(group["state"] == "orphaned" for group in groups):
+    found = blockage(Reader(place), LONG)
+    if orphaned := found.orphaned:
         sentence = (
             f"{orphaned:,} group{' has' if orphaned == 1 else 's have'} messages but no row in the groups table, so no"
             " worker can claim them; repair the store, which creates the row"
         )
         yield "orphaned", sentence, "repair PLACE"
-    if blocked := [group for group in groups if _is_blocked(group)]:
-        sentence = _describe_blocked(blocked[0])
-        if others := len(blocked) - 1:
+    if found.longest is not None:
+        sentence = _describe_blocked(found.longest)
+        if others := found.blocked - 1:
             sentence += f". {others:,} other group{' is' if others == 1 else 's are'} blocked, too"
-        yield "blocked", sentence, f"release PLACE {blocked[0]['head']} --store transport"
+        yield "blocked", sentence, f"release PLACE {found.longest['head']} --store transport"
 
 
 def _describe_blocked(group: dict[str, Any]) -> str:
@@ -244,12 +246,6 @@ def _describe_blocked(group: dict[str, Any]) -> str:
     else:
         reason = f"{holder} has message {head} {until}. If {holder} no longer runs, release the message"
     return f"group {group['group_id']!r} is blocked: {reason}"
-
-
-def _is_blocked(group: dict[str, Any]) -> bool:
-    """Whether messages have waited for another message of the group for a long time, or will wait for it that long."""
-    is_held = group["state"] in ("in flight", "delayed") and group["messages"] > 1
-    return is_held and any(time is not None and time > LONG for time in (group["age"], group["lease_left"]))
 
 
 def _check_rows(summary: Summary) -> Iterator[tuple[str, str, str]]:

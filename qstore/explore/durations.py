@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from math import isinf
 
 _UNITS = (("d", 86_400), ("h", 3_600), ("min", 60))
 
 
 def format_duration(seconds: float) -> str:
     """Format a duration in its two largest units: `2 h 5 min`, `3 min 12 s`, `0.4 s`."""
-    if seconds < 10:
+    if seconds < 10 or isinf(seconds):  # another program can store an infinite time
         return f"{seconds:.1f} s"
     parts: list[str] = []
     left = round(seconds)

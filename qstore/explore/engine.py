@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy import URL, Engine, NullPool, create_engine
 
@@ -16,6 +16,17 @@ from qstore.backends.sqlite.file import FileConnection, StoreFile
 from qstore.backends.sqlite.probe import check_version, log_waits, on_turso
 from qstore.backends.turso import engine as turso
 from qstore.errors import InvalidInput
+
+UNBUFFERED = "/* unbuffered */ "
+"""Begins a statement whose rows are not fetched at once. Its caller must close the result."""
+
+
+class TemporaryView(NamedTuple):
+    """The statement that creates a view, a table that it needs, and the statement for files without this table."""
+
+    statement: str
+    needs: str | None
+    fallback: str
 
 
 def create(url: URL, *, immutable: bool = False) -> Engine:
@@ -49,7 +60,7 @@ def create(url: URL, *, immutable: bool = False) -> Engine:
     return engine
 
 
-def define(engine: Engine, views: tuple[str, ...]) -> None:
+def define(engine: Engine, views: tuple[TemporaryView, ...]) -> None:
     """Create temporary views on each new connection of an engine from `create`. Only SQLite has them."""
     file = engine.get_execution_options().get("qstore_file")
     if isinstance(file, _ViewedFile):
@@ -61,10 +72,10 @@ class _Cursor(sqlite3.Cursor):
 
     _rows: Iterator[Any] = iter(())
 
-    def execute(self, *arguments: Any) -> _Cursor:
+    def execute(self, sql: str, *arguments: Any) -> _Cursor:
         """Run a statement and fetch its rows."""
-        super().execute(*arguments)
-        self._rows = iter(super().fetchall())
+        super().execute(sql, *arguments)
+        self._rows = iter(super().fetchone, None) if sql.startswith(UNBUFFERED) else iter(super().fetchall())
         return self
 
     def fetchone(self) -> Any:
@@ -108,7 +119,7 @@ class _ViewedFile(StoreFile):
     def __init__(self, path: str, *, immutable: bool) -> None:
         super().__init__(path, read_only=True, durability="full", fair=False)
         self._immutable = immutable
-        self.views: tuple[str, ...] = ()
+        self.views: tuple[TemporaryView, ...] = ()
 
     def connect(self, *, timeout: float = BUSY_TIMEOUT) -> Any:
         """Open a connection and create the temporary views. They exist only in this connection, not in the file."""
@@ -116,7 +127,8 @@ class _ViewedFile(StoreFile):
         if self.views:
             connection.execute("PRAGMA query_only = OFF")
             for view in self.views:
-                connection.execute(view)
+                lacks = view.needs and not connection.execute(f'PRAGMA table_info("{view.needs}")').fetchall()
+                connection.execute(view.fallback if lacks else view.statement)
             connection.execute("PRAGMA query_only = ON")
         return connection
 

@@ -8,6 +8,7 @@ from typing import Any
 from qstore.backends.database.dialects import has_one_writer
 from qstore.backends.sql import Statement
 from qstore.explore import states
+from qstore.explore.columns import as_text
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.explanation import (
     Explanation,
@@ -50,7 +51,11 @@ _AHEAD = Statement(f"""
         AND (g.stamp < :stamp OR g.stamp = :stamp AND m.next < :next)
 """)
 
-_DEAD_LETTERS = Statement("SELECT seq FROM {dead_letters} WHERE group_id = CAST(:group_id AS TEXT) ORDER BY seq")
+_OF_GROUP = "{dead_letters} WHERE group_id = CAST(:group_id AS TEXT)"
+
+_DEAD_LETTERS = Statement(
+    f"SELECT seq, (SELECT count(*) FROM {_OF_GROUP}) AS total FROM {_OF_GROUP} ORDER BY seq LIMIT {MANY_IDS}"
+)
 
 _MESSAGE = Statement(f"SELECT group_id, {states.STORED} AS state FROM {{messages}} WHERE seq = :seq")
 
@@ -81,18 +86,18 @@ def _explain_group(reader: Reader, group_id: str, min_priority: int) -> Explanat
                 "next": row.next,
             }
             data["ahead"] = int(connection.execute(_AHEAD.clause(names), binds).scalar_one())
-    dead = _dead_letters(reader, stored)
-    data["dead_letters"] = len(dead)
+    dead, first_dead = _dead_letters(reader, stored)
+    data["dead_letters"] = dead
     if dead and state == "absent":
         state = "empty"
     sentence = f"Group {group_id!r} {_describe_group(state, data, min_priority)}"
     held = data["stuck"] if state == "stuck" else data["held"]
     commands = ["repair PLACE"] if state == "orphaned" else [] if held is None else [_release(held)]
     if dead:
-        sentence += f" {count_dead_letters(len(dead), ' of this group')}"
-        if len(dead) > MANY_IDS:
+        sentence += f" {count_dead_letters(dead, ' of this group')}"
+        if dead > MANY_IDS:
             sentence += f" The commands are for the first {MANY_IDS}."
-        ids = " ".join(map(str, dead[:MANY_IDS]))
+        ids = " ".join(map(str, first_dead))
         show = f"dead-letters PLACE {ids} --store transport"
         commands += [show, f"{show} --redrive"]
     return Explanation(state, sentence, data, "\n".join(commands))
@@ -102,12 +107,14 @@ def _release(seq: int) -> str:
     return f"release PLACE {seq} --store transport"
 
 
-def _dead_letters(reader: Reader, group_id: object) -> list[int]:
+def _dead_letters(reader: Reader, group_id: object) -> tuple[int, list[int]]:
+    """Return the number of dead letters of a group, and the first ones."""
     if not reader.place.has_dead_letters():
-        return []
+        return 0, []
     with reader.place.reading() as connection:
         clause = _DEAD_LETTERS.clause(reader.place.naming.of(reader.place.store))
-        return list(connection.execute(clause, {"group_id": group_id}).scalars())
+        rows = connection.execute(clause, {"group_id": group_id}).all()
+    return rows[0].total if rows else 0, [row.seq for row in rows]
 
 
 def _state_of_group(data: Mapping[str, Any], min_priority: int) -> str:
@@ -119,7 +126,7 @@ def _state_of_group(data: Mapping[str, Any], min_priority: int) -> str:
         return "in flight" if data["leased"] else "delayed"
     if data["next"] is None:
         return "stuck"
-    if data["priority"] < min_priority:
+    if isinstance(data["priority"], (int, float)) and data["priority"] < min_priority:  # SQLite sorts text last
         return "below the floor"
     return "ready"
 
@@ -185,7 +192,7 @@ def explain_message(reader: Reader, seq: int, min_priority: int = 0) -> Explanat
         return dead
     if row is None:
         return Explanation("absent", f"Message {seq} does not exist: it was acked, or never published.", {"seq": seq})
-    group = _explain_group(reader, row.group_id, min_priority)
+    group = _explain_group(reader, as_text(row.group_id), min_priority)
     data = {**group.data, "seq": seq, "group_state": group.state}
     head = group.data["held"] if group.data["held"] is not None else group.data["next"]
     if row.state == "stuck" and seq != head:

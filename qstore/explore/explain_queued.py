@@ -17,23 +17,17 @@ LONG = 60
 
 
 _QUEUED = Statement(f"""
-    SELECT {states.QUEUED} AS state, enqueued_at, visible_at, attempt,
+    SELECT {states.QUEUED} AS state, receipt_handle, enqueued_at, visible_at, attempt,
       (SELECT count(*) FROM {{messages}} AS o WHERE o.visible_at <= :now
         AND (o.enqueued_at < m.enqueued_at OR o.enqueued_at = m.enqueued_at AND o.id < m.id)) AS ahead
     FROM {{messages}} AS m WHERE id = :id
 """)
 
-_GIVEN_BACK = {
-    "sqlite": ("given_back", Statement("SELECT attempt FROM {given_back} WHERE id = :id")),
-    "postgresql": ("messages.given_back", Statement("SELECT given_back FROM {messages} WHERE id = :id")),
-}
-"""For each dialect, where the attempt after which a worker last gave a message back is stored, and how to read it."""
-
 
 def explain_queued(reader: Reader, id: int) -> Explanation:
     """Explain what a message of the queue waits for."""
     id = check_int("id", id, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
-    now, row = fetch_row(reader, _QUEUED, id=id)
+    now, row = fetch_row(reader, Statement(reader.completed(_QUEUED.text)), id=id)
     if row is None and (dead := explain_dead_letter(reader, "id", id, now)):
         return dead
     if row is None:
@@ -51,18 +45,16 @@ def explain_queued(reader: Reader, id: int) -> Explanation:
     command = "" if row.state == "ready" else f"release PLACE {id} --store localqueue"
     match row.state:
         case "in flight":
-            until = time_until(row.visible_at, now, 1000)
-            if _was_given_back(reader, id, row.attempt):
-                sentence = (
-                    f"cannot be received until {until}: it waits for its next attempt, because a worker gave it back"
-                    f" after attempt {row.attempt}. To deliver it now, release it."
-                )
-            else:
-                sentence = (
-                    f"cannot be received until {until}: a worker has it (attempt {row.attempt}). If this worker no"
-                    " longer runs, release the message. If you release it while the worker still runs, the message may"
-                    " be handled twice."
-                )
+            sentence = (
+                f"cannot be received until {time_until(row.visible_at, now, 1000)}: a worker has it (attempt"
+                f" {row.attempt!r}). If this worker no longer runs, release the message. If you release it while the"
+                " worker still runs, the message may be handled twice."
+            )
+        case "delayed" if row.receipt_handle is not None:
+            sentence = (
+                f"cannot be received until {time_until(row.visible_at, now, 1000)}: it waits for its next attempt,"
+                f" because a worker gave it back after attempt {row.attempt!r}. To deliver it now, release it."
+            )
         case "delayed":
             sentence = f"is delayed until {time_until(row.visible_at, now, 1000)}. It was never received."
             sentence += " To deliver it now, release it."
@@ -70,20 +62,12 @@ def explain_queued(reader: Reader, id: int) -> Explanation:
             older = f"{row.ahead:,} older message{'' if row.ahead == 1 else 's'}"
             turn = f"will be received after {older}" if row.ahead else "will be received next"
             sentence = f"has been visible for {format_duration(max(now - visible, 0))}, and {turn}."
-            if row.attempt:
-                sentence += f" It was received {row.attempt:,} {'time' if row.attempt == 1 else 'times'} and not acked."
-            if row.attempt >= MANY_ATTEMPTS:
+            attempt = row.attempt if isinstance(row.attempt, int) else 0  # another program can store anything
+            if attempt:
+                sentence += f" It was received {attempt:,} {'time' if attempt == 1 else 'times'} and not acked."
+            if attempt >= MANY_ATTEMPTS:
                 sentence += " Its handler seems to fail: see the log of your workers. To remove it for good, delete it."
                 command = f"delete PLACE {id} --store localqueue"
             elif now - visible > LONG:
                 sentence += " Check that your workers run."
     return Explanation(row.state, f"Message {id} {sentence}", data, command)
-
-
-def _was_given_back(reader: Reader, id: int, attempt: int) -> bool:
-    """Whether a worker gave a message back after its last delivery."""
-    stored_in, statement = _GIVEN_BACK[reader.place.engine.name]
-    if not reader.place.has_extra(stored_in):
-        return False
-    _, row = fetch_row(reader, statement, id=id)
-    return row is not None and row[0] == attempt

@@ -8,10 +8,10 @@ from math import inf, isfinite
 from typing import Any
 
 from qstore.backends.sql import Statement
+from qstore.escaping import escape
+from qstore.explore.columns import as_text
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.reading import Reader
-
-_ESCAPES = {code: repr(chr(code))[1:-1] for code in (*range(32), *range(127, 160))}
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,11 +31,6 @@ class Explanation:
         return "\n".join([self.sentence, *(f"qstore {line}" for line in self.command.splitlines())])
 
     __repr__ = __str__
-
-
-def escape(text: str) -> str:
-    """Escape control characters, so that a text stays in its line and cannot control the terminal."""
-    return text.translate(_ESCAPES)
 
 
 def count_messages(count: int) -> str:
@@ -75,9 +70,10 @@ def explain_dead_letter(reader: Reader, key: str, id: int, now: float) -> Explan
         return None
     dead_at = to_seconds(row.dead_at, 1 if key == "seq" else 1000)
     data = {key: id, "now": now, "attempts": row.attempts, "reason": row.reason, "dead_at": dead_at}
+    reason = f" ({escape(str(as_text(row.reason)))})" if row.reason else ""
     sentence = (
         f"Message {id} is a dead letter: it was set aside {format_duration(max(now - dead_at, 0))} ago, after"
-        f" {row.attempts} attempt{'' if row.attempts == 1 else 's'}{f' ({escape(row.reason)})' if row.reason else ''}."
+        f" {row.attempts!r} attempt{'' if row.attempts == 1 else 's'}{reason}."
         " Correct the cause, then return it to the queue."
     )
     return Explanation("dead", sentence, data, f"dead-letters PLACE {id} --store {reader.place.store} --redrive")

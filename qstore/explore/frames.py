@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from importlib import import_module
 from importlib.util import find_spec
-from itertools import chain, islice, repeat
 from typing import Any, Literal, Protocol
 
 from qstore.errors import BackendUnsupported, InvalidInput, short_repr
-from qstore.explore.columns import Column, expanded, plain, transposed
-from qstore.explore.pages import PAGE, Payload, columns_of, pages_of
+from qstore.explore.columns import Column, to_dicts, transposed
+from qstore.explore.fields import expanded
+from qstore.explore.kinds import Payload, columns_of
+from qstore.explore.pages import PAGE, first_rows, pages_of
 from qstore.explore.reading import Reader
 from qstore.validation import check_int
 
@@ -48,32 +50,14 @@ def frames(
     """Yield data frames of at most `chunk` rows each. If there are no rows, yield one empty data frame."""
     writer = _writer(library)
     columns = columns_of(kind, payload)
-    for rows in pages_of(kind, reader, payload, prefix, chunk):
+    for rows in pages_of(kind, reader, payload, prefix, min(chunk, sys.maxsize)):
         parts = expanded(columns, rows) if payload == "json" else (columns, transposed(columns, rows))
         yield writer.frame(*parts)
 
 
-def values_of(kind: str, reader: Reader, *names: str) -> dict[str, list[Any]]:
-    """Return the values of some columns as lists. Times and durations are microseconds."""
-    columns = columns_of(kind, None)
-    found: dict[str, list[Any]] = {name: [] for name in names}
-    for rows in pages_of(kind, reader, None, "", PAGE):
-        for column, values in zip(columns, transposed(columns, rows), strict=True):
-            if column.name in found:
-                found[column.name] += values
-    return found
-
-
 def records(kind: str, reader: Reader, most: int, prefix: str, after: int | None) -> list[dict[str, Any]]:
     """Return the first rows, or those after a key, as dicts with UTC datetimes, timedeltas, and payloads as text."""
-    columns = columns_of(kind, "text")
-    pages = pages_of(kind, reader, "text", prefix, min(most, PAGE), after)
-    rows = list(islice(chain.from_iterable(pages), most))
-    values = [
-        list(map(plain, repeat(column.kind), each))
-        for column, each in zip(columns, transposed(columns, rows), strict=True)
-    ]
-    return [dict(zip((column.name for column in columns), row, strict=True)) for row in zip(*values, strict=True)]
+    return to_dicts(columns_of(kind, "text"), first_rows(kind, reader, min(most, sys.maxsize), prefix, after))
 
 
 def check(payload: Payload | None, chunk: int | None, *, of_bytes: bool = False) -> None:

@@ -16,7 +16,7 @@ from qstore.clock import Clock
 from qstore.discovery import StoreLocation, display_target, find_stores, urls_at
 from qstore.errors import FormatError, InvalidType, QstoreError
 from qstore.explore import engine as viewing
-from qstore.explore.pages import temporary_views
+from qstore.explore.kinds import temporary_views
 from qstore.explore.view import View
 from qstore.formats import FORMATS
 from qstore.naming import NATIVE, Naming

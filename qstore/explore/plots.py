@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -10,6 +9,8 @@ import matplotlib.pyplot as plt
 from matplotlib.axes import Axes
 from matplotlib.ticker import MaxNLocator
 
+from qstore.escaping import escape
+from qstore.explore.aggregates import EDGES
 from qstore.explore.summary import Summary
 
 COLOURS = {
@@ -25,9 +26,6 @@ COLOURS = {
 }
 """The colour of each state, in drawing order."""
 
-EDGES = (0, 1, 10, 60, 600, 3_600, 6 * 3_600, 86_400, 7 * 86_400)
-"""The limits between the bars of `age`, in seconds."""
-
 
 def depth(summaries: Sequence[Summary], ax: Axes | None) -> Axes:
     """Draw a bar for each store with its number of rows, split by state."""
@@ -41,17 +39,13 @@ def depth(summaries: Sequence[Summary], ax: Axes | None) -> Axes:
     return ax
 
 
-def groups(columns: Mapping[str, Sequence[Any]], most: int, ax: Axes | None) -> Axes:
+def groups(shown: Sequence[tuple[str, str, int]], total: int, ax: Axes | None) -> Axes:
     """Draw a bar for each of the groups with the most messages, split by the state of the messages."""
-    rows = sorted(
-        zip(columns["messages"], columns["group_id"], columns["state"], strict=True), key=lambda row: (-row[0], row[1])
-    )
-    shown = rows[:most]
     ax = _axes(ax, len(shown))
-    counts = [_states_in_group(state, count) for count, _, state in shown]
-    _stacked(ax, [_short(name) for _, name, _ in shown], counts, with_totals=True)
+    counts = [_states_in_group(state, count) for _, state, count in shown]
+    _stacked(ax, [_short(escape(name)) for name, _, _ in shown], counts, with_totals=True)
     ax.set_xlabel("messages")
-    scope = f"the {len(shown):,} largest of {len(rows):,} groups" if len(rows) > len(shown) else "each group"
+    scope = f"the {len(shown):,} largest of {total:,} groups" if total > len(shown) else "each group"
     ax.set_title(f"Messages in {scope}, by state", loc="left")
     return ax
 
@@ -63,18 +57,17 @@ def _states_in_group(state: str, messages: int) -> dict[str, int]:
     return {state: messages}
 
 
-def age(kind: str, columns: Mapping[str, Sequence[Any]], ax: Axes | None) -> Axes:
+def age(kind: str, counted: Sequence[Sequence[Any]], ax: Axes | None) -> Axes:
     """Draw a bar for each range of age, split by state."""
     ranges = zip(EDGES, (*EDGES[1:], None), strict=True)
     bars = [f"under {_format_edge(EDGES[1])}" if low == 0 else _bar_name(low, high) for low, high in ranges]
-    counts: list[dict[str, int]] = [Counter() for _ in bars]
+    counts: list[dict[str, int]] = [{} for _ in bars]
     unknown = 0
-    for state, microseconds in zip(columns["state"], columns["age"], strict=True):
-        if microseconds is None:
-            unknown += 1
-            continue
-        place = sum(microseconds / 1_000_000 >= edge for edge in EDGES[1:])
-        counts[place][state] = counts[place].get(state, 0) + 1
+    for state, place, count in counted:
+        if place is None:
+            unknown += count
+        else:
+            counts[place][state] = count
     filled = [place for place, each in enumerate(counts) if each]
     shown = slice(filled[0], filled[-1] + 1) if filled else slice(0)
     ax = _axes(ax, len(bars[shown]))
@@ -138,7 +131,7 @@ def _stacked(
     if with_totals:
         for place, end in zip(places, ends, strict=True):
             ax.annotate(f"{end:,}", (end, place), xytext=(4, 0), textcoords="offset points", va="center")
-    ax.set_yticks(list(places), list(names))
+    ax.set_yticks(list(places), list(names), parse_math=False, usetex=False)  # a group id is no formula
     ax.invert_yaxis()
     ax.set_xlim(0, max([*ends, 1]) * (1.1 if with_totals else 1.02))
     ax.xaxis.set_major_locator(MaxNLocator(6, steps=[1, 2, 5, 10], integer=True))

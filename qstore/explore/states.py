@@ -1,5 +1,9 @@
 """SQL expressions for the state of a row, for SQLite and PostgreSQL. `:now` is in the time unit of the store."""
 
+from __future__ import annotations
+
+from typing import NamedTuple
+
 STORED = """CASE WHEN locked_by IS NULL THEN 'ready' WHEN lock_expiry IS NULL THEN 'stuck'
       WHEN lock_expiry < :now THEN 'ready' WHEN locked_by = '__parked__' THEN 'delayed' ELSE 'in flight' END"""
 """The state of a message in the transport, without its group. stuck: locked without an expiry, so no worker can claim
@@ -14,14 +18,35 @@ MESSAGE = f"""CASE WHEN {STORED} <> 'ready' THEN {STORED}
 comes first, or is in flight or delayed. orphaned: its group has no row in the groups table, so no worker can claim
 it."""
 
-QUEUED = """CASE WHEN visible_at <= :now THEN 'ready' WHEN receipt_handle IS NULL THEN 'delayed' ELSE 'in flight' END"""
-"""The state of a message in the queue."""
+QUEUED = """CASE WHEN visible_at <= :now THEN 'ready' WHEN receipt_handle IS NULL THEN 'delayed'
+      WHEN <given back> THEN 'delayed' ELSE 'in flight' END"""
+"""The state of a message of the queue in `{messages} AS m`. Complete a statement that contains it with `knowing`."""
+
+
+class GivenBack(NamedTuple):
+    """The table or column that records that a worker gave a message back, and the condition that reads it."""
+
+    stored_in: str
+    condition: str
+
+
+GIVEN_BACK = {
+    "sqlite": GivenBack(
+        "given_back", "EXISTS (SELECT 1 FROM {given_back} AS g WHERE g.id = m.id AND abs(g.attempt) = m.attempt)"
+    ),
+    "postgresql": GivenBack("messages.given_back", "m.given_back <> 0 AND abs(m.given_back) = m.attempt"),
+}
 
 KEY = "CASE WHEN expires_at <= :now THEN 'expired' ELSE 'live' END"
 """The state of a key."""
 
 LAST = 253_402_300_799
 """Epoch seconds: the end of the year 9999. Later times are shown as this one, because datetime ends there."""
+
+
+def knowing(sql: str, given_back: GivenBack | None) -> str:
+    """Complete QUEUED in a statement. None: the store does not record whether a worker gave a message back."""
+    return sql.replace("<given back>", "1 = 0" if given_back is None else given_back.condition)
 
 
 def microseconds(column: str, per_second: int) -> str:

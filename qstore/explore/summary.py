@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import html
 import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from html import escape
 
 from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
@@ -16,6 +16,7 @@ from qstore.backends.engines import log_size
 from qstore.backends.sql import Statement
 from qstore.discovery import StoreLocation
 from qstore.errors import QstoreError
+from qstore.escaping import escape
 from qstore.explore import states
 from qstore.explore.durations import format_duration
 from qstore.explore.reading import Reader
@@ -37,7 +38,7 @@ _COUNTS = {
     """),
     LOCALQUEUE.name: Statement(f"""
         SELECT state, count(*), min(enqueued_at) / 1000.0, NULL, NULL
-        FROM (SELECT {states.QUEUED} AS state, enqueued_at FROM {{messages}}) AS m GROUP BY state
+        FROM (SELECT {states.QUEUED} AS state, enqueued_at FROM {{messages}} AS m) AS s GROUP BY state
     """),
 }
 
@@ -111,10 +112,11 @@ def summarise(reader: Reader) -> Summary:
     """Count the rows of a store by state, in one statement."""
     place = reader.place
     revision = place.state().revision  # FormatError if the tables belong to another program
+    statement = Statement(reader.completed(_COUNTS[place.store].text))
     with place.reading() as connection:
         now = reader.now(connection)
         names = place.naming.of(place.store)
-        rows = connection.execute(_COUNTS[place.store].clause(names), {"now": reader.to_store_time(now)}).all()
+        rows = connection.execute(statement.clause(names), {"now": reader.to_store_time(now)}).all()
         file, log = _sizes(connection, reader)
     counts = {state: count for state, count, *_ in rows}
     if place.kind.has_groups and "ready" in counts:
@@ -164,7 +166,7 @@ def cells(summary: Summary) -> tuple[str, ...]:
     no_age = "" if kind.has_ages else "n/a"
     return (
         summary.store,
-        summary.revision or summary.format,
+        escape(summary.revision or summary.format),
         f"{summary.rows:,}",
         "" if kv else f"{summary.count('ready'):,}",
         f"{summary.count('waiting', 'stuck', 'orphaned'):,}" if kind.has_groups else "",
@@ -198,7 +200,12 @@ def as_text(summaries: Sequence[Summary]) -> str:
         ).rstrip()
         for row in rows
     ]
-    return "\n".join([*lines, *(each.error for each in summaries if each.error)])
+    return "\n".join([*lines, *(escape(each.error) for each in summaries if each.error)])
+
+
+def _in_html(text: str) -> str:
+    """Escape a text. Notebooks would draw what is between two dollar signs of one element as a formula."""
+    return html.escape(escape(text)).replace("$", "<span>$</span>")
 
 
 def as_html(summaries: Sequence[Summary], caption: str) -> str:
@@ -206,14 +213,14 @@ def as_html(summaries: Sequence[Summary], caption: str) -> str:
 
     def row(kind: str, texts: Iterable[str]) -> str:
         parts = (
-            f'<{kind} style="text-align: {"left" if place < 2 else "right"}">{escape(text)}</{kind}>'
+            f'<{kind} style="text-align: {"left" if place < 2 else "right"}">{_in_html(text)}</{kind}>'
             for place, text in enumerate(texts)
         )
         return f"<tr>{''.join(parts)}</tr>"
 
     lines = "".join(row("td", cells(each)) for each in summaries)
-    errors = "".join(f"<p>{escape(each.error)}</p>" for each in summaries if each.error)
+    errors = "".join(f"<p>{_in_html(each.error)}</p>" for each in summaries if each.error)
     return (
-        f'<table><caption style="text-align: left">{escape(caption)}</caption>'
+        f'<table><caption style="text-align: left">{_in_html(caption)}</caption>'
         f"<thead>{row('th', HEADINGS)}</thead><tbody>{lines}</tbody></table>{errors}"
     )

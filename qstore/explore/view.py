@@ -13,12 +13,13 @@ from qstore.backends.database.errors import display_name
 from qstore.clock import Clock
 from qstore.discovery import StoreLocation
 from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, short_repr
-from qstore.explore import frames
+from qstore.escaping import escape
+from qstore.explore import aggregates, frames
 from qstore.explore.explain import explain_group, explain_key, explain_message
 from qstore.explore.explain_queued import explain_queued
 from qstore.explore.explanation import Explanation
 from qstore.explore.frames import Library
-from qstore.explore.pages import KINDS, Payload
+from qstore.explore.kinds import KINDS, Payload
 from qstore.explore.reading import Reader
 from qstore.explore.summary import Summary, as_html, as_text, summarise_each
 from qstore.formats import FORMATS
@@ -114,8 +115,8 @@ class View:
     def queue(self, *, library: Library | None = None, payload: Text | None = "text", chunk: int | None = None) -> Any:
         """Return the messages of the queue in order of `id`. The arguments are those of `messages`.
 
-        The column `state` is ready (it can be received now), in flight (or nacked with a delay), or delayed (it was
-        never received).
+        The column `state` is ready (it can be received now), in flight (a worker has it), or delayed (it was sent with
+        a delay, or waits for its next attempt).
         """
         return self._frame("queue", library, payload, chunk)
 
@@ -134,13 +135,17 @@ class View:
         """
         return self._frame("keys", library, payload, chunk, prefix)
 
-    def dead_messages(self, *, library: Library | None = None, payload: Text | None = "text") -> Any:
+    def dead_messages(
+        self, *, library: Library | None = None, payload: Text | None = "text", chunk: int | None = None
+    ) -> Any:
         """Return the dead letters of the transport in order of `seq`. The arguments are those of `messages`."""
-        return self._frame("dead_messages", library, payload, None)
+        return self._frame("dead_messages", library, payload, chunk)
 
-    def dead_queue(self, *, library: Library | None = None, payload: Text | None = "text") -> Any:
+    def dead_queue(
+        self, *, library: Library | None = None, payload: Text | None = "text", chunk: int | None = None
+    ) -> Any:
         """Return the dead letters of the queue in order of `id`. The arguments are those of `messages`."""
-        return self._frame("dead_queue", library, payload, None)
+        return self._frame("dead_queue", library, payload, chunk)
 
     def peek(self, kind: str, most: int = 10, *, prefix: str = "", after: int | None = None) -> list[dict[str, Any]]:
         """Return the first rows as dicts. This needs no library.
@@ -202,14 +207,13 @@ class View:
         The transport does not store when a message was published.
         """
         kind = "queue" if LOCALQUEUE.name in self._readers else "groups"
-        columns = frames.values_of(kind, self._reader(_STORE_OF[kind]), "state", "age")
-        drawn: Axes = _plots().age(kind, columns, ax)
+        drawn: Axes = _plots().age(kind, aggregates.ages(kind, self._reader(_STORE_OF[kind])), ax)
         return drawn
 
-    def plot_groups(self, *, most: int = 20, ax: Axes | None = None) -> Axes:
+    def plot_groups(self, *, most: int | None = 20, ax: Axes | None = None) -> Axes:
         """Draw the groups with the most messages (`most`: how many groups), split by the state of their messages."""
-        columns = frames.values_of("groups", self._reader(TRANSPORT.name), "group_id", "state", "messages")
-        drawn: Axes = _plots().groups(columns, most, ax)
+        limit = HIGHEST_INTEGER if most is None else min(check_int("most", most, at_least=0), HIGHEST_INTEGER)
+        drawn: Axes = _plots().groups(*aggregates.largest_groups(self._reader(TRANSPORT.name), limit), ax)
         return drawn
 
     def close(self) -> None:
@@ -222,7 +226,7 @@ class View:
         try:
             return f"{self._caption}\n{as_text(self.summary())}"
         except QstoreError as error:
-            return f"{self._caption}: {error}"
+            return escape(f"{self._caption}: {error}")
 
     def _repr_html_(self) -> str:
         try:
@@ -240,7 +244,7 @@ class View:
 
     @property
     def _caption(self) -> str:
-        return f"View of {self._target}"
+        return f"View of {escape(self._target)}"
 
     @property
     def _target(self) -> str:
