@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from itertools import islice
+from tempfile import gettempdir
 from typing import Any, NamedTuple
 
 from sqlalchemy import URL, Engine, NullPool, create_engine
@@ -67,6 +68,15 @@ def define(engine: Engine, views: tuple[TemporaryView, ...]) -> None:
         file.views += views
 
 
+def has_temporary_directory() -> bool:
+    """Whether temporary files can be written. A container with a read-only file system has no directory for them."""
+    try:
+        gettempdir()
+    except FileNotFoundError:
+        return False
+    return True
+
+
 class _Cursor(sqlite3.Cursor):
     """A cursor that fetches all rows in `execute`, so that the read transaction ends there."""
 
@@ -124,6 +134,8 @@ class _ViewedFile(StoreFile):
     def connect(self, *, timeout: float = BUSY_TIMEOUT) -> Any:
         """Open a connection and create the temporary views. They exist only in this connection, not in the file."""
         connection = super().connect(timeout=timeout)
+        if has_temporary_directory():  # a sort of all groups then needs no more memory than the page cache
+            connection.execute("PRAGMA temp_store = FILE")
         if self.views:
             connection.execute("PRAGMA query_only = OFF")
             for view in self.views:

@@ -13,7 +13,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from qstore.backends.database.dialects import has_one_writer
 from qstore.explore.columns import Rows, as_text
-from qstore.explore.engine import UNBUFFERED
+from qstore.explore.engine import UNBUFFERED, has_temporary_directory
 from qstore.explore.reading import Reader
 
 PORTION = 1_000
@@ -29,7 +29,7 @@ def spooled(reader: Reader, query: str, size: int) -> Iterator[Rows]:
     This is for an order that no index has. A query for each page would sort all rows each time, and would miss or
     repeat the rows that change their place in between.
     """
-    with SpooledTemporaryFile(IN_MEMORY) as file:
+    with SpooledTemporaryFile(IN_MEMORY if has_temporary_directory() else 0) as file:
         with reader.place.reading() as connection:
             sql = reader.place.naming.of(reader.place.store).render(query)
             for rows in _portions(connection, sql, reader.times(reader.now(connection))):

@@ -6,6 +6,7 @@ import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import matplotlib.pyplot as plt
 import pytest
@@ -55,6 +56,17 @@ def test_chunks_of_groups_are_in_order_and_leave_nothing_open(view: View) -> Non
     assert next(one)["group_id"].to_list() == expected[:3]
     assert [part["group_id"][0] for part in other] == expected
     assert [part["group_id"].to_list() for part in one] == [expected[3:]]
+
+
+def test_sqlite_sorts_in_files_if_it_can_write_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def temp_store() -> object:
+        with open_view(tmp_path) as view, view.engine.connect() as connection:
+            return connection.exec_driver_sql("PRAGMA temp_store").scalar()
+
+    LocalQueueRepository.open(tmp_path).close()
+    assert temp_store() == 1
+    monkeypatch.setattr("qstore.explore.engine.gettempdir", Mock(side_effect=FileNotFoundError))
+    assert temp_store() == 2
 
 
 def frame_of(payloads: list[Any], directory: Path, library: Any = "pandas") -> Any:
