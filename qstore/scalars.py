@@ -21,4 +21,5 @@ def plain_seconds(value: Any) -> Any:
 
 
 def _kind(value: Any) -> str | None:
-    return getattr(getattr(value, "dtype", None), "kind", None) if getattr(value, "shape", None) == () else None
+    kind: str | None = getattr(getattr(value, "dtype", None), "kind", None)
+    return kind if kind and getattr(value, "shape", None) == () else None

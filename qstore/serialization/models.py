@@ -21,6 +21,11 @@ T = TypeVar("T")
 LARGEST_JSON = 2**30
 """Bytes. No database accepts more in one value."""
 
+_TOO_DEEP = Loss(
+    "expected a value that can be read back from JSON, found one that is nested too deeply",
+    "Nest it at most 200 levels deep",
+)
+
 
 def dump_typed(field: str, value: T, adapter: TypeAdapter[T], *, untyped: type[BaseModel] | None = None) -> str:
     """Convert a value to JSON. InvalidInput, for the argument `field`, unless the adapter reads it back as equal.
@@ -71,6 +76,8 @@ def _to_json(field: str, value: Any, adapter: TypeAdapter[Any] | None, is_plain_
     except (ValueError, TypeError) as error:
         if loss := _loss(value, adapter, ""):
             raise loss.error(field) from error
+        if "depth exceeded" in str(error):
+            raise _TOO_DEEP.error(field) from error
         kind = InvalidType if isinstance(error, (PydanticSerializationError, TypeError)) else InvalidInput
         where = ""
         if isinstance(value, BaseModel) and (name := _failing_field(value)):
@@ -137,9 +144,8 @@ def _unreadable(
         return loss.error(field)
     found = problems(error) if isinstance(error, ValidationError) else str(error)
     if "recursion limit" in found:
-        remedy = "Nest it at most 200 levels deep"
-    else:
-        remedy = "Correct the value, or make the serializers and validators of its type agree"
+        return _TOO_DEEP.error(field)
+    remedy = "Correct the value, or make the serializers and validators of its type agree"
     return InvalidInput(
         field, f"expected a value that can be read back from JSON. It would fail with: {found}. {remedy}"
     )

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from decimal import Decimal
-from functools import cached_property
+from functools import cached_property, reduce
 from math import nan
 from pathlib import Path
 from threading import Lock
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -204,6 +204,16 @@ def test_without_a_type_a_value_that_json_would_lose_is_refused(tmp_path: Path, 
     with pytest.raises(InvalidType, match=r"found SecretStr at a\.0\. Convert"):
         queue.send({"a": [SECRET]})
     assert queue.receive() == []
+
+
+def test_an_event_may_be_nested_200_levels_deep(tmp_path: Path) -> None:
+    def nested(levels: int) -> Event:
+        return Event(id="0", kind="k", data={"a": reduce(lambda inner, _: [inner], range(levels - 2), cast(Any, 1))})
+
+    assert sent_through(tmp_path, Event, nested(200)) == nested(200)
+    for levels in (201, 5000):
+        with pytest.raises(InvalidInput, match="at most 200 levels"):
+            sent_through(tmp_path, Event, nested(levels))
 
 
 def test_a_payload_that_is_far_too_large_is_refused_before_it_is_converted(queue: LocalQueueRepository) -> None:
