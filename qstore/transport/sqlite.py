@@ -56,8 +56,10 @@ def claim(
     lock_expiry = now + visibility
     # The message first: then its group waits for the lock, and the new last_claimed_at does not change the index.
     tx.change(statements.CLAIM_MESSAGE, worker_id=worker_id, lock_expiry=lock_expiry, seq=seq)
-    tx.change(statements.CLAIM_GROUP, now=now, group_id=group_id)
-    if has_expired:
+    is_replaced = min_priority > 0 and tx.change(statements.CLAIM_GROUP_OUT_OF_TURN, now=now, group_id=group_id) > 0
+    if not is_replaced:
+        tx.change(statements.CLAIM_GROUP, now=now, group_id=group_id)
+    if has_expired or (is_replaced and attempts):  # with PRAGMA recursive_triggers, REPLACE forgets the attempts
         tx.change(statements.SET_ATTEMPTS, seq=seq, group_id=group_id, attempts=attempts)
     group = group_id.decode(errors="surrogateescape")
     return Lease(seq, group, worker_id, lock_expiry, attempts + 1, has_expired == 1, event, adapter)

@@ -165,3 +165,20 @@ def test_after_the_clock_was_ahead_a_group_is_served_while_another_group_is_busy
         served.append(lease.group_id)
         transport.ack(lease)
     assert served == ["busy", "unlucky"]
+
+
+def test_claims_with_min_priority_let_no_drained_group_overtake_a_waiting_one(
+    backend: Backend, clock: ManualClock
+) -> None:
+    transport = backend.transport(clock=clock)
+    publish_waiting(transport, clock)
+    handle(transport, "returning")
+    transport.publish("urgent", event("fails"), priority=4)
+    for attempt in (1, 2, 3):
+        clock.advance(1)
+        lease = transport.claim("w", min_priority=4)
+        assert lease is not None
+        assert lease.attempt == attempt
+        transport.nack(lease)
+    transport.publish("returning", event("next step"))
+    assert [claim(transport).group_id for _ in range(3)] == ["waiting", "returning", "urgent"]
