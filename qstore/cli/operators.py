@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum, auto
 from typing import Annotated, Any, Literal
 
@@ -25,6 +26,9 @@ from qstore.discovery import display_target
 from qstore.errors import InvalidInput
 from qstore.escaping import escape
 from qstore.stores import QUEUES
+
+BATCH = 1000
+"""Dead letters that one transaction returns or deletes. Other writers get their turn between two batches."""
 
 
 class Queue(StrEnum):
@@ -74,20 +78,16 @@ def dead_letters(
         if not (redrive or remove):
             _show_each(view, stores[0], ids, json=json) if ids else _show(view, stores, most or 20, json=json)
             return
-        chosen = {name: ids or (_first_ids(view, name, most) if most else None) for name in stores}
-    if remove and not (ids or yes):
-        which = f"the first {most:,}" if most else "all"
-        typer.echo(f"Delete {which} dead letters in {display_target(place)}? [y/N] ", nl=False, err=True)
-        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-            typer.echo("Nothing was deleted.", err=True)
-            raise typer.Exit(1)
-    for name in stores:
-        with open_repository(QUEUES[name].repository, place, prefix, schema) as repository:
-            change = repository.delete_dead_letters if remove else repository.redrive
-            count = change(chosen[name])
+        if remove and not (ids or yes):
+            _confirm_deletion(place, most)
         done = "deleted" if remove else "returned to the queue"
-        print_json({"store": name, "count": count}) if json else typer.echo(f"{name}: {count:,} {done}")
-        _exit_if_missing(len(set(ids or ())) - count)
+        for name in stores:
+            with open_repository(QUEUES[name].repository, place, prefix, schema) as repository:
+                change = repository.delete_dead_letters if remove else repository.redrive
+                batches = _batches_of(ids) if ids else _first_batches(view, name, most or sys.maxsize)
+                count = _change_all(change, batches, name, done)
+            print_json({"store": name, "count": count}) if json else typer.echo(f"{name}: {count:,} {done}")
+            _exit_if_missing(len(set(ids or ())) - count)
 
 
 def release(
@@ -155,9 +155,42 @@ def _choose(view: View, store: Queue | None) -> str:
     return found[0] if store is None else store.value
 
 
-def _first_ids(view: View, store: str, most: int) -> list[int]:
-    """Return the ids of the first dead letters."""
-    return [row[QUEUES[store].key] for row in view.peek(QUEUES[store].dead_kind, most)]
+def _confirm_deletion(place: str, most: int | None) -> None:
+    which = f"the first {most:,}" if most else "all"
+    typer.echo(f"Delete {which} dead letters in {display_target(place)}? [y/N] ", nl=False, err=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        typer.echo("Nothing was deleted.", err=True)
+        raise typer.Exit(1)
+
+
+def _batches_of(ids: list[int]) -> list[list[int]]:
+    """Split ids, the lowest first: a worker must not get a later message of a group before an earlier one."""
+    ordered = sorted(set(ids))
+    return [ordered[first : first + BATCH] for first in range(0, len(ordered), BATCH)]
+
+
+def _first_batches(view: View, store: str, most: int) -> Iterator[list[int]]:
+    """Read the ids of the first dead letters. Each comes once, also if its message becomes a dead letter again."""
+    after = None
+    for left in range(most, 0, -BATCH):
+        ids = [row[QUEUES[store].key] for row in view.peek(QUEUES[store].dead_kind, min(left, BATCH), after=after)]
+        yield ids
+        if len(ids) < BATCH:
+            return
+        after = ids[-1]
+
+
+def _change_all(change: Callable[[list[int]], int], batches: Iterable[list[int]], store: str, done: str) -> int:
+    """Return or delete dead letters, and count them. After an error, say how many were changed before it."""
+    count = 0
+    try:
+        for batch in batches:
+            count += change(batch)
+    except (Exception, KeyboardInterrupt):
+        if count:
+            typer.echo(f"{store}: stopped after {count:,} were {done}. The others are still dead letters.", err=True)
+        raise
+    return count
 
 
 def _show_each(view: View, store: str, ids: list[int], *, json: bool) -> None:

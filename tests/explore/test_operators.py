@@ -16,6 +16,7 @@ from qstore import (
     InvalidInput,
     LocalQueueRepository,
     Naming,
+    StoreBusy,
     TransportRepository,
     migrate,
     open_engine,
@@ -109,6 +110,32 @@ def test_only_the_first_dead_letters_are_returned_or_deleted_with_a_limit(place:
         run("dead-letters", place, "--redrive")
         == "transport: 0 returned to the queue\nlocalqueue: 1 returned to the queue\n"
     )
+
+
+@pytest.mark.parametrize(("option", "method"), [("--redrive", "redrive"), ("--delete", "delete_dead_letters")])
+def test_dead_letters_are_changed_in_batches(
+    place: Path, monkeypatch: pytest.MonkeyPatch, option: str, method: str
+) -> None:
+    queue = use(place, LocalQueueRepository)
+    queue.send_many(["text"] * 11)
+    for message in queue.receive(11):
+        queue.dead_letter(message)
+    change, batches = getattr(LocalQueueRepository, method), []
+
+    def record(self: LocalQueueRepository, ids: list[int]) -> Any:
+        batches.append(ids)
+        if len(batches) == 6:
+            raise StoreBusy("locked")
+        return change(self, ids)
+
+    monkeypatch.setattr("qstore.cli.operators.BATCH", 2)
+    monkeypatch.setattr(LocalQueueRepository, method, record)
+    command = "dead-letters", place, option, "--yes", "--store", "localqueue"
+    assert run(*command, "-n", 3).startswith("localqueue: 3 ")
+    assert run(*command, 9, 5, 4).startswith("localqueue: 3 ")
+    assert "stopped after 2 were" in CliRunner().invoke(app, [str(each) for each in command]).output
+    assert run(*command).startswith("localqueue: 3 ")
+    assert batches == [[1, 2], [3], [4, 5], [9], [6, 7], [8, 10], [8, 10], [11]]
 
 
 def test_command_asks_for_the_store_if_an_id_can_mean_two_messages(place: Path) -> None:
