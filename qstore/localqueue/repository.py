@@ -18,7 +18,7 @@ from qstore.localqueue.interface import LocalQueueOperations, Receipt, gone_erro
 from qstore.localqueue.records import ReceivedMessage
 from qstore.naming import Naming
 from qstore.open_store import open_store
-from qstore.queues.ids import check_id, check_ids
+from qstore.queues.ids import LOWEST_ID, check_id, check_ids
 from qstore.queues.repository import QueueRepository
 from qstore.repository import close_with
 from qstore.serialization import check_size, dump_json, dump_model
@@ -228,11 +228,16 @@ def _receipt(message: ReceivedMessage | str) -> Receipt | None:
     handle = message.receipt_handle if isinstance(message, ReceivedMessage) else message
     if not isinstance(handle, str):
         raise InvalidType.of("message", message, "a received message or its receipt_handle")
-    digits, _, uuid = handle.partition(":")
-    id = digits.lstrip("0") or "0"
-    if not (uuid and digits.isascii() and digits.isdecimal() and len(id) <= 19 and int(id) <= HIGHEST_INTEGER):
+    number, _, uuid = handle.partition(":")
+    is_negative = number.startswith("-") and not number.startswith("-0")
+    digits = number[1:] if is_negative else number
+    significant = digits.lstrip("0") or "0"
+    if not (uuid and digits.isascii() and digits.isdecimal() and len(significant) <= 19):
+        return None
+    id = -int(significant) if is_negative else int(significant)
+    if not LOWEST_ID <= id <= HIGHEST_INTEGER:
         return None
     if not uuid.isascii() or "\0" in uuid:
         # Replace characters that a database does not accept. A UUID has none of them, so the result matches no message.
         uuid = uuid.replace("\0", "?").encode(errors="replace").decode()
-    return int(id), uuid
+    return id, uuid

@@ -6,10 +6,13 @@ from collections.abc import Iterable, Sequence
 
 from qstore.validation import HIGHEST_INTEGER, check_int, check_list
 
+LOWEST_ID = -HIGHEST_INTEGER - 1
+"""qstore's ids begin at 1, but another program can write any integer of 64 bits."""
+
 
 def check_id(field: str, id: int) -> int:
     """Check the id of a message. `field`: its name in the queue."""
-    return check_int(field, id, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
+    return check_int(field, id, at_least=LOWEST_ID, at_most=HIGHEST_INTEGER)
 
 
 def check_ids(field: str, ids: Iterable[int] | None) -> list[int] | None:
@@ -19,4 +22,28 @@ def check_ids(field: str, ids: Iterable[int] | None) -> list[int] | None:
 
 def ranges(ids: Sequence[int] | None) -> list[tuple[int, int]]:
     """Return ids as bounds for BETWEEN, so that one statement works for some ids and for all (None)."""
-    return [(-HIGHEST_INTEGER, HIGHEST_INTEGER)] if ids is None else [(id, id) for id in dict.fromkeys(ids)]
+    if ids is None:
+        return [(LOWEST_ID, HIGHEST_INTEGER)]
+    distinct = set(ids)
+    firsts = sorted(id for id in distinct if id - 1 not in distinct)
+    lasts = sorted(id for id in distinct if id + 1 not in distinct)
+    return list(zip(firsts, lasts, strict=True))
+
+
+def is_chosen(column: str) -> str:
+    """Return the condition, in SQL for PostgreSQL, for the rows that `chosen` describes.
+
+    With any plan, it reads each row at most once and looks it up in a hash table. For `= ANY`, a plan from the time
+    when the table was small compares each row with each id. The ids are in a SELECT, so that the server casts them once
+    and not for each row, and so that the planner does not see their number: it uses no hash table for very many.
+    """
+    ids = "(SELECT CAST(:ids AS bigint[]))"
+    return f"""{column} BETWEEN CAST(:first AS bigint) AND CAST(:last AS bigint)
+       AND ({ids} IS NULL OR ({column} IN (SELECT unnest({ids}))) IS TRUE)"""
+
+
+def chosen(ids: Sequence[int] | None) -> dict[str, object]:
+    """Return the parameters of `is_chosen` for some ids, or for all (None)."""
+    if ids is None:
+        return {"ids": None, "first": LOWEST_ID, "last": HIGHEST_INTEGER}
+    return {"ids": list(ids), "first": min(ids, default=0), "last": max(ids, default=0)}

@@ -16,7 +16,7 @@ from qstore.deprecated import old_keywords
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.naming import Naming
 from qstore.open_store import open_store
-from qstore.queues.ids import check_id, check_ids
+from qstore.queues.ids import LOWEST_ID, check_id, check_ids
 from qstore.queues.repository import QueueRepository
 from qstore.repository import close_with
 from qstore.serialization import dump_typed
@@ -263,7 +263,7 @@ def _check_lease(lease: Lease[EventT]) -> Lease[EventT]:
     ):
         raise InvalidType("lease", "expected fields with the types that claim returns, found others")
     check_int("lease", lease.attempt, at_least=1, at_most=2**31 - 1)
-    if abs(lease.seq) > HIGHEST_INTEGER:
+    if not LOWEST_ID <= lease.seq <= HIGHEST_INTEGER:
         raise InvalidInput("lease", f"expected a seq as claim returns it, found {short_repr(lease.seq)}")
     if not lease.worker_id.isascii() or "\0" in lease.worker_id:
         check_text("lease", lease.worker_id)
