@@ -14,6 +14,7 @@ from qstore.backends.postgresql.isolation import is_snapshot_isolated
 from qstore.localqueue import postgresql_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, not_held_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage
+from qstore.queues.ids import chosen
 
 
 def send(tx: Transaction, payload_type: str, payload_data: str, delay: int) -> int:
@@ -32,7 +33,10 @@ def send_many(tx: Transaction, payloads: Sequence[tuple[str, str]], delay: int) 
 def receive(tx: Transaction, max_messages: int, visibility_timeout: int) -> list[ReceivedMessage]:
     """Deliver the first visible messages, each with a new receipt."""
     binds = {"max_messages": max_messages, "visibility_timeout": visibility_timeout}
-    rows = tx.rows(statements.RECEIVE, **binds) or _receive_expired(tx, binds)
+    # RECEIVE finds nothing as long as an open transaction has locked a message whose timeout has expired.
+    known = tx.context.locked_due
+    rows = _receive_lapsed(tx, binds, at_most=known) if known else []
+    rows = rows or tx.rows(statements.RECEIVE, **binds) or _receive_expired(tx, binds)
     return [
         ReceivedMessage(id, f"{id}:{receipt}", attempt, expired, payload_type.encode(), payload_data.encode())
         for id, receipt, payload_type, payload_data, attempt, expired in rows
@@ -113,12 +117,12 @@ def dead_letter(tx: Transaction, receipt: Receipt, reason: str) -> None:
 
 def redrive(tx: Transaction, ids: Sequence[int] | None) -> int:
     """Return dead letters to the queue, or all of them (None). Returns their number."""
-    return tx.change(statements.REDRIVE, ids=None if ids is None else list(ids))
+    return tx.change(statements.REDRIVE, **chosen(ids))
 
 
 def delete_dead_letters(tx: Transaction, ids: Sequence[int] | None) -> int:
     """Delete dead letters, or all of them (None). Returns their number."""
-    return tx.change(statements.DELETE_DEAD_LETTERS, ids=None if ids is None else list(ids))
+    return tx.change(statements.DELETE_DEAD_LETTERS, **chosen(ids))
 
 
 def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0) -> None:
@@ -152,13 +156,23 @@ def purge(tx: Transaction) -> int:
 def _receive_expired(tx: Transaction, binds: Mapping[str, int]) -> Sequence[Row]:
     """Receive again, including the messages whose delay or visibility timeout is over."""
     if not tx.is_own:  # RELEASE_EXPIRED would lock all of them until the caller commits
-        return tx.rows(statements.RECEIVE_LAPSED, **binds)
+        return _receive_lapsed(tx, binds)
     while True:
         [(changed, was_outdated, has_messages)] = tx.rows(statements.RELEASE_EXPIRED)
         if changed < statements.MAX_RELEASED:
-            rows = tx.rows(statements.RECEIVE_LAPSED, **binds) if has_messages else []
+            rows = _receive_lapsed(tx, binds) if has_messages else []
             if rows or not was_outdated:
                 return rows
+
+
+def _receive_lapsed(
+    tx: Transaction, binds: Mapping[str, int], at_most: int = statements.MAX_RELEASED - 1
+) -> Sequence[Row]:
+    """Run RECEIVE_LAPSED. If it sees 1 to `at_most` expired timeouts, the next receive begins with it."""
+    rows = tx.rows(statements.RECEIVE_LAPSED, **binds)
+    lapsed = rows[0][-1] if rows else 0
+    tx.context.locked_due = lapsed if lapsed <= at_most else 0
+    return [row[:-1] for row in rows]
 
 
 def _raise_if_stale(tx: Transaction, id: int, operation: str) -> None:

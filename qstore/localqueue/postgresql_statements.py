@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from qstore.backends.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, NO_LIMIT, SERVER_MILLISECONDS, Statement
+from qstore.queues.ids import is_chosen
 
 MAX_RELEASED = 1000
 """The maximum number of messages that one statement makes available again."""
@@ -73,7 +74,8 @@ RECEIVE_LAPSED = Statement(f"""
        WHERE m.id = ANY (ARRAY(SELECT id FROM due))
       RETURNING m.id, m.receipt_handle, m.payload_type, m.payload_data, m.attempt, m.given_back, m.enqueued_at)
     SELECT r.id, r.receipt_handle, r.payload_type, r.payload_data, r.attempt,
-           r.attempt > 1 AND r.given_back <> r.attempt - 1 AS previous_lease_expired
+           r.attempt > 1 AND r.given_back <> r.attempt - 1 AS previous_lease_expired,
+           (SELECT count(*) FROM lapsed) AS lapsed
       FROM r ORDER BY r.enqueued_at, r.id
 """)
 
@@ -188,14 +190,16 @@ DEAD_LETTER = Statement(f"""
 
 DELETE_DEAD_LETTERS = Statement(f"""
     DELETE FROM {{dead_letters}} AS d
-     WHERE (CAST(:ids AS bigint[]) IS NULL OR id = ANY (CAST(:ids AS bigint[]))) AND {LIMIT_LOCK_WAIT}
+     WHERE {is_chosen("id")} AND {LIMIT_LOCK_WAIT}
 """)
 
+# ORDER BY: all ids are looked up before the first row is inserted. If the queue is empty, the planner scans it for each
+# id, and these scans would read the new rows.
 REDRIVE = Statement(f"""
     WITH d AS (
       {DELETE_DEAD_LETTERS.text} AND (SELECT m.id FROM {{messages}} AS m WHERE m.id = d.id) IS NULL RETURNING *)
     INSERT INTO {{messages}} (id, payload_type, payload_data, enqueued_at, visible_at)
-    SELECT id, payload_type, payload_data, enqueued_at, least(enqueued_at, {SERVER_MILLISECONDS}) FROM d
+    SELECT id, payload_type, payload_data, enqueued_at, least(enqueued_at, {SERVER_MILLISECONDS}) FROM d ORDER BY id
 """)
 
 UNDO_RECEIVE = Statement(f"""

@@ -20,6 +20,7 @@ from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available
 from qstore.backends.sql import LOCK_TIMEOUT, Statement
 from qstore.errors import StaleLease, StoreBusy
+from qstore.queues.ids import chosen
 from qstore.transport import postgresql_dead_letters as dead_letters
 from qstore.transport import postgresql_statements as statements
 from qstore.transport.interface import PARKED, gone_error
@@ -67,8 +68,13 @@ def claim_many(
     binds = {"worker_id": worker_id, "visibility": visibility, "anyway": False}
     has_made_available = False
     for _ in range(MAX_REPEATS):
-        rows = tx.rows(statement, **binds)
+        if tx.context.locked_due and not binds["anyway"]:
+            rows = tx.rows(statements.claim_statement(max_groups, min_priority, skip_locked_due=True), **binds)
+        else:
+            rows = tx.rows(statement, **binds)
         *_, is_outdated, is_due = rows[0]
+        if not is_due:
+            tx.context.locked_due = 0
         if rows[0][0] is not None:
             tidy_after_claim(tx, len(rows))
             return [_lease(row, worker_id, adapter) for row in rows]
@@ -77,7 +83,9 @@ def claim_many(
             limit = 1000 if tx.is_own else max(max_groups, 10)
             # The first run is for all priorities. It may reach its limit before it finds a group for this claim.
             floor = min_priority if binds["anyway"] else 0
-            [(was_outdated,)] = tx.rows(statements.MAKE_AVAILABLE, max_groups=limit, min_priority=floor)
+            [(was_outdated, has_found)] = tx.rows(statements.MAKE_AVAILABLE, max_groups=limit, min_priority=floor)
+            if not has_found:
+                tx.context.locked_due = 1
             has_made_available = not was_outdated and floor == min_priority
             binds["anyway"] = True
         elif not is_outdated:
@@ -177,7 +185,7 @@ def dead_letter(tx: Transaction, lease: Lease[EventT], reason: str) -> None:
 def redrive(tx: Transaction, seqs: Sequence[int] | None) -> int:
     """Return dead letters to their groups, or all of them (None). Returns their number."""
     with tx.atomic():
-        found = tx.rows(dead_letters.FIND_DEAD_LETTERS, seqs=seqs)
+        found = tx.rows(dead_letters.FIND_DEAD_LETTERS, **chosen(seqs))
         if not found:
             return 0
         groups = _groups([(group_id, priority) for _, group_id, priority in found])
@@ -187,13 +195,13 @@ def redrive(tx: Transaction, seqs: Sequence[int] | None) -> int:
         else:
             tx.rows(statements.LOCK_GROUPS, **groups)
         tx.change(statements.SET_PRIORITIES, **groups)
-        [(count,)] = tx.rows(dead_letters.REDRIVE, seqs=[seq for seq, _, _ in found])
+        [(count,)] = tx.rows(dead_letters.REDRIVE, **chosen([seq for seq, _, _ in found]))
     return int(count)
 
 
 def delete_dead_letters(tx: Transaction, seqs: Sequence[int] | None) -> int:
     """Delete dead letters, or all of them (None). Returns their number."""
-    return tx.change(dead_letters.DELETE_DEAD_LETTERS, seqs=seqs)
+    return tx.change(dead_letters.DELETE_DEAD_LETTERS, **chosen(seqs))
 
 
 def release(tx: Transaction, seq: int) -> bool:

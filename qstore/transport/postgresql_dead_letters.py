@@ -1,6 +1,7 @@
 """The SQL statements for dead letters on PostgreSQL."""
 
 from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_NOW, Statement
+from qstore.queues.ids import is_chosen
 from qstore.transport.postgresql_leases import HAS_LEASE
 
 # `dead_letter`: like ACK, but it moves the message. Its attempts are forgotten. If another program has copied a dead
@@ -24,25 +25,26 @@ DEAD_LETTER = Statement(f"""
 # The dead letters that a redrive can return: no message has their seq.
 FIND_DEAD_LETTERS = Statement(f"""
     SELECT seq, group_id, priority FROM {{dead_letters}} AS d
-     WHERE (CAST(:seqs AS bigint[]) IS NULL OR seq = ANY (CAST(:seqs AS bigint[])))
+     WHERE {is_chosen("seq")}
        AND (SELECT m.seq FROM {{messages}} AS m WHERE m.seq = d.seq) IS NULL AND {LIMIT_LOCK_WAIT} ORDER BY seq
 """)
 
-# Runs under the locks of the groups, like PUBLISH_MANY.
-REDRIVE = Statement("""
+# Runs under the locks of the groups, like PUBLISH_MANY. FULL JOIN: for a LEFT JOIN, the planner can compare each dead
+# letter with each new group.
+REDRIVE = Statement(f"""
     WITH d AS (
-      DELETE FROM {dead_letters} WHERE seq = ANY (CAST(:seqs AS bigint[]))
+      DELETE FROM {{dead_letters}} WHERE {is_chosen("seq")}
       RETURNING seq, group_id, event, priority),
     m AS (
-      INSERT INTO {messages} (seq, group_id, event, has_group) SELECT seq, group_id, event, true FROM d
+      INSERT INTO {{messages}} (seq, group_id, event, has_group) SELECT seq, group_id, event, true FROM d
       RETURNING seq),
     i AS (
-      INSERT INTO {group_ids} (group_id) SELECT DISTINCT group_id FROM d
+      INSERT INTO {{group_ids}} (group_id) SELECT DISTINCT group_id FROM d
       ON CONFLICT (group_id) DO NOTHING RETURNING group_id),
     g AS (
-      INSERT INTO {groups} (group_id, priority, head)
-      SELECT DISTINCT ON (d.group_id) d.group_id, d.priority, d.seq FROM d LEFT JOIN i ON i.group_id = d.group_id
-       WHERE i.group_id IS NOT NULL OR (SELECT head FROM {groups} WHERE group_id = d.group_id) IS NULL
+      INSERT INTO {{groups}} (group_id, priority, head)
+      SELECT DISTINCT ON (d.group_id) d.group_id, d.priority, d.seq FROM d FULL JOIN i ON i.group_id = d.group_id
+       WHERE i.group_id IS NOT NULL OR (SELECT head FROM {{groups}} WHERE group_id = d.group_id) IS NULL
        ORDER BY d.group_id, d.seq
       ON CONFLICT (group_id) DO NOTHING)
     SELECT count(*) FROM m
@@ -52,9 +54,12 @@ REDRIVE = Statement("""
 LOCK_MESSAGES = Statement("LOCK TABLE {messages} IN EXCLUSIVE MODE")
 
 # Then `tidy` does not delete these groups, which can still be empty: it skips locked rows.
-KEEP_GROUPS = Statement("SELECT 1 FROM {groups} WHERE group_id = ANY (CAST(:group_ids AS text[])) FOR KEY SHARE")
+KEEP_GROUPS = Statement("""
+    SELECT 1 FROM {groups} WHERE (group_id IN (SELECT unnest((SELECT CAST(:group_ids AS text[]))))) IS TRUE
+       FOR KEY SHARE
+""")
 
 DELETE_DEAD_LETTERS = Statement(f"""
     DELETE FROM {{dead_letters}}
-     WHERE (CAST(:seqs AS bigint[]) IS NULL OR seq = ANY (CAST(:seqs AS bigint[]))) AND {LIMIT_LOCK_WAIT}
+     WHERE {is_chosen("seq")} AND {LIMIT_LOCK_WAIT}
 """)

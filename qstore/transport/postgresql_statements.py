@@ -86,11 +86,15 @@ PUBLISH_MANY = Statement(f"""
 LOCK_GROUPS = Statement(_LOCK_ALL)
 
 # Runs under the locks of the groups. The priority of an empty group is that of its next message.
+# The JSON object replaces a join, whose time would grow with the square of the number of groups.
 SET_PRIORITIES = Statement(f"""
-    UPDATE {{groups}} AS g SET priority = f.priority
-      FROM unnest(CAST(:group_ids AS text[]), CAST(:priorities AS integer[])) AS f (group_id, priority)
-     WHERE g.group_id = ANY (CAST(:group_ids AS text[])) AND g.group_id = f.group_id AND g.priority <> f.priority
-       AND (SELECT seq FROM {{messages}} WHERE group_id = f.group_id LIMIT 1) IS NULL AND {LIMIT_LOCK_WAIT}
+    WITH f AS MATERIALIZED (
+      SELECT * FROM unnest(CAST(:group_ids AS text[]), CAST(:priorities AS integer[])) AS f (group_id, priority)
+       WHERE (SELECT priority FROM {{groups}} WHERE group_id = f.group_id) <> f.priority
+         AND (SELECT seq FROM {{messages}} WHERE group_id = f.group_id LIMIT 1) IS NULL)
+    UPDATE {{groups}} AS g
+       SET priority = CAST((SELECT jsonb_object_agg(group_id, priority) FROM f) ->> g.group_id AS integer)
+     WHERE g.group_id = ANY (ARRAY(SELECT group_id FROM f)) AND {LIMIT_LOCK_WAIT}
 """)
 
 IS_FREE = "g.parked_until <= 0 AND CASE WHEN g.until >= (SELECT now FROM t) THEN 0 ELSE 1 END <> 0"
@@ -109,9 +113,19 @@ _IN_FUTURE = """SELECT ctid AS row, group_id, priority FROM {groups}
         WHERE parked_until <= 0 AND last_claimed_at > (SELECT now FROM t) ORDER BY last_claimed_at DESC, head DESC"""
 
 
-def _next_groups(max_groups: int, min_priority: int) -> str:
+def _lock_due(min_priority: str) -> str:
+    """Return the query that locks these groups one by one, and skips those that another transaction has locked."""
+    return f"""SELECT d.group_id, g.row <> d.row AS is_changed
+        FROM (({_DELAY_IS_OVER} {NO_LIMIT}) UNION ALL ({_IN_FUTURE} {NO_LIMIT})) AS d
+       CROSS JOIN LATERAL (
+        SELECT g.ctid AS row FROM {{groups}} AS g WHERE g.group_id = d.group_id AND (g.ctid = d.row OR {IS_FREE})
+           AND d.priority >= {min_priority} FOR NO KEY UPDATE SKIP LOCKED) AS g"""
+
+
+def _next_groups(max_groups: int, min_priority: int, skip_locked_due: bool) -> str:
     """Return the query that finds and locks the next free groups with a message. Its result can be out of date."""
-    is_ready = "(CAST(:anyway AS boolean) OR NOT EXISTS (SELECT FROM due))"
+    due = f"({_lock_due('0')} LIMIT 1) AS due" if skip_locked_due else "due"
+    is_ready = f"(CAST(:anyway AS boolean) OR NOT EXISTS (SELECT FROM {due}))"
     if min_priority == 0:
         return f"""SELECT {_COLUMNS} FROM {_FREE} AND {is_ready}
        ORDER BY g.last_claimed_at, g.head LIMIT {max_groups} FOR NO KEY UPDATE OF g SKIP LOCKED"""
@@ -132,7 +146,7 @@ def _next_groups(max_groups: int, min_priority: int) -> str:
 
 
 @cache
-def claim_statement(max_groups: int, min_priority: int) -> Statement:
+def claim_statement(max_groups: int, min_priority: int, *, skip_locked_due: bool = False) -> Statement:
     """Return the statement that claims messages.
 
     Its result has a row for each message, or one row without a message. `is_outdated`: a free group was found, but it
@@ -144,6 +158,9 @@ def claim_statement(max_groups: int, min_priority: int) -> Statement:
 
     `last_worker`: if the message still has a worker, its lease has expired, and this delivery is counted.
 
+    `skip_locked_due`: also claim if `is_due`, provided that other transactions have locked all these groups. This is
+    not the default: the test locks a row if there is a free one, and then the statement has to wait for the disk.
+
     `max_groups` is part of the text: for a parameter in LIMIT, the planner expects a tenth of all rows.
     """
     few, heads, joined = "", "(SELECT head FROM g)", "g CROSS JOIN m) ON true"
@@ -154,7 +171,7 @@ def claim_statement(max_groups: int, min_priority: int) -> Statement:
     return Statement(f"""
     WITH t AS MATERIALIZED (SELECT {SERVER_NOW} AS now),
     due AS MATERIALIZED (({_DELAY_IS_OVER} LIMIT 1) UNION ALL ({_IN_FUTURE} LIMIT 1)),
-    c AS MATERIALIZED ({_next_groups(max_groups, min_priority)}),
+    c AS MATERIALIZED ({_next_groups(max_groups, min_priority, skip_locked_due)}),
     g AS (
       UPDATE {{groups}} AS g SET last_claimed_at = t.now, head = c.seq, holder = CAST(:worker_id AS text),
              until = t.now + CAST(:visibility AS double precision),
@@ -187,17 +204,13 @@ MAKE_AVAILABLE = Statement(f"""
       hashtextextended('', CAST(CAST('{{groups}}' AS regclass) AS bigint))) END,
       {COMMIT_WITHOUT_SYNC} WHERE {LIMIT_LOCK_WAIT}),
     l AS MATERIALIZED (
-      SELECT d.group_id, g.row <> d.row AS is_changed
-        FROM (({_DELAY_IS_OVER} {NO_LIMIT}) UNION ALL ({_IN_FUTURE} {NO_LIMIT})) AS d
-       CROSS JOIN LATERAL (
-        SELECT g.ctid AS row FROM {{groups}} AS g WHERE g.group_id = d.group_id AND (g.ctid = d.row OR {IS_FREE})
-           AND d.priority >= CAST(:min_priority AS integer) FOR NO KEY UPDATE SKIP LOCKED) AS g
+      {_lock_due("CAST(:min_priority AS integer)")}
        LIMIT (SELECT CAST(:max_groups AS bigint))),
     o AS MATERIALIZED (SELECT EXISTS (SELECT FROM l WHERE is_changed) AS is_outdated),
     u AS (
       UPDATE {{groups}} SET parked_until = 0, last_claimed_at = least(last_claimed_at, (SELECT now FROM t))
        WHERE group_id = ANY (CASE WHEN NOT (SELECT is_outdated FROM o) THEN ARRAY(SELECT group_id FROM l) END))
-    SELECT is_outdated FROM o
+    SELECT is_outdated, EXISTS (SELECT FROM l) AS has_found FROM o
 """)
 
 

@@ -250,3 +250,25 @@ def test_receive_finds_a_delayed_message_behind_many_locked_ones(engine: Engine,
         sent = store.repository.send("payload", delay=2)
         server_clock.advance(3)
         assert store.take(1) == [sent]
+
+
+def test_open_transaction_costs_other_workers_no_statements_and_hides_nothing_after_its_end(
+    store: Store, engine: Engine, server_clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("qstore.transport.postgresql_tidy.TIDY_CHANCE", 0)
+    store.add_delayed([1, 5, *[0] * 8])
+    server_clock.advance(2)
+    statements: list[object] = []
+    event.listen(engine, "before_cursor_execute", lambda *arguments: statements.append(arguments))
+    with Session(engine) as session:
+        other = type(store)(engine)
+        other.repository = other.repository.within(session)
+        assert other.take(1) == [1]
+        assert store.take(1) == [3]
+        statements.clear()
+        assert [store.take(1), store.take(2)] == [[4], [5, 6]]
+        assert len(statements) == 2
+        server_clock.advance(4)
+        assert store.take(1) == [2]
+        assert store.take(1) == [7]
+    assert store.take(1) == [1]

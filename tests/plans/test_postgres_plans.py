@@ -58,6 +58,7 @@ TWO_MESSAGES = TWO_PRIORITIES | {"message_groups": TWO["group_ids"], "events": [
 HOT: dict[str, tuple[str, Statement, dict[str, Any]]] = {
     "claim": ("transport", transport.CLAIMS[0], CLAIM),
     "claim with a floor": ("transport", transport.CLAIMS[3], CLAIM),
+    "claim beside an open transaction": ("transport", transport.claim_statement(1, 0, skip_locked_due=True), CLAIM),
     "claim ten": ("transport", transport.claim_statement(10, 0), CLAIM),
     "claim 40": ("transport", transport.claim_statement(40, 0), CLAIM),
     "claim ten with a floor": ("transport", transport.claim_statement(10, 3), CLAIM),

@@ -35,6 +35,7 @@ class StoreContext:
     __slots__ = (
         "checked_dialect",
         "clock",
+        "locked_due",
         "names",
         "naming",
         "now",
@@ -63,6 +64,8 @@ class StoreContext:
         """Whether the transport on PostgreSQL has claimed messages in a transaction of its own."""
         self.writes = 0
         """About how many writes the localkv has made."""
+        self.locked_due = 0
+        """On PostgreSQL: not 0 if an open transaction seems to have locked messages whose delay is over. A hint."""
 
     def on(self, bind: Engine | Connection) -> StoreContext:
         """Return the context of the store on an engine or connection, whose `schema_translate_map` can move it."""
