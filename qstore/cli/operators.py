@@ -11,6 +11,7 @@ import typer
 
 from qstore import View, open_view
 from qstore.cli.output import (
+    MOST_ROWS,
     Json,
     Place,
     Prefix,
@@ -59,7 +60,12 @@ def dead_letters(
     remove: Annotated[bool, typer.Option("--delete", help="Delete them.")] = False,
     most: Annotated[
         int | None,
-        typer.Option("-n", help="Only the first ones. By default, 20 are shown, and all returned or deleted.", min=1),
+        typer.Option(
+            "-n",
+            help="Only the first ones. By default, 20 are shown, and all returned or deleted.",
+            min=1,
+            max=MOST_ROWS,
+        ),
     ] = None,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     store: Store = None,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import shlex
@@ -55,6 +56,9 @@ def stdout() -> IO[bytes]:
     """Return the standard output, for a command whose result would be lost without it."""
     if sys.stdout is None:
         raise QstoreError("expected a file, a pipe or a terminal for the output, found that stdout is closed")
+    if isinstance(sys.stdout.buffer, io.FileIO):  # with PYTHONUNBUFFERED, a write can be incomplete without an error
+        buffered = io.BufferedWriter(io.FileIO(sys.stdout.fileno(), "w", closefd=False))
+        sys.stdout = io.TextIOWrapper(buffered, sys.stdout.encoding, sys.stdout.errors)
     return sys.stdout.buffer
 
 

@@ -128,7 +128,7 @@ def test_receive_prints_a_payload_that_is_not_utf8(qstore: Command, tmp_path: Pa
     assert qstore("receive .").out.endswith("\ta\\xff\n")
 
 
-@pytest.mark.parametrize("line", [f"peek . -n {2**63}", "watch . --every nan"])
+@pytest.mark.parametrize("line", [f"peek . -n {2**63}", f"dead-letters . -n {2**63}", "watch . --every nan"])
 def test_number_out_of_range_is_refused(line: str, qstore: Command) -> None:
     qstore("send . text --create")
     assert qstore(line).code == 2
