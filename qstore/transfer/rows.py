@@ -27,10 +27,10 @@ from qstore.stores import LOCALQUEUE, TRANSPORT
 from qstore.transfer.tables import Table, tables_of
 
 BATCH = 10
-"""Rows that are read at a time. Only a few, because a row can have 16 MiB or more."""
+"""Rows that are read, or written to a server, at a time. Only a few, because a row can have 16 MiB or more."""
 
 WRITTEN_ROWS, WRITTEN_BYTES = 200, 2**20
-"""Rows are collected for one statement until they reach this number, or about this size."""
+"""Rows are collected for one statement on SQLite until they reach this number, or about this size."""
 
 
 class Line(NamedTuple):
@@ -205,7 +205,8 @@ def _insert(places: dict[str, StoreLocation], lines: Iterable[Line]) -> None:
     for (store, name), group in groupby(lines, lambda line: line[:2]):
         [table] = [each for each in tables_of(store) if each.name == name]
         columns, values = _column_list(table), ", ".join(f":{column}" for column in table.columns)
-        for batch in _batches(group):
+        # A server refuses more values than SQLite does, and the error can only name the batch.
+        for batch in _batches(group, WRITTEN_ROWS if places[store].engine.name == "sqlite" else BATCH):
             rows = [line.row for line in batch]
             try:
                 _write(places[store], f"INSERT INTO {{{name}}} ({columns}) VALUES ({values})", rows)
@@ -216,12 +217,12 @@ def _insert(places: dict[str, StoreLocation], lines: Iterable[Line]) -> None:
                 raise InvalidInput("source", f"cannot store a row from {batch[0]} to {batch[-1]}: {reason}") from error
 
 
-def _batches(lines: Iterable[Line]) -> Iterator[list[Line]]:
+def _batches(lines: Iterable[Line], most: int) -> Iterator[list[Line]]:
     batch, size = [], 0
     for line in lines:
         batch.append(line)
         size += sum(map(length_hint, line.row.values()))  # 0 for a number
-        if len(batch) == WRITTEN_ROWS or size >= WRITTEN_BYTES:
+        if len(batch) == most or size >= WRITTEN_BYTES:
             yield batch
             batch, size = [], 0
     if batch:
