@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from qstore import View, open_view
+from qstore.cli.input import confirm
 from qstore.cli.output import (
     MOST_ROWS,
     Json,
@@ -163,10 +164,7 @@ def _choose(view: View, store: Queue | None) -> str:
 
 def _confirm_deletion(place: str, most: int | None) -> None:
     which = f"the first {most:,}" if most else "all"
-    typer.echo(f"Delete {which} dead letters in {display_target(place)}? [y/N] ", nl=False, err=True)
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        typer.echo("Nothing was deleted.", err=True)
-        raise typer.Exit(1)
+    confirm(f"Delete {which} dead letters in {display_target(place)}?", "Nothing was deleted.")
 
 
 def _batches_of(ids: list[int]) -> list[list[int]]:

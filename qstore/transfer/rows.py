@@ -27,10 +27,10 @@ from qstore.stores import LOCALQUEUE, TRANSPORT
 from qstore.transfer.tables import Table, tables_of
 
 BATCH = 10
-"""Rows that are read, or written to a server, at a time. Only a few, because a row can have 16 MiB or more."""
+"""Rows that are read at a time. Only a few, because a row can have 16 MiB or more."""
 
 WRITTEN_ROWS, WRITTEN_BYTES = 200, 2**20
-"""Rows are collected for one statement on SQLite until they reach this number, or about this size."""
+"""Rows are collected for one statement until they reach this number, or about this size."""
 
 
 class Line(NamedTuple):
@@ -204,17 +204,28 @@ def _read_committed(engine: Engine) -> Engine:
 def _insert(places: dict[str, StoreLocation], lines: Iterable[Line]) -> None:
     for (store, name), group in groupby(lines, lambda line: line[:2]):
         [table] = [each for each in tables_of(store) if each.name == name]
-        columns, values = _column_list(table), ", ".join(f":{column}" for column in table.columns)
-        # A server refuses more values than SQLite does, and the error can only name the batch.
-        for batch in _batches(group, WRITTEN_ROWS if places[store].engine.name == "sqlite" else BATCH):
-            rows = [line.row for line in batch]
+        place = places[store]
+        for batch in _batches(group, WRITTEN_ROWS):
+            if place.engine.name == "sqlite":
+                _insert_batch(place, table, batch)
+                continue
             try:
-                _write(places[store], f"INSERT INTO {{{name}}} ({columns}) VALUES ({values})", rows)
-                if table.added is not None and (known := [row for row in rows if row[table.added.name]]):
-                    _write(places[store], table.added.write[places[store].engine.name], known)
-            except (DataError, IntegrityError, InterfaceError, ProgrammingError, OverflowError, ValueError) as error:
-                reason = in_one_line(error)
-                raise InvalidInput("source", f"cannot store a row from {batch[0]} to {batch[-1]}: {reason}") from error
+                with place.reading() as connection, connection.begin_nested():
+                    _insert_batch(place, table, batch)
+            except InvalidInput:  # a server refuses more values than SQLite does, and an error can only name its batch
+                for part in _batches(batch, BATCH):
+                    _insert_batch(place, table, part)
+
+
+def _insert_batch(place: StoreLocation, table: Table, batch: list[Line]) -> None:
+    rows, values = [line.row for line in batch], ", ".join(f":{column}" for column in table.columns)
+    try:
+        _write(place, f"INSERT INTO {{{table.name}}} ({_column_list(table)}) VALUES ({values})", rows)
+        if table.added is not None and (known := [row for row in rows if row[table.added.name]]):
+            _write(place, table.added.write[place.engine.name], known)
+    except (DataError, IntegrityError, InterfaceError, ProgrammingError, OverflowError, ValueError) as error:
+        reason = in_one_line(error)
+        raise InvalidInput("source", f"cannot store a row from {batch[0]} to {batch[-1]}: {reason}") from error
 
 
 def _batches(lines: Iterable[Line], most: int) -> Iterator[list[Line]]:
