@@ -1,0 +1,228 @@
+"""Schedules: the workers of a queue send its periodic tasks, and agree through the localkv on who sends a tick."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping
+from copy import deepcopy
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+from weakref import WeakKeyDictionary
+from zoneinfo import ZoneInfo
+
+from pydantic import AwareDatetime, BaseModel, ValidationError
+from sqlalchemy import Engine
+from sqlalchemy.orm import Session
+
+from qstore.backends.database.errors import in_one_line
+from qstore.errors import InvalidInput, InvalidType, QstoreError, StoreBusy, short_repr
+from qstore.tasks.timetable import Cron, Interval, timetable
+from qstore.validation import Seconds, check_text
+from qstore.write_session import write_session
+
+logger = logging.getLogger("qstore.worker")
+
+KEY_PREFIX = "qstore:schedule:"
+"""With the name of a schedule, the key of its `State` in the localkv."""
+
+LONGEST_NAME = 256
+"""Bytes of UTF-8."""
+
+LONGEST_PAUSE = 60.0
+"""Seconds between two looks without a tick. The store's clock can jump, and a machine can be suspended."""
+
+PAUSE_WITH_CLOCK, PAUSE_AFTER_CONFLICT, PAUSE_AFTER_ERROR = 0.2, 1.0, 10.0
+
+_NAMES: WeakKeyDictionary[object, set[str]] = WeakKeyDictionary()
+"""The names of the schedules of each mount. Several `Tasks` can share its localkv."""
+
+
+class SentTick(BaseModel, extra="allow"):
+    """The message of a tick."""
+
+    queue: str
+    id: int
+    tick: AwareDatetime
+
+
+class State(BaseModel, extra="allow"):
+    """What the localkv has about a schedule, as JSON. Fields of later versions are kept."""
+
+    task: str = ""
+    queue: str = ""
+    definition: str = ""
+    """As `task` and `queue`, that of the worker that has last started or taken a tick. It is only for display."""
+    first_seen: dict[str, AwareDatetime] = {}
+    """For each definition, when a worker first had it."""
+    last_tick: AwareDatetime | None = None
+    """The latest tick that was sent or skipped."""
+    last_sent: SentTick | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """A task that is sent at each tick of a timetable."""
+
+    name: str
+    task: Any
+    timetable: Cron | Interval
+    arguments: dict[str, Any]
+
+    @property
+    def key(self) -> str:
+        """The key in the localkv."""
+        return KEY_PREFIX + self.name
+
+    def state(self, stored: bytes | None) -> State:
+        """Decode the value of the key."""
+        try:
+            return State() if stored is None else State.model_validate_json(stored)
+        except ValidationError as error:
+            raise QstoreError(
+                f"expected the state of a schedule in the key {self.key!r}, found {short_repr(stored)}. Delete the key"
+            ) from error
+
+    def due(self, state: State, now: datetime) -> datetime | None:
+        """Return the latest tick, if no worker has taken it yet."""
+        tick, _ = self.timetable.around(now)
+        first_seen = state.first_seen.get(str(self.timetable), now)
+        return tick if tick > first_seen and (state.last_tick is None or tick > state.last_tick) else None
+
+    def described(self, state: State, now: datetime) -> State:
+        """Return the state with the definition of this process."""
+        definition = str(self.timetable)
+        own = {"task": self.task.name, "queue": self.task.queue, "definition": definition}
+        return state.model_copy(update={**own, "first_seen": {definition: now, **state.first_seen}})
+
+
+class Schedules:
+    """The schedules of one `Tasks`."""
+
+    def __init__(self, tasks: Any) -> None:
+        self.tasks = tasks
+        self.registered: dict[str, Schedule] = {}
+
+    def add(
+        self,
+        task: Any,
+        *,
+        name: str | None = None,
+        cron: str | None = None,
+        every: Seconds | None = None,
+        timezone: str | ZoneInfo | None = None,
+        arguments: Mapping[str, Any] | None = None,
+    ) -> None:
+        """Check and register a schedule."""
+        name = check_text("name", task.name if name is None else name, at_most=LONGEST_NAME)
+        ticks = timetable(cron, every, timezone)
+        if arguments is not None and not isinstance(arguments, Mapping):
+            raise InvalidType.of("arguments", arguments, "a dict of the task's arguments by name")
+        given = dict(arguments or {})
+        task.message(given)
+        taken = _NAMES.setdefault(self.tasks.stores, set())
+        if name in taken:
+            where = "" if name in self.registered else " in another Tasks with this base and prefix"
+            raise InvalidInput("name", f"there is already a schedule {name!r}{where}. Pass another name")
+        taken.add(name)
+        self.registered[name] = Schedule(name, task, ticks, deepcopy(given))
+
+    def periodic(self, queue: str) -> list[Callable[[Engine], float]]:
+        """Return the option `periodic` for a worker of a queue. It also finds schedules that are added later."""
+        return [Ticker(self, queue)]
+
+
+class Ticker:
+    """Sends the ticks of one queue's schedules for one worker."""
+
+    def __init__(self, schedules: Schedules, queue: str) -> None:
+        self._schedules, self._tasks, self._queue = schedules, schedules.tasks, queue
+        self._announced: set[str] = set()
+        """The schedules whose definitions this worker has stored, or found in the store."""
+
+    def __repr__(self) -> str:
+        return f"the schedules of the queue {self._queue}"
+
+    def __call__(self, engine: Engine) -> float:
+        """Send the ticks that are due. Returns the seconds until the next look."""
+        pause = LONGEST_PAUSE if self._tasks.clock is None else PAUSE_WITH_CLOCK
+        now, states = self._read(engine)
+        began = time.monotonic()
+        for schedule, stored in states:
+            try:
+                self._look(engine, schedule, schedule.state(stored), now)
+            except StoreBusy as error:  # the other schedules would wait just as long
+                logger.info("schedule %s: trying again soon: %s", schedule.name, in_one_line(error))
+                return min(pause, PAUSE_AFTER_CONFLICT)
+            except Exception:  # the other schedules go on
+                logger.exception("schedule %s has failed", schedule.name)
+                pause = min(pause, PAUSE_AFTER_ERROR)
+            pause = min(pause, (schedule.timetable.around(now)[1] - now).total_seconds())
+        return max(0.0, pause - (time.monotonic() - began))
+
+    def listed(self, engine: Engine) -> list[dict[str, Any]]:
+        """Describe the schedules, with their last and next tick. The next tick is in the past if it is overdue."""
+        now, states = self._read(engine)
+        return [
+            {
+                "name": schedule.name,
+                "task": schedule.task.name,
+                "queue": self._queue,
+                "definition": str(schedule.timetable),
+                "last_tick": (state := schedule.state(stored)).last_tick,
+                "last_sent": state.last_sent and state.last_sent.tick,
+                "next_tick": schedule.due(state, now) or schedule.timetable.around(max(now, state.last_tick or now))[1],
+            }
+            for schedule, stored in states
+        ]
+
+    def _read(self, engine: Engine) -> tuple[datetime, list[tuple[Schedule, bytes | None]]]:
+        """Return the store's time, and the schedules of the queue with their stored states."""
+        schedules = [each for each in tuple(self._schedules.registered.values()) if each.task.queue == self._queue]
+        if not schedules:
+            return datetime.now(UTC), []
+        localkv = self._tasks.localkv(engine)
+        stored = localkv.get_many([each.key for each in schedules])
+        return datetime.fromtimestamp(localkv.now(), UTC), [(each, stored.get(each.key)) for each in schedules]
+
+    def _look(self, engine: Engine, schedule: Schedule, state: State, now: datetime) -> None:
+        """Write only if there is a reason. Old and new workers must not take turns in storing their definitions."""
+        if schedule.name in self._announced:
+            is_new = str(schedule.timetable) not in state.first_seen
+        else:
+            is_new = schedule.described(state, now) != state
+        if is_new or schedule.due(state, now):
+            while not self._advance(engine, schedule):
+                pass  # another worker was faster, perhaps with another definition
+        self._announced.add(schedule.name)
+
+    def _advance(self, engine: Engine, schedule: Schedule) -> bool:
+        """Store the definition, and take the tick that is due. Returns False if another worker has changed the key."""
+        with write_session(engine) as session:
+            localkv = self._tasks.localkv(session)
+            stored, now = localkv.get(schedule.key), datetime.fromtimestamp(localkv.now(), UTC)
+            old = schedule.state(stored)
+            new, tick = schedule.described(old, now), schedule.due(old, now)
+            new.last_tick = tick or old.last_tick
+            if new == old:
+                return True
+            if not localkv.compare_and_set(schedule.key, stored, new.model_dump_json().encode()):
+                return False
+            if tick is None:
+                return True
+            if old.last_sent is not None and self._is_queued(session, old.last_sent):
+                skipped = "schedule %s: skipped the tick of %s, because the message of %s is still in the queue"
+                logger.info(skipped, schedule.name, tick, old.last_sent.tick)
+                return True
+            sent = schedule.task.message(schedule.arguments, scheduled_for=tick).send(session)
+            new.last_sent = SentTick(queue=sent.queue, id=sent.id, tick=tick)
+            localkv.put(schedule.key, new.model_dump_json().encode())
+        return True
+
+    def _is_queued(self, session: Session, sent: SentTick) -> bool:
+        """Whether a message waits or is being handled. A deployment can have moved its task, or removed its queue."""
+        stores = self._tasks.stores
+        if sent.queue not in (*stores.queues, *stores.ordered_queues):
+            return False
+        return bool(self._tasks.repository(session, sent.queue).peek([sent.id]))

@@ -1,0 +1,101 @@
+"""When the ticks of a schedule are: a cron expression in a time zone, or an interval."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta, tzinfo
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from cronsim import CronSim, CronSimError
+
+from qstore.errors import InvalidInput, short_repr
+from qstore.validation import Seconds, check_text, seconds
+
+EPOCH = datetime.fromtimestamp(0, UTC)
+
+SHORTEST_INTERVAL = 0.01
+"""Seconds."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cron:
+    """Ticks at the times that a cron expression names."""
+
+    expression: str
+    zone: tzinfo
+
+    def __str__(self) -> str:
+        return f"{self.expression} in {self.zone}"
+
+    def around(self, now: datetime) -> tuple[datetime, datetime]:
+        """Return the latest tick until `now`, and the first one after it, in UTC."""
+        # Backwards, cronsim leaves out the exact instant, and more in a repeated hour. So also go forwards.
+        start = next(CronSim(self.expression, now.replace(microsecond=0).astimezone(self.zone), reverse=True))
+        latest, ticks = start.astimezone(UTC), CronSim(self.expression, start)
+        while (following := next(ticks).astimezone(UTC)) <= now:
+            latest = following
+        return latest, following
+
+
+@dataclass(frozen=True, slots=True)
+class Interval:
+    """Ticks at the multiples of a duration, counted from the epoch."""
+
+    every: timedelta
+
+    def __str__(self) -> str:
+        return f"every {self.every.total_seconds():.15g} s"
+
+    def around(self, now: datetime) -> tuple[datetime, datetime]:
+        """Return the latest tick until `now`, and the first one after it, in UTC."""
+        latest = now - (now - EPOCH) % self.every
+        return latest, latest + self.every
+
+
+def timetable(cron: str | None, every: Seconds | None, timezone: str | ZoneInfo | None) -> Cron | Interval:
+    """Check the definition of a schedule."""
+    if cron is not None:
+        if every is not None:
+            raise InvalidInput(
+                "every", "expected either cron or every, found both. Use tasks.schedule for a second one"
+            )
+        return _cron(cron, _zone(timezone))
+    if every is None:
+        raise InvalidInput("cron", "expected cron or every for a schedule, found neither")
+    if timezone is not None:
+        raise InvalidInput(
+            "timezone", "expected none with every, which counts from the epoch. Use cron for local times"
+        )
+    if (interval := seconds("every", every, above_zero=True)) < SHORTEST_INTERVAL:
+        raise InvalidInput("every", f"expected at least {SHORTEST_INTERVAL} seconds, found {short_repr(every)}")
+    return Interval(timedelta(seconds=interval))
+
+
+def _cron(expression: str, zone: tzinfo) -> Cron:
+    fields = check_text("cron", expression).upper().split()
+    expected = "expected five fields (minute, hour, day of month, month, day of week), such as '0 4 * * *'"
+    if len(fields) != 5:
+        advice = ". For seconds, use every" if len(fields) == 6 else ""
+        raise InvalidInput("cron", f"{expected}, found {short_repr(expression)}{advice}")
+    cron = Cron(" ".join(fields), zone)
+    try:
+        cron.around(datetime.now(UTC))
+    except (CronSimError, AssertionError) as error:  # cronsim asserts that a step does not follow `L` or `#`
+        raise InvalidInput("cron", f"{expected}, found {short_repr(expression)}: {str(error) or 'Bad step'}") from error
+    except StopIteration:
+        raise InvalidInput("cron", f"expected a day that exists, found {short_repr(expression)}") from None
+    return cron
+
+
+def _zone(timezone: str | ZoneInfo | None) -> tzinfo:
+    name = str(timezone) if isinstance(timezone, ZoneInfo) or timezone is UTC else timezone
+    if name is None or check_text("timezone", name) == "UTC":
+        return UTC
+    try:
+        return ZoneInfo(name)
+    except (ZoneInfoNotFoundError, ValueError, OSError) as error:
+        raise InvalidInput(
+            "timezone",
+            f"expected the name of a time zone, such as 'Europe/Berlin', found {short_repr(name)}. If this system has"
+            " no time zones, install the package tzdata",
+        ) from error
