@@ -21,6 +21,7 @@ from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository, ScanPage
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository, ReceivedMessage
 from qstore.mounting import MountedStores, mount
 from qstore.naming import NATIVE, Naming
+from qstore.queues.records import QueuedMessage
 from qstore.repository import Opening
 from qstore.transport import AsyncTransportRepository, Event, Lease, TransportRepository
 from qstore.validation import Seconds
@@ -51,6 +52,7 @@ __all__ = [
     "Opening",
     "PayloadTooLarge",
     "QstoreError",
+    "QueuedMessage",
     "ReceivedMessage",
     "Reject",
     "Retry",

@@ -19,6 +19,8 @@ from qstore.backends.binds import Bind, CallerTransaction
 from qstore.backends.database.database import ClosedDatabase, Database
 from qstore.backends.database.engine_watcher import with_new_pool
 from qstore.backends.database.errors import opened_path
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.sql import SERVER_NOW, Statement
 from qstore.backends.sqlite.probe import on_turso
 from qstore.clock import Clock
 from qstore.naming import Naming
@@ -30,6 +32,8 @@ R = TypeVar("R", bound="Repository[Any]")
 A = TypeVar("A", bound="AsyncRepository")
 AnyRepository = TypeVar("AnyRepository", bound="Repository[Any] | AsyncRepository")
 OperationsT = TypeVar("OperationsT")
+
+READ_TIME = Statement(f"SELECT {SERVER_NOW}")
 
 
 class Repository(Generic[OperationsT]):
@@ -63,6 +67,13 @@ class Repository(Generic[OperationsT]):
         joined._engine = None
         return joined
 
+    def now(self) -> float:
+        """Return the store's time in epoch seconds: that of its `clock` on SQLite, and of the server on PostgreSQL.
+
+        Delays, leases and expiry use this time. It moves on within your own transaction.
+        """
+        return self._database.read(_time_of_server if self._database.dialect == "postgresql" else _time_of_clock)
+
     def close(self) -> None:
         """Close the engine that `open` created. An engine or session that you passed stays open.
 
@@ -86,6 +97,14 @@ class Repository(Generic[OperationsT]):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
+
+
+def _time_of_clock(tx: Transaction) -> float:
+    return float(tx.now())
+
+
+def _time_of_server(tx: Transaction) -> float:
+    return float(tx.rows(READ_TIME)[0][0])
 
 
 class _CurrentOperations:
@@ -130,6 +149,13 @@ class AsyncRepository:
         joined._sync._database = join_async(self._sync._database, session_or_connection)
         joined._close = None
         return joined
+
+    async def now(self) -> float:
+        """Return the store's time in epoch seconds: that of its `clock` on SQLite, and of the server on PostgreSQL.
+
+        Delays, leases and expiry use this time. It moves on within your own transaction.
+        """
+        return await awaited(Repository[Any].now)(self)
 
     async def close(self) -> None:
         """Close the engine that `open` created. An engine or session that you passed stays open.

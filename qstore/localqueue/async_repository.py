@@ -67,6 +67,7 @@ class AsyncLocalQueueRepository(AsyncQueueRepository):
     dead_letter = awaited(LocalQueueRepository.dead_letter)
     redrive = awaited(LocalQueueRepository.redrive)
     delete_dead_letters = awaited(LocalQueueRepository.delete_dead_letters)
+    peek = awaited(LocalQueueRepository.peek)
     release = awaited(LocalQueueRepository.release)
     delete = awaited(LocalQueueRepository.delete)
     purge = awaited(LocalQueueRepository.purge)

@@ -9,6 +9,8 @@ from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import Available
 from qstore.errors import StaleReceipt
 from qstore.localqueue.records import ReceivedMessage
+from qstore.queues.peeking import Ranges
+from qstore.queues.records import QueuedMessage
 
 Receipt = tuple[int, str]
 """The two parts of a receipt handle: the id of the message, and the UUID of a delivery."""
@@ -61,6 +63,9 @@ class LocalQueueOperations(Protocol):
 
     def undo_receive(self, tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0) -> None:
         """Return messages to the queue as if they had not been received."""
+
+    def peek(self, tx: Transaction, ids: Ranges, limit: int) -> list[QueuedMessage]:
+        """Read the first messages with these ids."""
 
     def release(self, tx: Transaction, id: int) -> bool:
         """Make a message visible now, whichever worker has it. Returns whether it exists."""

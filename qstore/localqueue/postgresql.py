@@ -13,8 +13,10 @@ from qstore.backends.database.watcher import Available
 from qstore.backends.postgresql.isolation import is_snapshot_isolated
 from qstore.localqueue import postgresql_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, not_held_error, stale_receipt_error
-from qstore.localqueue.records import ReceivedMessage
+from qstore.localqueue.records import ReceivedMessage, queued_message
 from qstore.queues.ids import chosen
+from qstore.queues.peeking import Ranges, read_on_server
+from qstore.queues.records import QueuedMessage
 
 
 def send(tx: Transaction, payload_type: str, payload_data: str, delay: int) -> int:
@@ -136,6 +138,11 @@ def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: in
             has_expired=message.previous_lease_expired and not delay,
             delay=delay,
         )
+
+
+def peek(tx: Transaction, ids: Ranges, limit: int) -> list[QueuedMessage]:
+    """Read the first messages with these ids."""
+    return [queued_message(*row) for row in read_on_server(tx, statements.PEEK, ids, limit)]
 
 
 def release(tx: Transaction, id: int) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from qstore.backends.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, NO_LIMIT, SERVER_MILLISECONDS, Statement
 from qstore.queues.ids import is_chosen
+from qstore.queues.peeking import messages_in_ranges
 
 MAX_RELEASED = 1000
 """The maximum number of messages that one statement makes available again."""
@@ -156,6 +157,12 @@ ACK_MANY_HELD = _ack_many(
 )
 
 EXISTS = Statement("SELECT 1 FROM {messages} WHERE id = :id")
+
+PEEK = Statement(f"""
+    SELECT id, attempt, receipt_handle IS NOT NULL AND visible_at > {SERVER_MILLISECONDS} AND {_IS_HELD},
+           payload_type, payload_data
+      FROM ({messages_in_ranges("id")}) AS m ORDER BY id
+""")
 
 PURGE = Statement(f"DELETE FROM {{messages}} WHERE {LIMIT_LOCK_WAIT}")
 

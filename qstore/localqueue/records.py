@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from qstore.deprecated import old_pickles
 from qstore.errors import UndecodablePayload
+from qstore.queues.records import QueuedMessage
 from qstore.serialization import as_text, decode_json
 
 
@@ -43,12 +45,21 @@ class ReceivedMessage:
     @property
     def payload(self) -> Any:
         """The decoded payload. UndecodablePayload if it cannot be decoded. You can still ack or nack the message."""
-        if self._type == b"text":
-            return self.payload_data
-        if self._type == b"json":
-            return decode_json(self.id, self._data)
-        raise UndecodablePayload(
-            f"message {self.id}: expected payload type json or text, found {self._type.decode(errors='replace')!r}",
-            id=self.id,
-            raw=self._data.decode(errors="replace"),
-        )
+        return _decode_payload(self.id, self._type, self._data)
+
+
+def queued_message(id: int, attempts: int, is_in_flight: bool, payload_type: bytes, data: bytes) -> QueuedMessage:
+    """Return a stored message for `peek`."""
+    return QueuedMessage(id, None, attempts, bool(is_in_flight), partial(_decode_payload, id, payload_type, data))
+
+
+def _decode_payload(id: int, payload_type: bytes, data: bytes) -> Any:
+    if payload_type == b"text":
+        return as_text(id, data)
+    if payload_type == b"json":
+        return decode_json(id, data)
+    raise UndecodablePayload(
+        f"message {id}: expected payload type json or text, found {payload_type.decode(errors='replace')!r}",
+        id=id,
+        raw=data.decode(errors="replace"),
+    )

@@ -19,6 +19,8 @@ from qstore.localqueue.records import ReceivedMessage
 from qstore.naming import Naming
 from qstore.open_store import open_store
 from qstore.queues.ids import LOWEST_ID, check_id, check_ids
+from qstore.queues.peeking import check_peek
+from qstore.queues.records import QueuedMessage
 from qstore.queues.repository import QueueRepository
 from qstore.repository import close_with
 from qstore.serialization import check_size, dump_json, dump_model
@@ -186,6 +188,16 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
     def delete_dead_letters(self, ids: Iterable[int] | None = None) -> int:
         """Delete dead letters, by default all of them. Returns their number."""
         return self._database.write(self._operations.delete_dead_letters, check_ids("id", ids))
+
+    def peek(
+        self, ids: Iterable[int] | None = None, *, after: int | None = None, limit: int = 100
+    ) -> list[QueuedMessage]:
+        """Read up to `limit` messages in the order of their ids, also those that are delayed or in flight.
+
+        It changes nothing. `ids`: only the messages with these ids, if they exist. `after`: only those with a higher
+        one. For the next page, pass the `id` of the last message.
+        """
+        return self._database.read(self._operations.peek, *check_peek(ids, after, limit))
 
     def release(self, id: int) -> bool:
         """Make a message available at once, whichever worker has it. Returns False if it does not exist.

@@ -16,8 +16,10 @@ from qstore.errors import FormatError
 from qstore.formats import LOCALQUEUE
 from qstore.localqueue import sqlite_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, not_held_error, stale_receipt_error
-from qstore.localqueue.records import ReceivedMessage
+from qstore.localqueue.records import ReceivedMessage, queued_message
 from qstore.queues.ids import ranges
+from qstore.queues.peeking import Ranges, read_on_sqlite
+from qstore.queues.records import QueuedMessage
 
 
 def send(tx: Transaction, payload_type: str, payload_data: str, delay: int) -> int:
@@ -157,6 +159,11 @@ def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: in
         if tx.change(statements.UNDO_RECEIVE, visible_at=milliseconds(tx.now()) + delay, **binds):
             expired = message.previous_lease_expired and not delay
             tx.change(statements.MARK_STILL_EXPIRED if expired else statements.MARK_GIVEN_BACK, id=message.id)
+
+
+def peek(tx: Transaction, ids: Ranges, limit: int) -> list[QueuedMessage]:
+    """Read the first messages with these ids."""
+    return [queued_message(*row) for row in read_on_sqlite(tx, statements.PEEK, ids, limit, milliseconds(tx.now()))]
 
 
 def release(tx: Transaction, id: int) -> bool:

@@ -143,6 +143,13 @@ UNDO_RECEIVE = Statement("""
 
 EXISTS = Statement("SELECT 1 FROM {messages} WHERE id = :id")
 
+PEEK = Statement("""
+    SELECT id, attempt, receipt_handle IS NOT NULL AND visible_at > :now
+        AND NOT EXISTS (SELECT 1 FROM {given_back} AS g WHERE g.id = m.id AND abs(g.attempt) = m.attempt),
+        CAST(payload_type AS BLOB), CAST(payload_data AS BLOB)
+      FROM {messages} AS m WHERE id BETWEEN :first AND :last ORDER BY id LIMIT :limit
+""")
+
 PURGE = Statement("DELETE FROM {messages}")
 
 PURGE_SIDE_TABLES = (Statement("DELETE FROM {redeliveries}"), Statement("DELETE FROM {given_back}"))

@@ -85,5 +85,6 @@ class AsyncTransportRepository(AsyncQueueRepository, Generic[EventT]):
     dead_letter = awaited(TransportRepository[EventT].dead_letter)
     redrive = awaited(TransportRepository[EventT].redrive)
     delete_dead_letters = awaited(TransportRepository[EventT].delete_dead_letters)
+    peek = awaited(TransportRepository[EventT].peek)
     release = awaited(TransportRepository[EventT].release)
     delete = awaited(TransportRepository[EventT].delete)

@@ -11,6 +11,8 @@ from pydantic import TypeAdapter
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import Available
 from qstore.errors import StaleLease, short_repr
+from qstore.queues.peeking import Ranges
+from qstore.queues.records import QueuedMessage
 from qstore.transport.records import EventT, Lease
 
 PARKED = "__parked__"
@@ -71,6 +73,11 @@ class TransportOperations(Protocol):
 
     def delete_dead_letters(self, tx: Transaction, seqs: Sequence[int] | None) -> int:
         """Delete dead letters, or all of them (None). Returns their number."""
+
+    def peek(
+        self, tx: Transaction, ids: Ranges, limit: int, adapter: TypeAdapter[EventT]
+    ) -> list[QueuedMessage[EventT]]:
+        """Read the first messages with these seqs."""
 
     def release(self, tx: Transaction, seq: int) -> bool:
         """Make a message available now, whichever worker has it. Returns whether it exists."""

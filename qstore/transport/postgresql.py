@@ -21,12 +21,14 @@ from qstore.backends.database.watcher import Available
 from qstore.backends.sql import LOCK_TIMEOUT, Statement
 from qstore.errors import StaleLease, StoreBusy
 from qstore.queues.ids import chosen
+from qstore.queues.peeking import Ranges, read_on_server
+from qstore.queues.records import QueuedMessage
 from qstore.transport import postgresql_dead_letters as dead_letters
 from qstore.transport import postgresql_statements as statements
 from qstore.transport.interface import PARKED, gone_error
 from qstore.transport.postgresql_leases import HOLDERS, as_float, check_message_is_gone, find_leased
 from qstore.transport.postgresql_tidy import tidy, tidy_after_ack, tidy_after_claim, tidy_sometimes
-from qstore.transport.records import EventT, Lease
+from qstore.transport.records import EventT, Lease, queued_message
 
 MAX_REPEATS = 20
 """How often a claim or publish is repeated because its group was changed at the same time."""
@@ -202,6 +204,11 @@ def redrive(tx: Transaction, seqs: Sequence[int] | None) -> int:
 def delete_dead_letters(tx: Transaction, seqs: Sequence[int] | None) -> int:
     """Delete dead letters, or all of them (None). Returns their number."""
     return tx.change(dead_letters.DELETE_DEAD_LETTERS, **chosen(seqs))
+
+
+def peek(tx: Transaction, ids: Ranges, limit: int, adapter: TypeAdapter[EventT]) -> list[QueuedMessage[EventT]]:
+    """Read the first messages with these seqs."""
+    return [queued_message(row, adapter) for row in read_on_server(tx, statements.PEEK, ids, limit)]
 
 
 def release(tx: Transaction, seq: int) -> bool:

@@ -19,6 +19,7 @@ from qstore.backends.sql import (
     SERVER_NOW,
     Statement,
 )
+from qstore.queues.peeking import messages_in_ranges
 from qstore.transport.postgresql_leases import HAS_LEASE, HAVE_LEASES, HAVE_SAME_LEASE
 
 LOCK_KEY = "hashtextextended(i.group_id, CAST(CAST('{messages}' AS regclass) AS bigint))"
@@ -326,4 +327,12 @@ DELETE = Statement(f"""
        WHERE {_IS_GROUP}
       RETURNING g.head)
     DELETE FROM {{messages}} WHERE seq = CAST(:seq AS bigint) AND (SELECT count(*) FROM g) >= 0
+""")
+
+# The group counts the deliveries that have ended. A message that still has a worker has had one more.
+PEEK = Statement(f"""
+    SELECT seq, group_id, CASE WHEN locked_by <> '__parked__' THEN 1 ELSE 0 END + coalesce(
+             (SELECT attempts FROM {{groups}} AS g WHERE g.group_id = m.group_id AND tried_seq = m.seq), 0),
+           locked_by <> '__parked__' AND lock_expiry >= {SERVER_NOW}, event
+      FROM ({messages_in_ranges("seq")}) AS m ORDER BY seq
 """)

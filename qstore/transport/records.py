@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Generic
 from uuid import uuid4
 
@@ -10,6 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field, TypeAdapter
 from typing_extensions import TypeVar
 
 from qstore.deprecated import old_pickles
+from qstore.queues.records import QueuedMessage
 from qstore.serialization import decode
 
 
@@ -63,3 +66,10 @@ class Lease(Generic[EventT]):
             object.__setattr__(self, "_decoded", (decode(self.seq, self._raw, self._adapter),))
             return self.event
         return self._decoded[0]
+
+
+def queued_message(row: Sequence[Any], adapter: TypeAdapter[EventT]) -> QueuedMessage[EventT]:
+    """Return a stored message for `peek`."""
+    seq, group_id, attempts, is_in_flight, event = row
+    group = group_id.decode(errors="surrogateescape")
+    return QueuedMessage(seq, group, attempts, bool(is_in_flight), partial(decode, seq, event, adapter))

@@ -17,6 +17,8 @@ from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.naming import Naming
 from qstore.open_store import open_store
 from qstore.queues.ids import LOWEST_ID, check_id, check_ids
+from qstore.queues.peeking import check_peek
+from qstore.queues.records import QueuedMessage
 from qstore.queues.repository import QueueRepository
 from qstore.repository import close_with
 from qstore.serialization import dump_typed
@@ -205,6 +207,16 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
     def delete_dead_letters(self, seqs: Iterable[int] | None = None) -> int:
         """Delete dead letters, by default all of them. Returns their number."""
         return self._database.write(self._operations.delete_dead_letters, check_ids("seq", seqs))
+
+    def peek(
+        self, ids: Iterable[int] | None = None, *, after: int | None = None, limit: int = 100
+    ) -> list[QueuedMessage[EventT]]:
+        """Read up to `limit` messages in the order of their seqs, also those that are delayed or in flight.
+
+        It changes nothing. `ids`: only the messages with these seqs, if they exist. `after`: only those with a higher
+        one. For the next page, pass the `id` of the last message.
+        """
+        return self._database.read(self._operations.peek, *check_peek(ids, after, limit), self._adapter)
 
     def release(self, seq: int) -> bool:
         """Make a message available at once, whichever worker has it. Returns False if it does not exist.

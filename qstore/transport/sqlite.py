@@ -15,9 +15,11 @@ from qstore.backends.database.watcher import Available
 from qstore.backends.sql import READ_SCHEMA_VERSION
 from qstore.formats import TRANSPORT
 from qstore.queues.ids import ranges
+from qstore.queues.peeking import Ranges, read_on_sqlite
+from qstore.queues.records import QueuedMessage
 from qstore.transport import sqlite_statements as statements
 from qstore.transport.interface import PARKED, gone_error, overtaken_error, stale_error
-from qstore.transport.records import EventT, Lease
+from qstore.transport.records import EventT, Lease, queued_message
 
 
 def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:
@@ -174,6 +176,11 @@ def redrive(tx: Transaction, seqs: Sequence[int] | None) -> int:
 def delete_dead_letters(tx: Transaction, seqs: Sequence[int] | None) -> int:
     """Delete dead letters, or all of them (None). Returns their number."""
     return sum(tx.change(statements.DELETE_DEAD_LETTERS, first=first, last=last) for first, last in ranges(seqs))
+
+
+def peek(tx: Transaction, ids: Ranges, limit: int, adapter: TypeAdapter[EventT]) -> list[QueuedMessage[EventT]]:
+    """Read the first messages with these seqs."""
+    return [queued_message(row, adapter) for row in read_on_sqlite(tx, statements.PEEK, ids, limit, tx.now())]
 
 
 def release(tx: Transaction, seq: int) -> bool:

@@ -179,3 +179,12 @@ RELEASE = Statement(f"UPDATE {{messages}} SET locked_by = NULL, lock_expiry = NU
 GROUP = Statement("SELECT CAST(group_id AS BLOB) FROM {messages} WHERE seq = :seq")
 
 DELETE = Statement("DELETE FROM {messages} WHERE seq = :seq")
+
+# `group_schedule` counts the deliveries that have ended. A message that still has a worker has had one more.
+_HAS_WORKER = f"coalesce(locked_by <> '{PARKED}', 0)"
+PEEK = Statement(f"""
+    SELECT seq, CAST(group_id AS BLOB), {_HAS_WORKER} + coalesce(
+        (SELECT attempts FROM {{group_schedule}} AS s WHERE s.group_id = m.group_id AND tried_seq = m.seq), 0),
+        {_HAS_WORKER} AND coalesce(lock_expiry >= :now, 1), CAST(event AS BLOB)
+      FROM {{messages}} AS m WHERE seq BETWEEN :first AND :last ORDER BY seq LIMIT :limit
+""")

@@ -1,0 +1,31 @@
+"""What `peek` returns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Generic
+
+from typing_extensions import TypeVar
+
+PayloadT = TypeVar("PayloadT", default=Any)
+
+
+@dataclass(frozen=True, slots=True)
+class QueuedMessage(Generic[PayloadT]):
+    """A message in a queue, as `peek` has found it.
+
+    `id`: in the transport, the seq. `group_id`: None in the localqueue. `attempts`: the deliveries so far, including
+    one that is in flight. `is_in_flight`: whether a worker has the message, and its lease has not expired.
+    """
+
+    id: int
+    group_id: str | None
+    attempts: int
+    is_in_flight: bool
+    _decode: Callable[[], PayloadT] = field(repr=False, compare=False)
+
+    @property
+    def payload(self) -> PayloadT:
+        """The decoded payload. In the transport, it is the event. UndecodablePayload if it cannot be decoded."""
+        return self._decode()
