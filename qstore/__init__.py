@@ -19,7 +19,7 @@ from qstore.errors import (
 from qstore.explore import Finding, View, doctor, open_view
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository, ScanPage
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository, ReceivedMessage
-from qstore.mounting import MountedStores, mount
+from qstore.mounting import MountedQueue, MountedStores, mount
 from qstore.naming import NATIVE, Naming
 from qstore.queues.records import QueuedMessage
 from qstore.repository import Opening
@@ -47,6 +47,7 @@ __all__ = [
     "Lease",
     "LocalKvRepository",
     "LocalQueueRepository",
+    "MountedQueue",
     "MountedStores",
     "Naming",
     "Opening",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, overload
 
 from pydantic import BaseModel, TypeAdapter
@@ -22,11 +23,11 @@ from qstore.formats import FORMATS, table_names
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.migrate.create_all import follow_metadata
-from qstore.naming import Naming
-from qstore.stores import LOCALKV, LOCALQUEUE, STORES, TRANSPORT, Store
+from qstore.naming import Naming, check_queue_name
+from qstore.stores import LOCALKV, LOCALQUEUE, QUEUES, STORES, TRANSPORT, Store
 from qstore.transport import AsyncTransportRepository, Event, TransportRepository
 from qstore.transport.records import EventT
-from qstore.validation import check_list
+from qstore.validation import check_int, check_list
 
 SYNC_BINDS = (Session, Connection, Engine, scoped_session, sessionmaker)
 
@@ -39,6 +40,29 @@ class _WithoutSubclassHook:
 
     def __init_subclass__(cls, **_: Any) -> None:
         pass
+
+
+@dataclass(frozen=True, slots=True)
+class MountedQueue:
+    """A queue that `mount` has added, with the mapped classes of its tables."""
+
+    name: str
+    store: str
+    """`transport` for an ordered queue, otherwise `localqueue`."""
+    naming: Naming
+    Message: type[Any]
+    DeadLetter: type[Any]
+    _group: type[Any] | None = None
+
+    @property
+    def Group(self) -> type[models.TransportGroup]:  # noqa: N802  it is a class
+        """The mapped class of the groups. Only an ordered queue has it."""
+        if self._group is None:
+            raise AttributeError(f"the queue {self.name!r} has no Group, because it is not an ordered queue")
+        return self._group
+
+    def __repr__(self) -> str:
+        return f"<queue {self.name!r} mounted under {self.naming.prefix!r}>"
 
 
 class MountedStores:
@@ -60,26 +84,60 @@ class MountedStores:
     def __init__(self, naming: Naming) -> None:
         self.naming = naming
         self.stores: tuple[str, ...] = ()
-        self._contexts: dict[str, StoreContext] = {}
+        self.queues: tuple[str, ...] = ()
+        """The names of the queues in the format of the localqueue."""
+        self.ordered_queues: tuple[str, ...] = ()
+        """The names of the queues in the format of the transport."""
+        self._queues: dict[str, MountedQueue] = {}
+        self._contexts: dict[tuple[str, str | None], StoreContext] = {}
+        """By store, and name of the queue."""
+
+    def queue(self, name: str) -> MountedQueue:
+        """Return the mapped classes and the naming of a queue. InvalidInput if no queue has this name."""
+        if not isinstance(name, str):
+            raise InvalidType.of("name", name, "the name of a queue (str)")
+        if name not in self._queues:
+            known = f"one of {', '.join(self._queues)}" if self._queues else "a mounted queue (there is none)"
+            raise InvalidInput(
+                "name", f"expected {known}, found {short_repr(name)}. Add it to `queues` or `ordered_queues` of mount()"
+            )
+        return self._queues[name]
 
     @overload
-    def transport(self, bind: Bind, *, clock: Clock | None = None) -> TransportRepository[Event]: ...
+    def transport(
+        self, bind: Bind, *, name: str | None = None, clock: Clock | None = None
+    ) -> TransportRepository[Event]: ...
     @overload
     def transport(
-        self, bind: Bind, *, event_type: type[EventT] | TypeAdapter[EventT], clock: Clock | None = None
+        self,
+        bind: Bind,
+        *,
+        name: str | None = None,
+        event_type: type[EventT] | TypeAdapter[EventT],
+        clock: Clock | None = None,
     ) -> TransportRepository[EventT]: ...
     @overload
-    def transport(self, bind: AsyncBind, *, clock: Clock | None = None) -> AsyncTransportRepository[Event]: ...
+    def transport(
+        self, bind: AsyncBind, *, name: str | None = None, clock: Clock | None = None
+    ) -> AsyncTransportRepository[Event]: ...
     @overload
     def transport(
-        self, bind: AsyncBind, *, event_type: type[EventT] | TypeAdapter[EventT], clock: Clock | None = None
+        self,
+        bind: AsyncBind,
+        *,
+        name: str | None = None,
+        event_type: type[EventT] | TypeAdapter[EventT],
+        clock: Clock | None = None,
     ) -> AsyncTransportRepository[EventT]: ...
-    def transport(self, bind: Any, *, event_type: Any = Event, clock: Clock | None = None) -> Any:
+    def transport(
+        self, bind: Any, *, name: str | None = None, event_type: Any = Event, clock: Clock | None = None
+    ) -> Any:
         """Return a transport repository. With a Connection or Session, it joins the caller's transaction.
 
-        With an AsyncEngine, AsyncConnection or AsyncSession, this returns the async twin.
+        With an AsyncEngine, AsyncConnection or AsyncSession, this returns the async twin. `name`: one of
+        `ordered_queues`.
         """
-        return self._repository(TRANSPORT, bind, clock, event_type=event_type)
+        return self._repository(TRANSPORT, name, bind, clock, event_type=event_type)
 
     @overload
     def localkv(self, bind: Bind, *, clock: Clock | None = None, portable: bool = False) -> LocalKvRepository: ...
@@ -89,55 +147,82 @@ class MountedStores:
     ) -> AsyncLocalKvRepository: ...
     def localkv(self, bind: Any, *, clock: Clock | None = None, portable: bool = False) -> Any:
         """Return a key-value repository. `bind` as in `transport`."""
-        return self._repository(LOCALKV, bind, clock, portable=portable)
+        return self._repository(LOCALKV, None, bind, clock, portable=portable)
 
     @overload
-    def localqueue(self, bind: Bind, *, clock: Clock | None = None) -> LocalQueueRepository: ...
+    def localqueue(
+        self, bind: Bind, *, name: str | None = None, clock: Clock | None = None
+    ) -> LocalQueueRepository: ...
     @overload
-    def localqueue(self, bind: AsyncBind, *, clock: Clock | None = None) -> AsyncLocalQueueRepository: ...
-    def localqueue(self, bind: Any, *, clock: Clock | None = None) -> Any:
-        """Return a queue repository. `bind` as in `transport`."""
-        return self._repository(LOCALQUEUE, bind, clock)
+    def localqueue(
+        self, bind: AsyncBind, *, name: str | None = None, clock: Clock | None = None
+    ) -> AsyncLocalQueueRepository: ...
+    def localqueue(self, bind: Any, *, name: str | None = None, clock: Clock | None = None) -> Any:
+        """Return a queue repository. `bind` as in `transport`. `name`: one of `queues`."""
+        return self._repository(LOCALQUEUE, name, bind, clock)
 
     def __repr__(self) -> str:
-        return f"<{', '.join(self.stores)} mounted under {self.naming.prefix!r}>"
+        parts = (*self.stores, *(f"queue {name!r}" for name in (*self.queues, *self.ordered_queues)))
+        return f"<{', '.join(parts)} mounted under {self.naming.prefix!r}>"
 
-    def _repository(self, kind: Store, bind: Any, clock: Clock | None, **arguments: Any) -> Any:
+    def _repository(self, kind: Store, name: str | None, bind: Any, clock: Clock | None, **arguments: Any) -> Any:
         """Create a repository or, for an async bind, its async twin."""
-        store = kind.name
-        if store not in self._contexts:
-            raise InvalidInput(
-                "stores",
-                f"{store} is not mounted, only {', '.join(self.stores)}. Add it to the argument `stores` of mount()",
-            )
-        context = self._contexts[store] if clock is None else self._context(store, clock)
+        try:
+            context = self._contexts[kind.format.store, name]
+        except (KeyError, TypeError):
+            context = None
+        context = context or self._find_context(kind.name, name)
+        if clock is not None:
+            context = _renewed(context, clock)
         if isinstance(bind, SYNC_BINDS):
             return kind.repository(database_for(bind, context), **arguments)
         if not is_async(bind):
             raise InvalidType.of("bind", bind, "a SQLAlchemy engine, connection, session or sessionmaker")
         return kind.async_repository(async_database_for(bind, context), **arguments)
 
-    def _context(self, store: str, clock: Clock | None) -> StoreContext:
-        context = StoreContext(self.naming, store, clock)
-        context.write_to_store = delete(getattr(self, STORES[store].mapped[-1].__name__))
-        return context
-
-    def _add(self, store: str, metadata: MetaData, classes: registry, base: type | None) -> None:
-        for native in STORES[store].mapped:
-            table = _copy_table(native.__table__, store, self.naming, metadata)  # type: ignore[arg-type]  # it is a Table
-            attributes = {"__doc__": native.__doc__, "__module__": native.__module__}
-            # A subclass of the application's base: a session with `binds={Base: engine}` chooses the engine by it. The
-            # class is abstract for the base, because it belongs to a registry of its own.
-            mapped = (
-                type(native.__name__, (), attributes)
-                if base is None
-                else type(base)(native.__name__, (_WithoutSubclassHook, base), {**attributes, "__abstract__": True})
+    def _find_context(self, store: str, name: str | None) -> StoreContext:
+        """Return the context of a queue that is called like its store. For all other names, say what is wrong."""
+        if name is None:
+            names = [each for kind, each in self._contexts if kind == store and each]
+            others = f", only {', '.join(self.stores)}" if self.stores else ""
+            choice = f", or pass one of these as `name`: {', '.join(names)}" if names else ""
+            raise InvalidInput(
+                "stores", f"{store} is not mounted{others}. Add it to the argument `stores` of mount(){choice}"
             )
-            classes.map_imperatively(mapped, table)
-            setattr(self, native.__name__, mapped)
-        follow_metadata(metadata, self.naming, store)
-        self.stores = tuple(name for name in FORMATS if name in (*self.stores, store))
-        self._contexts[store] = self._context(store, None)
+        queue = self.queue(name)
+        if queue.store != store:
+            raise InvalidInput(
+                "name", f"{name!r} is a {queue.store}, not a {store}. Use stores.{queue.store}(bind, name={name!r})"
+            )
+        return self._contexts[store, None]
+
+    def _add(self, naming: Naming, store: str, metadata: MetaData, base: type | None) -> None:
+        kind, name, classes = STORES[store], naming.queue, registry(metadata=metadata)
+        mapped = []
+        for native in kind.mapped:
+            table = _copy_table(native.__table__, store, naming, metadata)  # type: ignore[arg-type]  # it is a Table
+            mapped.append(_new_class(native, name, base))
+            classes.map_imperatively(mapped[-1], table)
+            if name is None:
+                setattr(self, native.__name__, mapped[-1])
+        follow_metadata(metadata, naming, store)
+        context = self._contexts[store, name] = StoreContext(naming, store, None)
+        context.write_to_store = delete(mapped[-1])
+        writes = metadata.info.setdefault("qstore_writes", {})
+        for prefix in (naming.prefix, self.naming.prefix):
+            writes.setdefault(prefix, context.write_to_store)
+        if kind is TRANSPORT:
+            dead_letter, group, message = mapped
+            self._queues[name or store] = MountedQueue(name or store, store, naming, message, dead_letter, group)
+        elif kind is LOCALQUEUE:
+            _, dead_letter, message = mapped
+            self._queues[name or store] = MountedQueue(name or store, store, naming, message, dead_letter)
+        if name is None:
+            self.stores = tuple(each for each in FORMATS if each in (*self.stores, store))
+        elif kind is TRANSPORT:
+            self.ordered_queues += (name,)
+        else:
+            self.queues += (name,)
 
 
 def mount(
@@ -145,14 +230,21 @@ def mount(
     *,
     prefix: str = "qstore_",
     schema: str | None = None,
-    stores: Iterable[str] = ("transport", "localkv", "localqueue"),
+    stores: Iterable[str] | None = None,
+    queues: Iterable[str] | None = None,
+    ordered_queues: Iterable[str] | None = None,
+    max_payload: int | None = None,
 ) -> MountedStores:
     """Add the tables of the stores, with a prefix, to the metadata of your application.
 
     Your next `alembic revision --autogenerate` creates the tables, and so does `create_all`. Or call
     `qstore.migrate.upgrade(engine, naming=stores.naming)`. A second call with the same prefix returns the same object,
-    and adds any further stores to it. A call with another prefix adds separate stores. The mapped classes cannot
-    conflict with your classes of the same name.
+    and adds any further stores and queues to it. A call with another prefix adds separate stores. The mapped classes
+    cannot conflict with your classes of the same name.
+
+    `queues` and `ordered_queues`: the names of queues with tables of their own, in the format of the localqueue and of
+    the transport. `stores`: by default all three, or only the localkv if you pass one of these two arguments.
+    `max_payload`: the bytes that a payload can have in the localqueues of this call, in place of 65,536.
     """
     declarative = isinstance(base, type) and not hasattr(base, "__table__")
     metadata = base if isinstance(base, MetaData) else getattr(base, "metadata", None) if declarative else None
@@ -161,29 +253,118 @@ def mount(
     if not isinstance(prefix, str):
         raise InvalidType.of("prefix", prefix, "str")
     naming = Naming(prefix, metadata.schema if schema is None else schema, metadata)
-    wanted = (stores,) if isinstance(stores, str) else check_list("stores", stores, f"{', '.join(FORMATS)}")
-    if not wanted or not all(isinstance(store, str) and store in FORMATS for store in wanted):
-        raise InvalidInput("stores", f"expected some of {', '.join(FORMATS)}, found {short_repr(stores)}")
+    wanted = _wanted(naming, stores, queues, ordered_queues)
     mounts: dict[Naming, MountedStores] = metadata.info.setdefault("qstore_mounts", {})
-    for other in mounts:
-        if other != naming and str(other.prefix).lower() == prefix.lower():
-            reason = "in another schema" if other.prefix == prefix else f"as {other.prefix!r}, and SQLite ignores case"
-            raise InvalidInput("prefix", f"{prefix!r} is already mounted {reason}. Use another prefix")
     mounted = mounts.get(naming, MountedStores(naming))
-    new = [store for store in FORMATS if store in wanted and store not in mounted.stores]
-    taken = {table.fullname for table in metadata.tables.values()}
-    for name in (naming.name(store, table) for store in new for table in table_names(store)):
-        if (name if naming.schema is None else f"{naming.schema}.{name}") in taken:
-            raise InvalidInput("prefix", f"your metadata already has a table {name}. Use another prefix")
+    new = [(each, store) for each, store in wanted if (store, each.queue) not in mounted._contexts]
+    _check_names(mounted, new)
+    _check_prefixes(naming, new, mounts.values())
+    _check_tables(metadata, new)
+    if max_payload is not None:
+        _set_max_payload(mounted, metadata, [each for each, store in wanted if store == LOCALQUEUE.name], max_payload)
     mounts[naming] = mounted
-    classes = registry(metadata=metadata)
     # The classes of SQLModel are also pydantic models, which cannot be mapped like this.
     parent = base if isinstance(base, type) and not issubclass(base, BaseModel) else None
-    for store in new:
-        mounted._add(store, metadata, classes, parent)
+    for each, store in new:
+        mounted._add(each, store, metadata, parent)
     if "alembic" in sys.modules:  # perhaps an Alembic command has imported the application's models
         autogenerate.register()
     return mounted
+
+
+def _wanted(
+    naming: Naming, stores: Iterable[str] | None, queues: Iterable[str] | None, ordered_queues: Iterable[str] | None
+) -> list[tuple[Naming, str]]:
+    """Return the naming and the store of everything that the arguments of `mount` ask for."""
+    named: dict[str, tuple[Naming, str]] = {}
+    for field, names, kind in (("queues", queues, LOCALQUEUE), ("ordered_queues", ordered_queues, TRANSPORT)):
+        for name in () if names is None else check_list(field, names, "names"):
+            if check_queue_name(field, name) in named:
+                raise InvalidInput(field, f"expected a different name for each queue, found {name!r} twice")
+            named[name] = naming.for_queue(name), kind.name
+    if stores is None:
+        stores = tuple(FORMATS) if queues is None and ordered_queues is None else (LOCALKV.name,)
+    chosen = (stores,) if isinstance(stores, str) else check_list("stores", stores, f"{', '.join(FORMATS)}")
+    if not (chosen or named) or not all(isinstance(store, str) and store in FORMATS for store in chosen):
+        raise InvalidInput("stores", f"expected some of {', '.join(FORMATS)}, found {short_repr(stores)}")
+    return [*((naming, store) for store in FORMATS if store in chosen), *named.values()]
+
+
+def _check_names(mounted: MountedStores, new: list[tuple[Naming, str]]) -> None:
+    """Refuse a second queue of a name. A queue without a name is called like its store."""
+    taken = {name: queue.store for name, queue in mounted._queues.items()}
+    for naming, store in new:
+        name = naming.queue or store
+        if store in QUEUES and name in taken:
+            field = "stores" if naming.queue is None else "ordered_queues" if STORES[store].has_groups else "queues"
+            raise InvalidInput(field, f"this mount already has a {taken[name]} called {name!r}. Use another name")
+        if store in QUEUES:
+            taken[name] = store
+
+
+def _check_prefixes(naming: Naming, new: list[tuple[Naming, str]], mounts: Iterable[MountedStores]) -> None:
+    """Refuse a prefix that belongs to another mount, or to one of its queues."""
+    ours = {str(each.prefix).lower(): each for each in (naming, *(each for each, _ in new))}
+    for mounted in mounts:
+        if mounted.naming == naming:
+            continue
+        for other in (mounted.naming, *(queue.naming for queue in mounted._queues.values())):
+            if (same := ours.get(str(other.prefix).lower())) is None:
+                continue
+            if same.queue or other.queue:
+                raise InvalidInput(
+                    "prefix",
+                    f"the queue {same.queue or other.queue!r} has the prefix {same.prefix!r}, which another mount uses"
+                    " too. Use another prefix, or another name",
+                )
+            reason = (
+                "in another schema" if other.prefix == same.prefix else f"as {other.prefix!r}, and SQLite ignores case"
+            )
+            raise InvalidInput("prefix", f"{same.prefix!r} is already mounted {reason}. Use another prefix")
+
+
+def _check_tables(metadata: MetaData, new: list[tuple[Naming, str]]) -> None:
+    taken = {table.fullname for table in metadata.tables.values()}
+    for naming, store in new:
+        for name in (naming.name(store, table) for table in table_names(store)):
+            if (name if naming.schema is None else f"{naming.schema}.{name}") in taken:
+                raise InvalidInput("prefix", f"your metadata already has a table {name}. Use another prefix")
+
+
+def _set_max_payload(mounted: MountedStores, metadata: MetaData, namings: list[Naming], max_payload: int) -> None:
+    """Note the limit of localqueues in the metadata, where each repository with their naming finds it."""
+    limit = check_int("max_payload", max_payload, at_least=1)
+    limits = metadata.info.setdefault("qstore_max_payloads", {})
+    for naming in namings:
+        if (earlier := limits.get(naming.prefix, limit)) != limit:
+            raise InvalidInput(
+                "max_payload",
+                f"expected {earlier:,}, with which {naming.queue or LOCALQUEUE.name!r} is already mounted,"
+                f" found {limit:,}",
+            )
+    for naming in namings:
+        limits[naming.prefix] = limit
+        if context := mounted._contexts.get((LOCALQUEUE.name, naming.queue)):
+            context.max_payload = limit
+
+
+def _renewed(context: StoreContext, clock: Clock) -> StoreContext:
+    """Return a context of the same store with a clock."""
+    renewed = StoreContext(context.naming, context.names.store, clock)
+    renewed.write_to_store = context.write_to_store
+    return renewed
+
+
+def _new_class(native: type, queue: str | None, base: type | None) -> type:
+    """Return a class to map in place of a class of the stores."""
+    name = native.__name__ if queue is None else f"{native.__name__}_{queue}"
+    attributes = {"__doc__": native.__doc__, "__module__": native.__module__}
+    if base is None:
+        return type(name, (), attributes)
+    # A subclass of the application's base: a session with `binds={Base: engine}` chooses the engine by it. The class is
+    # abstract for the base, because it belongs to a registry of its own.
+    subclass: type = type(base)(name, (_WithoutSubclassHook, base), {**attributes, "__abstract__": True})
+    return subclass
 
 
 def _copy_table(native: Table, store: str, naming: Naming, metadata: MetaData) -> Table:

@@ -15,7 +15,9 @@ TURSO_INTERNAL = "__turso_internal_"
 """Prefix of turso's internal tables. turso creates one for each AUTOINCREMENT."""
 
 # PostgreSQL truncates names after 63 bytes. The longest name after a prefix is "localqueue_idx_messages_visible" (31).
-PREFIX = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,29}")
+_LONGEST_PREFIX = 30
+PREFIX = re.compile(rf"[A-Za-z_][A-Za-z0-9_]{{0,{_LONGEST_PREFIX - 1}}}")
+QUEUE_NAME = re.compile(r"[a-z][a-z0-9_]{0,19}")
 _SCHEMA = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,62}")
 
 
@@ -31,6 +33,10 @@ class Naming:
     schema: str | None = None
     metadata: MetaData | None = field(default=None, compare=False, repr=False)
     """The metadata on which `mount` mapped the tables. A Session with several engines uses it to choose the engine."""
+    queue: str | None = field(default=None, compare=False, repr=False, kw_only=True)
+    """The name of the queue, in a naming that `for_queue` has returned."""
+    parent: Naming | None = field(default=None, compare=False, repr=False, kw_only=True)
+    """The naming whose `for_queue` has returned this one."""
 
     def __post_init__(self) -> None:
         for name, value, pattern in (("prefix", self.prefix, PREFIX), ("schema", self.schema, _SCHEMA)):
@@ -57,13 +63,33 @@ class Naming:
     def translated(self, execution_options: Mapping[str, Any]) -> Naming:
         """Return the naming in the schema to which the `schema_translate_map` of an engine or connection moves it."""
         schema = (execution_options.get("schema_translate_map") or {}).get(self.schema, self.schema)
-        return self if schema == self.schema else replace(self, schema=schema)
+        if schema == self.schema:
+            return self
+        return replace(self, schema=schema, parent=self.parent and self.parent.translated(execution_options))
+
+    def for_queue(self, name: str) -> Naming:
+        """Return the naming of a named queue: its prefix is `<prefix><name>_`. A native file stays without one."""
+        check_queue_name("name", name)
+        prefix = None if self.prefix is None else f"{self.prefix}{name}_"
+        if prefix is not None and len(prefix) > _LONGEST_PREFIX:
+            raise InvalidInput(
+                "name",
+                f"expected at most {_LONGEST_PREFIX - 1} characters in the prefix and the name of a queue together,"
+                f" found {len(prefix) - 1} in {self.prefix!r} and {name!r}. Shorten one of them",
+            )
+        return Naming(prefix, self.schema, self.metadata, queue=name, parent=self)
 
     def mounted_stores(self) -> tuple[str, ...]:
         """Return the stores that `mount` has added to the metadata, or none without a metadata."""
+        return tuple(store for naming, store in self._mounted() if naming == self)
+
+    def mounted_queues(self) -> tuple[tuple[Naming, str], ...]:
+        """Return the naming and the store of each named queue that `mount` has added under this naming."""
+        return tuple((naming, store) for naming, store in self._mounted() if naming.parent == self)
+
+    def _mounted(self) -> list[tuple[Naming, str]]:
         tables = () if self.metadata is None else self.metadata.tables.values()
-        noted = [table.info["qstore"] for table in tables if "qstore" in table.info]
-        return tuple(dict.fromkeys(store for naming, store in noted if naming == self))
+        return list(dict.fromkeys(table.info["qstore"] for table in tables if "qstore" in table.info))
 
     def name(self, store: str, name: str) -> str:
         """Return the unquoted name of a table or index of a store."""
@@ -100,6 +126,20 @@ SERVER = Naming("qstore_")
 """The names in a PostgreSQL database that was opened by URL. It can contain all stores and other tables."""
 
 
-def default_naming(dialect: str) -> Naming:
-    """Return the naming that `open` uses, and every call without `naming=`."""
-    return NATIVE if dialect == "sqlite" else SERVER
+def check_queue_name(field: str, name: str) -> str:
+    """Check the name of a queue, which becomes a part of the names of tables and files."""
+    if not isinstance(name, str):
+        raise InvalidType.of(field, name, "the name of a queue (str)")
+    if not QUEUE_NAME.fullmatch(name):
+        raise InvalidInput(
+            field,
+            "expected the name of a queue: a lower-case ASCII letter, and then up to 19 such letters, digits and"
+            f" underscores ({QUEUE_NAME.pattern}), found {short_repr(name)}",
+        )
+    return name
+
+
+def default_naming(dialect: str, queue: str | None = None) -> Naming:
+    """Return the naming that `open` uses, and every call without `naming=`. `queue`: the name of a queue."""
+    naming = NATIVE if dialect == "sqlite" else SERVER
+    return naming if queue is None else naming.for_queue(queue)

@@ -28,20 +28,23 @@ from qstore.clock import Clock
 from qstore.errors import FormatError
 from qstore.formats import FORMATS
 from qstore.migrate.lock import unless_forbidden
-from qstore.naming import NATIVE, SERVER
+from qstore.naming import NATIVE, Naming, default_naming
 from qstore.repository import AsyncRepository
 
 A = TypeVar("A", bound=AsyncRepository)
 
 
-def open_store(store: str, url: URL, *, create: bool, durability: Durability, fair: bool) -> Engine:
+def open_store(
+    store: str, url: URL, *, create: bool, durability: Durability, fair: bool, name: str | None = None
+) -> Engine:
     """Open a store and return its engine. FormatError if this is not possible. The file is then unchanged.
 
     If the store does not exist, it is created. If it lacks a revision, or tables, indexes or triggers, they are
     added, also with `create=False`. Otherwise it is only inspected, and Alembic is not imported.
+    `name`: that of a queue.
     """
     if url.get_backend_name() == "postgresql":
-        return _open_on_server(store, url, create=create)
+        return _open_on_server(store, url, default_naming("postgresql", name), create=create)
     path = url.database or ""
     state = inspect_file(path, NATIVE, store, turso=on_turso(url))
     if state is None or state.missing:
@@ -60,27 +63,27 @@ def open_store(store: str, url: URL, *, create: bool, durability: Durability, fa
     return engine
 
 
-def _open_on_server(store: str, url: URL, *, create: bool) -> Engine:
+def _open_on_server(store: str, url: URL, naming: Naming, *, create: bool) -> Engine:
     engine = postgresql.create(url, read_only=False, for_store=True)
     try:
-        _create_on_server(store, engine, create=create)
+        _create_on_server(store, engine, naming, create=create)
     except BaseException:
         engine.dispose()
         raise
     return engine
 
 
-def _create_on_server(store: str, engine: Engine, *, create: bool) -> None:
+def _create_on_server(store: str, engine: Engine, naming: Naming, *, create: bool) -> None:
     with translating_errors(engine), connected(engine) as connection:
-        state = inspect_store(connection, SERVER, store)
+        state = inspect_store(connection, naming, store)
         if state.missing and not create:
-            error = missing_tables_error(connection, StoreContext(SERVER, store, None))
+            error = missing_tables_error(connection, StoreContext(naming, store, None))
             raise error or _missing_store_error("no store", store, display_name(engine))
     if not state.is_complete:
-        migrate.upgrade(engine, naming=SERVER, stores=(store,))
+        migrate.upgrade(engine, naming=naming, stores=(store,))
     elif state.lacking and state.revision is not None:  # without a revision, the application's own ones upgrade it
         with unless_forbidden():
-            migrate.upgrade(engine, naming=SERVER, stores=(store,))
+            migrate.upgrade(engine, naming=naming, stores=(store,))
 
 
 async def open_async(
@@ -92,10 +95,12 @@ async def open_async(
     fair: bool,
     clock: Clock | None,
     repository: Callable[[Any], A],
+    name: str | None = None,
 ) -> A:
     """Open a store and return an async repository. Closing the repository also closes the engine."""
+    naming = default_naming(url.get_backend_name(), name)
     if url.get_backend_name() == "postgresql":
-        return await _open_async_on_server(store, url, create=create, clock=clock, repository=repository)
+        return await _open_async_on_server(store, url, naming, create=create, clock=clock, repository=repository)
     opening = asyncio.get_running_loop().run_in_executor(
         None, lambda: open_store(store, url, create=create, durability=durability, fair=fair)
     )
@@ -105,7 +110,7 @@ async def open_async(
         opening.add_done_callback(_dispose)
         raise
     try:
-        database = async_file_database(engine, StoreContext(NATIVE, store, clock))
+        database = async_file_database(engine, StoreContext(naming, store, clock))
         opened = repository(database)
     except BaseException:
         engine.dispose()
@@ -120,12 +125,12 @@ async def open_async(
 
 
 async def _open_async_on_server(
-    store: str, url: URL, *, create: bool, clock: Clock | None, repository: Callable[[Any], A]
+    store: str, url: URL, naming: Naming, *, create: bool, clock: Clock | None, repository: Callable[[Any], A]
 ) -> A:
     engine = postgresql.create_async(url, read_only=False, for_store=True)
     try:
-        await greenlet_spawn(_create_on_server, store, engine.sync_engine, create=create)
-        database = async_database_for(engine, StoreContext(SERVER, store, clock))
+        await greenlet_spawn(_create_on_server, store, engine.sync_engine, naming, create=create)
+        database = async_database_for(engine, StoreContext(naming, store, clock))
         opened = repository(database)
     except BaseException:
         await finish_if_cancelled(dispose(engine))

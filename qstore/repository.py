@@ -50,6 +50,7 @@ class Repository(Generic[OperationsT]):
         if not isinstance(bind, Database):
             bind = database_for(bind, context_for(bind, naming, store, clock))
         self._database = bind
+        self._context = bind.context  # a closed repository has no database
         self._operations: OperationsT = (
             cast(OperationsT, _CurrentOperations(self._modules, bind))
             if bind.can_change_dialect

@@ -38,10 +38,8 @@ def without_sessionmaker(bind: Bind, write: ClauseElement = WRITE) -> Engine | C
 def write_for(naming: object) -> ClauseElement:
     """Return a statement by which a session with several engines finds the one of the mounted stores of a naming."""
     if isinstance(naming, Naming) and naming.metadata is not None:
-        for mounted_as, mounted in naming.metadata.info.get("qstore_mounts", {}).items():
-            if mounted_as.prefix == naming.prefix:
-                write: ClauseElement = mounted._contexts[mounted.stores[0]].write_to_store
-                return write
+        write: ClauseElement = naming.metadata.info.get("qstore_writes", {}).get(naming.prefix, WRITE)
+        return write
     return WRITE
 
 

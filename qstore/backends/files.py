@@ -44,7 +44,7 @@ def store_in_file(path: str, *, turso: bool = False) -> str | None:
 
     if (found := (probe_shared if turso else probe)(path, find)) is not None:
         return found
-    name = os.path.splitext(os.path.basename(path))[0]
+    name = os.path.splitext(os.path.basename(path))[0].rpartition(".")[2]  # also NAME.STORE.sqlite
     if refusals and name not in FORMATS:
         raise refusals[0]
     return name if name in FORMATS else None

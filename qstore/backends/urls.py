@@ -12,9 +12,10 @@ from qstore.backends.sqlite.engine import refuse_memory
 from qstore.backends.sqlite.probe import ASYNC_TURSO, TURSO
 from qstore.backends.targets import Target, expand, read_target
 from qstore.errors import BackendUnsupported, InvalidInput
+from qstore.naming import check_queue_name
 from qstore.validation import check_choice
 
-__all__ = ["FileBackend", "Target", "is_directory", "of_file", "of_store"]
+__all__ = ["FileBackend", "Target", "file_name", "is_directory", "of_file", "of_store"]
 
 FileBackend = Literal["sqlite", "turso"]
 """The library that opens files: SQLite (`sqlite3`) or turso (extra `turso`)."""
@@ -37,20 +38,36 @@ def is_directory(target: Target) -> bool:
     return isinstance(path, str) and os.path.isdir(path)
 
 
-def of_store(target: Target, store: str, backend: FileBackend = "sqlite", *, pooled: bool = False) -> URL:
+def file_name(store: str, name: str | None = None) -> str:
+    """Return the name of a store's file in a data directory. `name`: that of a queue."""
+    return f"{store}.sqlite" if name is None else f"{check_queue_name('name', name)}.{store}.sqlite"
+
+
+def of_store(
+    target: Target, store: str, backend: FileBackend = "sqlite", *, pooled: bool = False, name: str | None = None
+) -> URL:
     """Return the URL of a store's database. A path can name a file, or a directory with a file for each store.
 
     If nothing exists at the path, it names a directory if it ends with a slash or has no suffix. `pooled`: connect
-    through PgBouncer.
+    through PgBouncer. `name`: that of a queue.
     """
+    file = file_name(store, name)
     if pooled:
         return pooled_url(of_file(target, backend))
     path = read_target(target)
     if isinstance(path, str):
         is_new_directory = path.endswith(os.sep) or not os.path.splitext(path)[1]
         if os.path.isdir(path) or (is_new_directory and not os.path.lexists(os.path.abspath(path))):
-            path = os.path.join(path, f"{store}.sqlite")
-    return _url(path, backend)
+            path = os.path.join(path, file)
+    url = _url(path, backend)
+    if name is not None and url.get_backend_name() == "sqlite" and os.path.basename(url.database or "") != file:
+        # A native file contains one queue, so all names would mean the same one.
+        raise InvalidInput(
+            "name",
+            f"expected a data directory or a server for the queue {name!r}, found the file {url.database}. Pass a"
+            " directory, or omit the name. For a queue in the database of an application, use mount()",
+        )
+    return url
 
 
 def of_file(target: Target, backend: FileBackend = "sqlite") -> URL:

@@ -35,6 +35,7 @@ class AsyncLocalQueueRepository(AsyncQueueRepository):
         cls,
         target: Target,
         *,
+        name: str | None = None,
         create: bool = True,
         clock: Clock | None = None,
         durability: Durability = "full",
@@ -43,11 +44,12 @@ class AsyncLocalQueueRepository(AsyncQueueRepository):
         pooled: bool = False,
     ) -> Opening[Self]:
         """As `LocalQueueRepository.open`. Await the result, or use it in `async with`."""
-        url = of_store(target, "localqueue", backend, pooled=pooled)
+        url = of_store(target, "localqueue", backend, pooled=pooled, name=name)
         return Opening(
             open_async(
                 "localqueue",
                 url,
+                name=name,
                 create=create,
                 durability=durability,
                 fair=fair,

@@ -16,7 +16,7 @@ from qstore.errors import InvalidType
 from qstore.localqueue import postgresql, sqlite
 from qstore.localqueue.interface import LocalQueueOperations, Receipt, gone_error
 from qstore.localqueue.records import ReceivedMessage
-from qstore.naming import Naming
+from qstore.naming import Naming, default_naming
 from qstore.open_store import open_store
 from qstore.queues.ids import LOWEST_ID, check_id, check_ids
 from qstore.queues.peeking import check_peek
@@ -55,6 +55,7 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         cls,
         target: Target,
         *,
+        name: str | None = None,
         create: bool = True,
         clock: Clock | None = None,
         durability: Durability = "full",
@@ -67,23 +68,27 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         If the store does not exist, it is created; with `create=False` you get a FormatError. The same error refuses a
         file of another application, and leaves it unchanged. `durability` and `fair` as in `open_engine`.
         `backend="turso"` opens the file with turso. `pooled=True`: the URL is that of PgBouncer in transaction pooling.
+        `name`: open the queue of this name, which is the file `NAME.localqueue.sqlite` in a data directory.
         Close the repository when you no longer need it.
         """
-        url = of_store(target, "localqueue", backend, pooled=pooled)
-        opened = open_store("localqueue", url, create=create, durability=durability, fair=fair)
-        return close_with(opened, lambda: cls(opened, clock=clock))
+        url = of_store(target, "localqueue", backend, pooled=pooled, name=name)
+        naming = default_naming(url.get_backend_name(), name)
+        opened = open_store("localqueue", url, create=create, durability=durability, fair=fair, name=name)
+        return close_with(opened, lambda: cls(opened, naming=naming, clock=clock))
 
     def send(self, payload: Payload, *, delay: Seconds = 0) -> int:
         """Add a message. Returns its id, which is never used again.
 
         `payload`: text, a value that JSON supports, or a pydantic model. PayloadTooLarge if it takes more than 65,536
-        bytes. `delay`: seconds after which the message can be received.
+        bytes, or than the `max_payload` of `mount`. `delay`: seconds after which the message can be received.
         """
-        return self._database.write(self._operations.send, *_encode_payload(payload), _milliseconds("delay", delay))
+        encoded = _encode_payload(payload, self._context.max_payload or LARGEST_PAYLOAD)
+        return self._database.write(self._operations.send, *encoded, _milliseconds("delay", delay))
 
     def send_many(self, payloads: Iterable[Payload], *, delay: Seconds = 0) -> list[int]:
         """Add messages in order, in one transaction. Returns their ids."""
-        checked = [_encode_payload(payload) for payload in check_list("payloads", payloads, "payloads")]
+        limit = self._context.max_payload or LARGEST_PAYLOAD
+        checked = [_encode_payload(payload, limit) for payload in check_list("payloads", payloads, "payloads")]
         return self._database.write(self._operations.send_many, checked, _milliseconds("delay", delay))
 
     def receive(
@@ -215,13 +220,13 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         return self._database.write(self._operations.purge)
 
 
-def _encode_payload(payload: Payload) -> tuple[str, str]:
+def _encode_payload(payload: Payload, limit: int) -> tuple[str, str]:
     """Return the type and the text of a payload, as the store saves them."""
     if isinstance(payload, str):
-        return "text", check_size("payload", check_text("payload", payload, or_empty=True), LARGEST_PAYLOAD)
+        return "text", check_size("payload", check_text("payload", payload, or_empty=True), limit)
     if isinstance(payload, BaseModel):
-        return "json", dump_model("payload", payload, at_most=LARGEST_PAYLOAD)
-    return "json", dump_json("payload", payload, at_most=LARGEST_PAYLOAD)
+        return "json", dump_model("payload", payload, at_most=limit)
+    return "json", dump_json("payload", payload, at_most=limit)
 
 
 def _milliseconds(field: str, duration: Seconds) -> int:

@@ -55,6 +55,9 @@ P = ParamSpec("P")
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
+_Parts = dict[Naming, Sequence[str]]
+"""The stores that a call means, by their naming. Each named queue has its own."""
+
 
 def upgrade(
     bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None, to: str | None = None
@@ -63,14 +66,17 @@ def upgrade(
 
     Everything happens in one transaction. Any number of processes can call this at the same time. `naming`: how the
     tables are named. By default, as `open` names them: as the formats do in a SQLite file, and with the prefix
-    `qstore_` on a server. `stores`: those that you have mounted, or else all three. A native file contains one store,
-    which qstore finds by its tables, or by the file's name (`localkv.sqlite`). `to`: upgrade one store, and only to
-    this revision. FormatError if the database belongs to another application. Then nothing is changed.
+    `qstore_` on a server. `stores`: the stores and named queues that you have mounted, or else all three stores. A
+    native file contains one store, which qstore finds by its tables, or by the file's name (`localkv.sqlite`). `to`:
+    upgrade one kind of store, and only to this revision. FormatError if the database belongs to another application.
+    Then nothing is changed.
     """
     goal, may_rename = _check_revision(to), naming is None
-    naming, chosen = _naming_and_stores(bind, naming, _stores_for(goal, stores))
-    goals = [goal or newest(store) for store in chosen]
-    run_locked(bind, naming, chosen, lambda it: _upgrade(it, naming, goals, may_rename=may_rename))
+
+    def work(connection: Connection, naming: Naming, chosen: Sequence[str]) -> None:
+        _upgrade(connection, naming, [goal or newest(store) for store in chosen], may_rename=may_rename)
+
+    _change(bind, _parts(bind, naming, stores, goal), work)
 
 
 def _upgrade(connection: Connection, naming: Naming, goals: Sequence[Revision], *, may_rename: bool = False) -> None:
@@ -104,9 +110,8 @@ def downgrade(
     dropped: InvalidInput, and nothing is changed, if they contain rows and `drop_data` is False.
     """
     goal = _check_revision(to)
-    naming, chosen = _naming_and_stores(bind, naming, _stores_for(goal, stores))
 
-    def work(connection: Connection) -> None:
+    def work(connection: Connection, naming: Naming, chosen: Sequence[str]) -> None:
         if goal is not None and inspect_store(connection, naming, goal.store).revision is None:
             raise InvalidInput(
                 "to",
@@ -115,7 +120,7 @@ def downgrade(
             )
         _runner().downgrade(connection, naming, chosen, goal, drop_data=drop_data)
 
-    run_locked(bind, naming, chosen, work)
+    _change(bind, _parts(bind, naming, stores, goal), work)
 
 
 def current(bind: Bind, *, naming: Naming | None = None) -> tuple[str, ...]:
@@ -139,8 +144,13 @@ def check(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | N
 
     This reads all messages, to compare the side tables with them.
     """
-    naming, chosen = _naming_and_stores(bind, naming, stores)
-    return tuple(_read(bind, naming, lambda it: (wrong for store in chosen for wrong in _faults(it, naming, store))))
+    parts = _parts(bind, naming, stores)
+
+    def look(connection: Connection) -> Iterator[str]:
+        for each, chosen in parts.items():
+            yield from (_about(each, wrong) for store in chosen for wrong in _faults(connection, each, store))
+
+    return tuple(_read(bind, next(iter(parts)), look))
 
 
 def repair(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> tuple[str, ...]:
@@ -148,10 +158,11 @@ def repair(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | 
 
     Returns one sentence for each change. Everything happens in one transaction.
     """
-    naming, chosen = _naming_and_stores(bind, naming, stores)
-    return run_locked(
-        bind, naming, chosen, lambda it: tuple(done for store in chosen for done in repair_store(it, naming, store))
-    )
+
+    def work(connection: Connection, naming: Naming, chosen: Sequence[str]) -> list[str]:
+        return [_about(naming, done) for store in chosen for done in repair_store(connection, naming, store)]
+
+    return tuple(done for part in _change(bind, _parts(bind, naming, stores), work) for done in part)
 
 
 def stamp(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> None:
@@ -159,9 +170,8 @@ def stamp(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | N
 
     FormatError, and nothing is changed, if a table of the format is missing.
     """
-    naming, chosen = _naming_and_stores(bind, naming, stores)
 
-    def work(connection: Connection) -> None:
+    def work(connection: Connection, naming: Naming, chosen: Sequence[str]) -> None:
         for store in chosen:
             if missing := inspect_store(connection, naming, store).missing:
                 raise FormatError(
@@ -172,7 +182,7 @@ def stamp(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | N
                 )
         _upgrade(connection, naming, [newest(store) for store in chosen])
 
-    run_locked(bind, naming, chosen, work)
+    _change(bind, _parts(bind, naming, stores), work)
 
 
 def sql(dialect: str = "sqlite", *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> str:
@@ -182,14 +192,16 @@ def sql(dialect: str = "sqlite", *, naming: Naming | None = None, stores: Iterab
     native file, whose tables have no prefix.
     """
     check_choice("dialect", dialect, ("sqlite", "postgresql"))
-    chosen = _check_stores(stores, _check_naming(naming, dialect))
-    if naming is None:
-        naming = default_naming(dialect) if len(chosen) == 1 else SERVER
-    if naming.native and len(chosen) != 1:
+    stores = None if stores is None else _check_stores(stores)
+    if naming is None and (stores is None or len(stores) != 1):
+        naming = SERVER
+    naming = _check_naming(naming, dialect)
+    parts = _mounted(naming) if stores is None else {naming: stores}
+    if naming.native and len(parts[naming]) != 1:
         raise InvalidInput("stores", f"expected one of {', '.join(FORMATS)} (a native file contains one store)")
     if dialect == "sqlite" and naming.schema is not None:
         raise InvalidInput("naming", f"expected no schema on SQLite, found {naming.schema!r}")
-    script: str = _runner().sql(dialect, naming, [newest(store) for store in chosen])
+    script: str = _runner().sql(dialect, {each: [*map(newest, chosen)] for each, chosen in parts.items()})
     return script
 
 
@@ -255,20 +267,43 @@ def _check_revision(to: str | None) -> Revision | None:
     return None if to is None else revisions_by_id()[check_choice("to", to, revisions_by_id())]
 
 
-def _stores_for(goal: Revision | None, stores: Iterable[str] | None) -> Iterable[str] | None:
-    """The stores that a call with `to` and `stores` means."""
-    if goal is None:
-        return stores
-    if stores is not None and goal.store not in check_list("stores", stores, goal.store):
-        raise InvalidInput("stores", f"expected {goal.store}, to which the revision {goal.id} belongs")
-    return (goal.store,)
-
-
-def _naming_and_stores(bind: Bind, naming: Naming | None, stores: Iterable[str] | None) -> tuple[Naming, Sequence[str]]:
-    """The naming, and the stores that are meant."""
+def _parts(bind: Bind, naming: Naming | None, stores: Iterable[str] | None, goal: Revision | None = None) -> _Parts:
+    """The stores that a call with these arguments means. `goal`: the revision of its argument `to`."""
     naming = _naming(bind, naming)
-    if stores is not None or not naming.native:
-        return _translated(bind, naming), _check_stores(stores, naming)
+    if goal is not None:
+        if stores is not None and goal.store not in check_list("stores", stores, goal.store):
+            raise InvalidInput("stores", f"expected {goal.store}, to which the revision {goal.id} belongs")
+        of_kind = [each for each, chosen in _mounted(naming).items() if goal.store in chosen and stores is None]
+        parts: _Parts = dict.fromkeys(of_kind or [naming], (goal.store,))
+    elif stores is not None:
+        parts = {naming: _check_stores(stores)}
+    elif naming.native:
+        return {naming: (_native_store(bind),)}
+    else:
+        parts = _mounted(naming)
+    return {_translated(bind, each): chosen for each, chosen in parts.items()}
+
+
+def _mounted(naming: Naming) -> _Parts:
+    """The stores and named queues that are mounted under a naming, or else all stores."""
+    parts: _Parts = {naming: stores} if (stores := naming.mounted_stores()) else {}
+    parts.update((each, (store,)) for each, store in naming.mounted_queues())
+    return parts or {naming: tuple(FORMATS)}
+
+
+def _change(bind: Bind, parts: _Parts, work: Callable[[Connection, Naming, Sequence[str]], T]) -> list[T]:
+    """Call `work` for each naming, all in one transaction."""
+    first = next(iter(parts))
+    return run_locked(bind, first, parts[first], lambda it: [work(it, *part) for part in parts.items()])
+
+
+def _about(naming: Naming, sentence: str) -> str:
+    """Add the name of its queue to a sentence about a store."""
+    return sentence if naming.queue is None else f"queue {naming.queue}, {sentence}"
+
+
+def _native_store(bind: Bind) -> str:
+    """The store of a native file."""
     engine = engine_of(bind)
     path = opened_path(engine) or engine.url.database or ""
     store = store_in_file(path, turso=on_turso(engine.url))
@@ -278,7 +313,7 @@ def _naming_and_stores(bind: Bind, naming: Naming | None, stores: Iterable[str] 
             f"expected one of {', '.join(FORMATS)}: a native file contains one store, and neither the tables nor the"
             f" name of {display_name(engine)} tell which",
         )
-    return naming, (store,)
+    return store
 
 
 def _naming(bind: Bind, naming: Naming | None) -> Naming:
@@ -298,9 +333,7 @@ def _check_naming(naming: Naming | None, dialect: str) -> Naming:
     return naming
 
 
-def _check_stores(stores: Iterable[str] | None, naming: Naming) -> Sequence[str]:
-    if stores is None:
-        return naming.mounted_stores() or tuple(FORMATS)
+def _check_stores(stores: Iterable[str]) -> list[str]:
     return [
         check_choice("stores", store, FORMATS)
         for store in check_list("stores", stores, f"some of {', '.join(FORMATS)}")

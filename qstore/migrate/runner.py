@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from importlib.resources import files
 from types import ModuleType
@@ -47,14 +47,19 @@ def downgrade(
     drop_empty_version_table(connection, naming)
 
 
-def sql(dialect: str, naming: Naming, goals: Iterable[Revision]) -> str:
-    """The upgrade of an empty database as an SQL script."""
+def sql(dialect: str, goals: Mapping[Naming, Iterable[Revision]]) -> str:
+    """The upgrade of an empty database as an SQL script, with one transaction for all namings."""
     script = io.StringIO()
-    steps = [_step(each) for goal in goals for each in revisions_up_to(goal)]
-    options = {"as_sql": True, "output_buffer": script, "transactional_ddl": True, "fn": lambda *_: steps}
-    context = MigrationContext.configure(dialect_name=dialect, opts={**_version_table(naming), **options})
-    with context.begin_transaction():
-        context.run_migrations(migration=Migration(context, naming, is_empty=True))
+
+    def context_for(naming: Naming) -> MigrationContext:
+        steps = [_step(each) for goal in goals[naming] for each in revisions_up_to(goal)]
+        options = {"as_sql": True, "output_buffer": script, "transactional_ddl": True, "fn": lambda *_: steps}
+        return MigrationContext.configure(dialect_name=dialect, opts={**_version_table(naming), **options})
+
+    contexts = {naming: context_for(naming) for naming in goals}
+    with next(iter(contexts.values())).begin_transaction():
+        for naming, context in contexts.items():
+            context.run_migrations(migration=Migration(context, naming, is_empty=True))
     return script.getvalue()
 
 

@@ -17,6 +17,11 @@ T = TypeVar("T")
 class QueueRepository(Repository[OperationsT]):
     """The repository of a queue."""
 
+    @property
+    def name(self) -> str:
+        """The name of the queue. A queue without one is called like its store: `transport` or `localqueue`."""
+        return self._context.naming.queue or self._context.names.store
+
     def _take(
         self,
         wait: Seconds,
@@ -38,3 +43,8 @@ class AsyncQueueRepository(AsyncRepository):
     """The async twin of a queue's repository."""
 
     _sync: QueueRepository[Any]
+
+    @property
+    def name(self) -> str:
+        """The name of the queue. A queue without one is called like its store: `transport` or `localqueue`."""
+        return self._sync.name

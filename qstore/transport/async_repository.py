@@ -50,6 +50,7 @@ class AsyncTransportRepository(AsyncQueueRepository, Generic[EventT]):
         cls,
         target: Target,
         *,
+        name: str | None = None,
         event_type: type[EventT] | TypeAdapter[EventT] = Event,  # type: ignore[assignment]  # the default of EventT
         create: bool = True,
         clock: Clock | None = None,
@@ -59,11 +60,12 @@ class AsyncTransportRepository(AsyncQueueRepository, Generic[EventT]):
         pooled: bool = False,
     ) -> Opening[Self]:
         """As `TransportRepository.open`. Await the result, or use it in `async with`."""
-        url = of_store(target, "transport", backend, pooled=pooled)
+        url = of_store(target, "transport", backend, pooled=pooled, name=name)
         return Opening(
             open_async(
                 "transport",
                 url,
+                name=name,
                 create=create,
                 durability=durability,
                 fair=fair,

@@ -14,7 +14,7 @@ from qstore.backends.urls import FileBackend, Target, of_store
 from qstore.clock import Clock
 from qstore.deprecated import old_keywords
 from qstore.errors import InvalidInput, InvalidType, short_repr
-from qstore.naming import Naming
+from qstore.naming import Naming, default_naming
 from qstore.open_store import open_store
 from qstore.queues.ids import LOWEST_ID, check_id, check_ids
 from qstore.queues.peeking import check_peek
@@ -68,6 +68,7 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         cls,
         target: Target,
         *,
+        name: str | None = None,
         event_type: type[EventT] | TypeAdapter[EventT] = Event,  # type: ignore[assignment]  # the default of EventT
         create: bool = True,
         clock: Clock | None = None,
@@ -81,11 +82,13 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         If the store does not exist, it is created; with `create=False` you get a FormatError. The same error refuses a
         file of another application, and leaves it unchanged. `durability` and `fair` as in `open_engine`.
         `backend="turso"` opens the file with turso. `pooled=True`: the URL is that of PgBouncer in transaction pooling.
+        `name`: open the queue of this name, which is the file `NAME.transport.sqlite` in a data directory.
         Close the repository when you no longer need it.
         """
-        url = of_store(target, "transport", backend, pooled=pooled)
-        opened = open_store("transport", url, create=create, durability=durability, fair=fair)
-        return close_with(opened, lambda: cls(opened, event_type=event_type, clock=clock))
+        url = of_store(target, "transport", backend, pooled=pooled, name=name)
+        naming = default_naming(url.get_backend_name(), name)
+        opened = open_store("transport", url, create=create, durability=durability, fair=fair, name=name)
+        return close_with(opened, lambda: cls(opened, event_type=event_type, naming=naming, clock=clock))
 
     def publish(self, group_id: str, event: EventT, priority: int = 0) -> int:
         """Add a message to the end of a group. Returns its `seq`, which is never used again.

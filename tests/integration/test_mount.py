@@ -209,7 +209,7 @@ def test_an_invalid_schema_is_refused(schema: str) -> None:
     assert caught.value.field == "schema"
 
 
-@pytest.mark.parametrize("stores", [(), ["kv"], "kv", ["transport", "transports"], [b"localkv"], [None], [[]], None, 5])
+@pytest.mark.parametrize("stores", [(), ["kv"], "kv", ["transport", "transports"], [b"localkv"], [None], [[]], 5])
 def test_unknown_stores_are_refused(stores: Any) -> None:
     metadata = MetaData()
     with pytest.raises(InvalidInput) as caught:

@@ -36,6 +36,7 @@ class StoreContext:
         "checked_dialect",
         "clock",
         "locked_due",
+        "max_payload",
         "names",
         "naming",
         "now",
@@ -53,6 +54,9 @@ class StoreContext:
         self.naming = naming
         self.names = naming.of(store)
         """The names in the schema of the engine or connection. A `schema_translate_map` can change it."""
+        limits = {} if naming.metadata is None else naming.metadata.info.get("qstore_max_payloads", {})
+        self.max_payload: int | None = limits.get(naming.prefix)
+        """The limit for the payloads of a localqueue, if `mount` has set one."""
         self.clock = clock
         self.now: Callable[[], float] = time.time if clock is None else self._time_of_clock
         """Returns the time in epoch seconds."""
