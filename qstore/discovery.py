@@ -3,39 +3,55 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from sqlalchemy import URL, Connection, Engine, inspect
 
 from qstore import deprecated, migrate
 from qstore.backends.binds import Bind, engine_of, reading
 from qstore.backends.database.errors import display_name, translating_errors, without_passwords
-from qstore.backends.database.inspection import StoreState, inspect_store, mounted_prefixes
+from qstore.backends.database.inspection import StoreState, inspect_store
 from qstore.backends.engines import open_application, open_engine
+from qstore.backends.targets import read_target
 from qstore.backends.urls import Target, is_directory, of_file, of_store
-from qstore.errors import FormatError, InvalidInput, QstoreError
+from qstore.errors import FormatError, InvalidInput, InvalidType, QstoreError, short_repr
 from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
 from qstore.mounting import mount
 from qstore.naming import NATIVE, Naming
-from qstore.stores import STORES, Store
+from qstore.queue_names import mounts_of, naming_of_queue, store_of_file, unique_names
+from qstore.stores import QUEUES, STORES, Store
 
 
 @dataclass(frozen=True, slots=True)
 class StoreLocation:
-    """The location of a store: a bind, the table names, and the name of the store."""
+    """The location of a store: a bind, the table names, and the kind of the store."""
 
     bind: Bind
     naming: Naming
     store: str
+    queue: str | None = None
+    """The name with which a named queue is mounted or opened. None for all other stores."""
+    name: str = ""
+    """The name in output, and for `--queue`. It is unique in its place, and `queue or store` wherever possible."""
 
     found = deprecated.place_found
     tables = deprecated.place_tables({name: store.mapped for name, store in STORES.items()}, mount)
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "name", self.name or self.queue or self.store)
+
     def __str__(self) -> str:
-        return f"{self.store} in {display_name(self.engine)}"
+        return f"{self.name} in {display_name(self.engine)}"
+
+    @property
+    def mount(self) -> Naming:
+        """The naming of the mount to which the store belongs. Only for a named queue, it differs from `naming`."""
+        if self.queue is None or self.naming.prefix is None:
+            return self.naming
+        return replace(self.naming, prefix=self.naming.prefix.removesuffix(f"{self.queue}_"))
 
     @property
     def engine(self) -> Engine:
@@ -72,9 +88,34 @@ class StoreLocation:
 
 def urls_at(target: Target) -> list[URL]:
     """Return the URLs of the databases of a target. Files that do not exist are left out."""
-    urls = [of_store(target, store) for store in FORMATS] if is_directory(target) else [of_file(target)]
+    urls = [of_file(target)]
+    if is_directory(target):
+        urls = [*(of_store(target, store) for store in FORMATS), *_named_files(str(read_target(target)))]
     # A directory can have been created since the check above, by a copy to the same target.
     return [url for url in urls if url.get_backend_name() != "sqlite" or _is_file(url.database or "")]
+
+
+def _named_files(directory: str) -> list[URL]:
+    named = [name for name in sorted(os.listdir(directory)) if (found := store_of_file(name)) and found[1]]
+    return [of_file(os.path.join(os.path.abspath(directory), name)) for name in named]
+
+
+def with_unique_names(places: Iterable[StoreLocation]) -> list[StoreLocation]:
+    """Return the stores of one place with names that differ from each other."""
+    places = list(places)
+    names = unique_names([(place.mount, place.queue, place.store) for place in places])
+    return [replace(place, name=name) for place, name in zip(places, names, strict=True)]
+
+
+def choose_queue(places: Iterable[StoreLocation], name: str, field: str = "queue") -> StoreLocation:
+    """Return the queue with a name. InvalidInput, with the known names, if there is none."""
+    queues = {place.name: place for place in places if place.kind.is_queue}
+    if not isinstance(name, str):
+        raise InvalidType.of(field, name, "str")
+    if name not in queues:
+        known = f"one of {', '.join(queues)}" if queues else "no name, because there is no queue"
+        raise InvalidInput(field, f"expected {known}, found {short_repr(name)}")
+    return queues[name]
 
 
 def _is_file(path: str) -> bool:
@@ -105,8 +146,8 @@ def create_stores(
     """
     with ExitStack() as engines:
         found = _opened(target, engines, read_only=True, naming=naming)
-    missing = [store for store in stores if store not in {place.store for place in found}]
-    mounted = naming or next((place.naming for place in found if not place.naming.native), None)
+    mounted = naming or _only_mount([place.mount for place in found if not place.naming.native], display_target(target))
+    missing = [store for store in stores if store not in {place.store for place in found if place.queue is None}]
     if mounted is None:
         for store in missing:
             STORES[store].repository.open(of_store(target, store)).close()
@@ -116,7 +157,8 @@ def create_stores(
         engine = open_application(target)
         closing.callback(engine.dispose)
         migrate.upgrade(engine, naming=mounted, stores=missing)
-    return [place for place in _opened(target, closing, read_only=False, naming=naming) if place.store in stores]
+    opened = _opened(target, closing, read_only=False, naming=naming)
+    return [place for place in opened if place.store in stores and place.queue is None]
 
 
 def _opened(
@@ -132,8 +174,8 @@ def _opened(
         if places and not read_only:
             engine = open_engine(url) if places[0].naming.native else open_application(url)
             closing.callback(engine.dispose)
-        opened += [StoreLocation(engine, place.naming, place.store) for place in places]
-    return opened
+        opened += [replace(place, bind=engine) for place in places]
+    return with_unique_names(opened)
 
 
 def display_target(target: Target) -> str:
@@ -148,7 +190,8 @@ def display_target(target: Target) -> str:
 def find_stores(bind: Bind, naming: Naming | None = None) -> list[StoreLocation]:
     """Find the stores in a database. FormatError if there are none.
 
-    Without a naming, this finds mounted stores with any prefix, or the native store of a file.
+    Without a naming, this finds the mounted stores of all prefixes, or the native store of a file. With a naming, it
+    finds the stores and the named queues of this mount.
     """
     places, refusals = _search_database(bind, naming)
     if not places:
@@ -161,56 +204,72 @@ def _search_database(bind: Bind, naming: Naming | None) -> tuple[list[StoreLocat
     target = display_name(engine_of(bind, naming))
     refusals: list[FormatError] = []
     with translating_errors(target), reading(bind, naming) as connection:
-        for each in [naming] if naming is not None else [*_mounted(connection, target), NATIVE]:
-            places = list(_stores_with_naming(bind, connection, each, refusals))
-            if places:
-                return places, []
-    return [], refusals
+        places = [] if naming is not None and naming.native else list(_mounted_stores(bind, connection, naming))
+        if not places and (naming is None or naming.native):
+            places = list(_native_store(bind, connection, naming or NATIVE, refusals))
+    return (with_unique_names(places), []) if places else ([], refusals)
 
 
-def _stores_with_naming(
+def _mounted_stores(bind: Bind, connection: Connection, given: Naming | None) -> Iterator[StoreLocation]:
+    tables = inspect(connection).get_table_names(schema=given.schema if given else None)
+    for mounted, queues in mounts_of(tables, given).items():
+        for queue in (None, *queues):
+            naming = naming_of_queue(mounted, queue)
+            for store in QUEUES if queue else FORMATS:
+                if _exists(connection, naming, store):
+                    yield StoreLocation(bind, naming, store, queue)
+
+
+def _native_store(
     bind: Bind, connection: Connection, naming: Naming, refusals: list[FormatError]
 ) -> Iterator[StoreLocation]:
+    named_after, queue = store_of_file(display_name(connection.engine)) or (None, None)
     for store in FORMATS:
         try:
-            state = inspect_store(connection, naming, store)
+            if _exists(connection, naming, store):
+                yield StoreLocation(bind, naming, store, queue if store == named_after else None)
         except FormatError as error:
-            if not naming.native:
-                raise
-            refusals.append(error)  # expected for two of the three stores, because a native file contains only one
-        else:
-            if state.exists and state.tables != {"meta"}:
-                yield StoreLocation(bind, naming, store)
+            refusals.append(error)  # expected for all stores but one, because a native file contains only one
+
+
+def _exists(connection: Connection, naming: Naming, store: str) -> bool:
+    state = inspect_store(connection, naming, store)
+    return state.exists and state.tables != {"meta"}
+
+
+def mounts_in(target: Target, naming: Naming | None = None) -> dict[Naming, list[str]]:
+    """Return the mounts in an application's database, or the given one, each with the names of its queues.
+
+    This reads only the names of the tables. A data directory and a native file have no mounts.
+    """
+    for url in () if is_directory(target) else urls_at(target):
+        engine = open_engine(url, read_only=True)
+        try:
+            with translating_errors(engine), engine.connect() as connection:
+                return mounts_of(inspect(connection).get_table_names(schema=naming.schema if naming else None), naming)
+        finally:
+            engine.dispose()
+    return mounts_of((), naming)
 
 
 def mounted_in(target: Target) -> Naming | None:
     """Return the names under which an application's database contains stores. None if they have their own database."""
-    if is_directory(target):
-        return None
-    for url in urls_at(target):
-        engine = open_engine(url, read_only=True)
-        try:
-            with translating_errors(engine), engine.connect() as connection:
-                return next(iter(_mounted(connection, display_name(engine))), None)
-        finally:
-            engine.dispose()
-    return None
+    return _only_mount(mounts_in(target), display_target(target))
 
 
-def _mounted(connection: Connection, target: str) -> list[Naming]:
-    """Find the prefix of mounted stores from the table names in a database. InvalidInput if there are several."""
-    mounted = [Naming(prefix) for prefix in mounted_prefixes(inspect(connection).get_table_names())]
+def _only_mount(mounts: Iterable[Naming], target: str) -> Naming | None:
+    mounted = list(dict.fromkeys(mounts))
     if len(mounted) > 1:
         raise InvalidInput(
             "naming",
             f"expected one prefix, found stores with the prefixes {', '.join(repr(each.prefix) for each in mounted)} in"
             f" {target}: pass naming=Naming(prefix), or --prefix on the command line, if the command has this option",
         )
-    return mounted
+    return mounted[0] if mounted else None
 
 
 def _no_store_error(naming: Naming | None, refusals: list[FormatError], target: str) -> FormatError:
-    stem = os.path.splitext(os.path.basename(target))[0]
+    stem = os.path.splitext(os.path.basename(target))[0].rpartition(".")[2]
     for store, refusal in zip(FORMATS, refusals, strict=False):
         if store == stem and len(refusals) == len(FORMATS):
             return refusal
