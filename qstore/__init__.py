@@ -25,7 +25,7 @@ from qstore.queues.records import QueuedMessage
 from qstore.repository import Opening
 from qstore.transport import AsyncTransportRepository, Event, Lease, TransportRepository
 from qstore.validation import Seconds
-from qstore.worker import AsyncWorker, Reject, Retry, Worker, WorkerEvent
+from qstore.worker import AsyncWorker, MessageOptions, Reject, Retry, Worker, WorkerEvent
 from qstore.write_session import async_write_session, write_session
 
 __version__ = "0.2.0"
@@ -47,6 +47,7 @@ __all__ = [
     "Lease",
     "LocalKvRepository",
     "LocalQueueRepository",
+    "MessageOptions",
     "MountedQueue",
     "MountedStores",
     "Naming",

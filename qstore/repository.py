@@ -243,16 +243,17 @@ def engine_behind(repository: Repository[Any] | AsyncRepository) -> Engine:
     return _sync_of(repository)._database.engine
 
 
-def with_own_pool(repository: AnyRepository) -> AnyRepository:
+def with_own_pool(repository: AnyRepository, *, shared_with: AnyRepository | None = None) -> AnyRepository:
     """Return the same store with calls that need no free connection of the application's pool.
 
-    It connects at its first call. Closing it closes only its own connections.
+    It connects at its first call. Closing it closes only its own connections. `shared_with`: an earlier result for
+    the same engine, whose pool it uses too.
     """
     sync = copy(_sync_of(repository))
     engine, context = sync._database.engine, sync._database.context
     sync._stays_open = opened_path(engine) is not None or on_turso(engine.url)
     if not sync._stays_open:
-        engine = with_new_pool(engine)
+        engine = with_new_pool(engine) if shared_with is None else engine_behind(shared_with)
     sync._operations = sync._modules[engine.name]
     if not isinstance(repository, AsyncRepository):
         sync._database = engine_database(engine, context)

@@ -173,13 +173,14 @@ class Link:
     @contextmanager
     def running(self, worker: Worker | AsyncWorker) -> Iterator[None]:
         """Prepare the worker for being one of several. In the block, the parent can stop it."""
-        worker.settings.worker_id += f"-{self._number}"
-        worker.settings.ends_after_timeout = True
+        for settings in worker.all_settings:
+            settings.worker_id += f"-{self._number}"
+            settings.ends_after_timeout = True
         ignore_further_signals()
         with stop_on_signals(worker.stop):
             with self._lock:
                 self._worker = worker
-            self._send(str(worker.settings.grace).encode())
+            self._send(str(_grace(worker)).encode())
             yield
 
     def cannot_start(self) -> None:
@@ -199,8 +200,12 @@ class Link:
                 os._exit(0)
         os.kill(os.getpid(), received[0] if received else signal.SIGTERM)
         self._worker.stop()  # the application may have replaced the signal handler
-        time.sleep(self._worker.settings.grace + STOP_TIME)
+        time.sleep(_grace(self._worker) + STOP_TIME)
         os._exit(1)
+
+
+def _grace(worker: Worker | AsyncWorker) -> float:
+    return max(settings.grace for settings in worker.all_settings)
 
 
 def _program() -> list[str]:

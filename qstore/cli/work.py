@@ -42,7 +42,11 @@ def work(
         ),
     ],
     concurrency: Annotated[
-        int | None, typer.Option(help="How many messages to handle at a time, instead of the worker's own setting.")
+        int | None,
+        typer.Option(help="How many messages of each queue to handle at a time, instead of the worker's own setting."),
+    ] = None,
+    queues: Annotated[
+        str | None, typer.Option(help="Run only these queues of the worker, such as mails,reports.", metavar="NAMES")
     ] = None,
     processes: Annotated[
         int | None,
@@ -59,22 +63,25 @@ def work(
     if concurrency is not None:
         check_int("--concurrency", concurrency, at_least=1, at_most=1000)
     if processes is None:
-        raise typer.Exit(_run(target, concurrency, None if child is None else Link(child)))
+        raise typer.Exit(_run(target, concurrency, queues, None if child is None else Link(child)))
     check_int("--processes", processes, at_least=1, at_most=1000)
     if os.name != "posix":
         raise QstoreError("--processes needs Linux, macOS or another Unix. Start the command several times instead")
     _set_up_logging()
-    arguments = ["work", target, *([] if concurrency is None else [f"--concurrency={concurrency}"])]
+    options = {"concurrency": concurrency, "queues": queues}
+    arguments = ["work", target, *(f"--{name}={value}" for name, value in options.items() if value is not None)]
     raise typer.Exit(Parent(arguments, processes).run())
 
 
-def _run(target: str, concurrency: int | None, link: Link | None) -> int:
+def _run(target: str, concurrency: int | None, queues: str | None, link: Link | None) -> int:
     """Run the worker in this process. Returns the exit code."""
     with closing(asyncio.Runner()) as runner:  # it creates an event loop only when one is needed
         worker = _find(target, runner)
         _set_up_logging()
-        if concurrency is not None:
-            worker.settings.concurrency = concurrency
+        if queues is not None:
+            worker = worker.only([name.strip() for name in queues.split(",")])
+        for settings in worker.all_settings:
+            settings.concurrency = concurrency or settings.concurrency
         code = 0
         try:
             with nullcontext() if link is None else link.running(worker):

@@ -3,6 +3,7 @@
 from qstore.worker.async_worker import AsyncWorker
 from qstore.worker.outcomes import Reject, Retry
 from qstore.worker.reports import WorkerEvent
+from qstore.worker.rules import MessageOptions
 from qstore.worker.worker import Worker
 
-__all__ = ["AsyncWorker", "Reject", "Retry", "Worker", "WorkerEvent"]
+__all__ = ["AsyncWorker", "MessageOptions", "Reject", "Retry", "Worker", "WorkerEvent"]

@@ -88,15 +88,29 @@ def check_handler(handler: Any, *, with_session: bool, awaited: bool) -> None:
 
 
 def check_callbacks(options: Mapping[str, Any], *, awaited: bool) -> None:
-    """Check `on_event` and `around`."""
+    """Check `on_event`, `around` and `options_for`."""
     for name, expected in (
         ("on_event", "a function that takes a WorkerEvent"),
         ("around", "a function that takes the message and returns a context manager"),
+        ("options_for", "a function that takes the message and returns a dict"),
     ):
         if (function := options.get(name)) is not None and not callable(function):
             raise InvalidType.of(name, function, expected)
         if function is not None and _is_async(function) and not (awaited and name == "on_event"):
             raise InvalidType(name, f"expected {expected}, found the async function {_name(function)}")
+
+
+def check_periodic(functions: Any) -> tuple[Any, ...]:
+    """Check the list of periodic functions."""
+    expected = "a list of functions that take an engine and return the seconds until their next call"
+    if not isinstance(functions, (list, tuple)):
+        raise InvalidType.of("periodic", functions, expected)
+    for function in functions:
+        if not callable(function):
+            raise InvalidType.of("periodic", function, expected)
+        if _is_async(function):
+            raise InvalidType("periodic", f"expected {expected}, found the async function {_name(function)}")
+    return tuple(functions)
 
 
 def check_min_priority(queue: Any, min_priority: int) -> int:

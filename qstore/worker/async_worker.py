@@ -4,24 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, Unpack, overload
 
 from sqlalchemy.util import greenlet_spawn
+from typing_extensions import override
 
 from qstore.backends.aio.extra import asynchronous_extra
 from qstore.backends.database.cancellation import wait_for
 from qstore.errors import QstoreError
 from qstore.validation import Seconds
+from qstore.worker.base import BaseWorker
 from qstore.worker.duties import INTERVAL
+from qstore.worker.lane import Lane
 from qstore.worker.reports import log
 from qstore.worker.run import Mode, Run
-from qstore.worker.runtime import Tasks
+from qstore.worker.runtime import Greenlets
 from qstore.worker.settings import Settings, WorkerOptions
-from qstore.worker.signals import stop_on_signals
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
@@ -53,16 +55,19 @@ class AsyncLocalQueue(Protocol[M_co]):
         """Receive messages."""
 
 
-class AsyncWorker:
+class AsyncWorker(BaseWorker):
     """The async twin of `Worker`: it awaits an async function for each message.
 
     The arguments are the same, but `session` is an async_sessionmaker or async_scoped_session, and `concurrency` the
     number of tasks. `on_event` and the context manager of `around` can be async. A handler is cancelled if it runs
-    longer than `timeout`, or if another worker has taken its message.
+    longer than `timeout`, or if another worker has taken its message. The functions of `periodic` are sync here too.
+    They get a sync engine, whose calls do not block the event loop.
 
     `async with AsyncWorker(…):` handles messages in the background, for example in the lifespan of a web application.
     If the tables are missing there, the worker logs this, and goes on when they exist.
     """
+
+    _background: asyncio.Task[int] | None
 
     @overload
     def __init__(
@@ -92,19 +97,11 @@ class AsyncWorker:
     ) -> None:
         """Check the arguments. The worker starts with `run`, `drain` or `async with`."""
         with asynchronous_extra():
-            self.settings = Settings.checked(queue, handler, session, options, awaited=True)
-        self._run: Run | None = None
-        self._is_stopped = False
-        self._background: asyncio.Task[int] | None = None
-
-    @property
-    def is_healthy(self) -> bool:
-        """As `Worker.is_healthy`."""
-        return (run := self._run) is not None and run.is_healthy
+            super().__init__(Settings.checked(queue, handler, session, options, awaited=True))
 
     async def run(self) -> None:
         """As `Worker.run`. If this task is cancelled, the handlers are cancelled and their messages returned."""
-        with stop_on_signals(self.stop) if self.settings.handle_signals else nullcontext():
+        with self._stopping_on_signals():
             log(logging.INFO, "started %s", self)
             await self._start("run")
             log(logging.INFO, "stopped %s", self)
@@ -112,9 +109,10 @@ class AsyncWorker:
     async def drain(self) -> int:
         """As `Worker.drain`."""
         self._is_stopped = False
-        with stop_on_signals(self.stop, repeat=True) if self.settings.handle_signals else nullcontext():
+        with self._stopping_on_signals(repeat=True):
             return await self._start("drain")
 
+    @override
     def stop(self) -> None:
         """As `Worker.stop`."""
         self._is_stopped = True
@@ -138,11 +136,9 @@ class AsyncWorker:
                 self.stop()
             await background
 
-    def __repr__(self) -> str:
-        return f"<{self}>"
-
-    def __str__(self) -> str:
-        return f"worker {self.settings}"
+    @override
+    def _prepare(self) -> None:
+        self._background = None
 
     async def _run_in_background(self) -> int:
         try:
@@ -154,8 +150,8 @@ class AsyncWorker:
     async def _start(self, mode: Mode) -> int:
         if self._run is not None:
             raise QstoreError("this worker is already running")
-        self._loop, self._change, self._runtime = asyncio.get_running_loop(), asyncio.Event(), Tasks()
-        run = self._run = Run(self.settings, self._runtime, mode)
+        self._loop, self._change, self._runtime = asyncio.get_running_loop(), asyncio.Event(), Greenlets()
+        run = self._run = Run(self.all_settings, self._runtime, mode)
         if self._is_stopped:
             run.stop()
         supervising = asyncio.ensure_future(self._supervise(run))
@@ -171,46 +167,54 @@ class AsyncWorker:
         return run.result()
 
     def _wake(self) -> None:
-        self._runtime.end_claim()
+        self._runtime.end_claims()
         self._change.set()
 
     async def _supervise(self, run: Run) -> None:
-        duties = asyncio.create_task(greenlet_spawn(run.duties.run))
-        tasks = {asyncio.create_task(greenlet_spawn(run.handle_messages)) for _ in range(self.settings.concurrency)}
+        services: set[asyncio.Task[None]] = set()
+        handlers: dict[Lane, set[asyncio.Task[None]]] = {lane: set() for lane in run.lanes}
+        for service in run.services.values():
+            self._start_task(service.run, services)
+        for lane in run.lanes:
+            for _ in range(lane.settings.concurrency):
+                self._start_task(partial(run.handle_messages, lane), handlers[lane])
         try:
-            await self._wait_for_handlers(run, tasks)
+            await self._wait_for_handlers(run, handlers)
         except Exception:  # no handler may go on without a renewal of its lease
             run.stop(grace=0)
             self._wake()
-            await self._wait_for_handlers(run, tasks)
+            await self._wait_for_handlers(run, handlers)
             raise
         finally:
-            run.duties.end()
-            run.stop()
-            while not duties.done() and not run.is_overdue:
-                await self._wait(run, {duties})
-            for task in (duties, *tasks):
+            run.end()
+            while services and not run.is_overdue:
+                await self._wait(run)
+            for task in services.union(*handlers.values()):
                 task.cancel()
 
-    async def _wait_for_handlers(self, run: Run, tasks: set[asyncio.Task[None]]) -> None:
-        """Wait until all tasks have ended, except those whose handlers do not end."""
-        while tasks and not run.is_overdue:
-            if len(abandoned := run.store.abandoned) >= len(tasks):
-                if run.store.is_stopped:
-                    await asyncio.wait(tasks, timeout=CANCELLATION_TIME)
-                    return
-                if time.monotonic() >= max(delivery.ends_at for delivery in abandoned) + LONGEST_CLEANUP:
-                    raise QstoreError(
-                        f"all handlers ({len(tasks)}) run longer than the timeout of {self.settings.timeout:g} s, and"
-                        " ignore their cancellation. Do not suppress asyncio.CancelledError, for example with `except:`"
-                    )
-            await self._wait(run, tasks)
+    def _start_task(self, function: Callable[[], None], running: set[asyncio.Task[None]]) -> None:
+        task = asyncio.create_task(greenlet_spawn(function))
+        running.add(task)
+        task.add_done_callback(running.discard)
+        task.add_done_callback(lambda _: self._change.set())
 
-    async def _wait(self, run: Run, tasks: set[asyncio.Task[None]]) -> None:
-        """Wait a moment, and remove the tasks that have ended."""
-        changed = asyncio.ensure_future(self._change.wait())
-        done, _ = await asyncio.wait({changed, *tasks}, timeout=INTERVAL, return_when=asyncio.FIRST_COMPLETED)
-        changed.cancel()
+    async def _wait_for_handlers(self, run: Run, handlers: dict[Lane, set[asyncio.Task[None]]]) -> None:
+        """Wait until all tasks have ended, except those whose handlers do not end."""
+        while any(handlers.values()) and not run.is_overdue:
+            for lane, tasks in handlers.items():
+                if lane.is_stuck(len(tasks)) and not run.is_stopped and (text := lane.overrun(LONGEST_CLEANUP)):
+                    advice = "Do not suppress asyncio.CancelledError, for example with `except:`"
+                    run.fail(QstoreError(f"{text}, and ignore their cancellation. {advice}"))
+                    self._wake()
+            if run.is_stopped and all(lane.is_stuck(len(tasks)) for lane, tasks in handlers.items()):
+                await asyncio.wait([task for tasks in handlers.values() for task in tasks], timeout=CANCELLATION_TIME)
+                return
+            await self._wait(run)
+
+    async def _wait(self, run: Run) -> None:
+        """Wait a moment, or until a task has ended."""
+        timer = self._loop.call_later(INTERVAL, self._change.set)
+        await self._change.wait()
+        timer.cancel()
         self._change.clear()
-        tasks -= done
         run.supervise()

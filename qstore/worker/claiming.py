@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import threading
 import time
 from collections import deque
 from typing import Any
@@ -13,6 +14,7 @@ from qstore.errors import BackendUnsupported, StoreBusy
 from qstore.worker.delivery import Delivery
 from qstore.worker.handling import Handling
 from qstore.worker.reports import log
+from qstore.worker.rules import Rules
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
 from qstore.worker.store import TRANSIENT, Store
@@ -36,14 +38,37 @@ SUSPICIOUS_ATTEMPT = 3
 """The attempt at which a message is handled alone if its lease has expired, or the last attempt if that is earlier."""
 
 
-class Claiming:
-    """Gives each thread its next messages."""
+class Claims:
+    """What the queues of a run know of each other."""
 
-    def __init__(
-        self, settings: Settings, runtime: Runtime, store: Store, handling: Handling, *, is_draining: bool
-    ) -> None:
+    def __init__(self, *, is_draining: bool) -> None:
+        self.is_draining = is_draining
+        self.members: list[Claiming] = []
+        self.latest = object()
+        """Stands for the last claim that has found messages."""
+        self.suspect = threading.Lock()
+        """Held while a message is handled that may crash the process. Nobody waits for it."""
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether no queue holds a message, or has found one at its last claim."""
+        return all(each.is_quiet for each in self.members)
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether each queue was empty after the last handler had ended. A handler can send to any of them."""
+        latest = self.latest
+        return all(each.empty_after is latest for each in self.members)
+
+
+class Claiming:
+    """Gives each thread of one queue its next messages."""
+
+    def __init__(self, settings: Settings, runtime: Runtime, store: Store, handling: Handling, claims: Claims) -> None:
         self._settings, self._runtime, self._store, self._handling = settings, runtime, store, handling
-        self._is_draining = is_draining
+        self._claims, self._is_draining = claims, claims.is_draining
+        claims.members.append(self)
+        self._rules = Rules(settings.max_attempts, settings.retry_delay, settings.timeout)
         self._lock = runtime.new_lock()
         self._ready: deque[Delivery] = deque()
         """Claimed messages for the idle threads."""
@@ -51,33 +76,53 @@ class Claiming:
         """Whether to claim only one message, because the last one was handled alone."""
         self._expects_last_attempts = settings.max_attempts == 1
         """Whether to claim only for free threads. After a crash, each message at its last attempt is a dead letter."""
-        self._is_drained = False
+        self._was_empty = False
+        self.empty_after: object = None
+        """The `latest` claim, if this queue was empty after all of its messages were handled."""
         self.has_claimed = False
         """Whether the store has worked. Then a server that accepts only reads is one that was replaced just now."""
+
+    @property
+    def is_quiet(self) -> bool:
+        """While draining: whether the last claim has found nothing, and no message is held."""
+        return self._was_empty and not self._store.held
 
     def next(self) -> list[Delivery]:
         """Return the next messages for a thread: one, or several if the handlers are quick. None if the run ends."""
         with self._lock:
             while not self._ready:
-                if self._store.is_stopped or self._is_drained:
+                if self._store.is_stopped or self._claims.is_drained:
                     return []
-                count_held = len(self._store.held)
-                messages = self._claim()
-                if messages:
+                if self._is_draining:
+                    self._drain()
+                elif messages := self._claim():
                     self._receive(messages)
-                elif messages is not None and self._is_draining:
-                    self._is_drained = count_held == 0
-                    self._wait_for_handler(count_held)
             taken = [self._ready.popleft() for _ in range(min(self._batch_size(), len(self._ready)))]
         for delivery in taken[1:]:
             delivery.ends_at = time.monotonic() + LONGEST_WAIT
         return taken
 
-    def _wait_for_handler(self, count_held: int) -> None:
-        """Wait until one of the other handlers has ended, because it can make messages available."""
-        store, ends = self._store, time.monotonic() + CLAIM_WAIT
-        while len(store.held) == count_held > 0 and not store.is_stopped and time.monotonic() < ends:
+    def _drain(self) -> None:
+        """Claim messages. If there are none, wait until a handler can have made some available."""
+        claims, store = self._claims, self._store
+        latest, count_held = claims.latest, len(store.held)
+        if self.empty_after is latest:  # the other queues have yet to look
             self._runtime.pause(POLL_INTERVAL)
+            return
+        is_last_look = not any(each._store.held for each in claims.members)
+        if (messages := self._claim()) is None:
+            return
+        self._was_empty = not messages
+        if messages:
+            self._receive(messages)
+        elif is_last_look:
+            self.empty_after = latest
+        else:
+            ends = time.monotonic() + CLAIM_WAIT
+            while len(store.held) == count_held and not (claims.is_quiet or store.is_stopped):
+                if time.monotonic() >= ends:
+                    break
+                self._runtime.pause(POLL_INTERVAL)
 
     def _batch_size(self) -> int:
         """Return how many messages a thread takes at a time, so that quick handlers need few transactions."""
@@ -106,36 +151,57 @@ class Claiming:
         return messages
 
     def _receive(self, messages: list[Any]) -> None:
-        suspect = next(filter(self._may_crash, messages), None)
+        store, new_lock, visibility = self._store, self._runtime.new_lock, self._settings.visibility
+        name = store.queue.name if len(self._claims.members) > 1 else None
+        claimed = [Delivery(each, self._rules_for(each), new_lock(), visibility, name) for each in messages]
+        suspect = next(filter(_may_crash, claimed), None)
         self._is_careful = suspect is not None
-        self._expects_last_attempts = any(map(self._settings.is_last_attempt, messages))
-        kept = [suspect] if self._is_careful else messages[: self._idle()] if self._expects_last_attempts else messages
-        for message in messages if len(kept) < len(messages) else ():
-            if not any(message is each for each in kept):
-                self._store.give_back(self._store.queue, message)  # this does not count as an attempt
-        deliveries = [Delivery(message, self._runtime.new_lock(), self._settings.visibility) for message in kept]
-        self._store.held.update(deliveries)
-        if self._is_careful:
-            self._handle_alone(*deliveries)
+        self._expects_last_attempts = any(each.is_last_attempt for each in claimed)
+        kept = [suspect] if suspect else claimed[: self._idle()] if self._expects_last_attempts else claimed
+        for delivery in claimed if len(kept) < len(claimed) else ():
+            if delivery not in kept:
+                store.give_back(store.queue, delivery.message)  # this does not count as an attempt
+        store.held.update(kept)
+        self._claims.latest = object()  # last: who sees it must also see the held messages
+        if suspect:
+            self._handle_alone(suspect)
         else:
-            self._ready.extend(deliveries)
+            self._ready.extend(kept)
+
+    def _rules_for(self, message: Any) -> Rules:
+        if (options_for := self._settings.options_for) is None:
+            return self._rules
+        try:
+            return self._rules.replaced(options_for(message))
+        except (Exception, SystemExit) as error:  # noqa: BLE001  it is logged
+            log(logging.ERROR, "options_for failed. Using the settings of the worker: %r", error, error=error)
+            return self._rules
 
     def _handle_alone(self, delivery: Delivery) -> None:
-        """Handle a message while no other handler runs. No other thread claims at the same time."""
-        store = self._store
+        """Handle a message while no other handler of this queue runs, and no other queue has such a message.
+
+        No other thread of the queue claims at the same time.
+        """
+        store, suspect = self._store, self._claims.suspect
         while len(store.held) > 1 and not store.is_stopped:
             self._runtime.pause(POLL_INTERVAL)
-        if not store.is_stopped:
-            self._handling.handle([delivery])
+        if not store.is_stopped and suspect.acquire(blocking=False):
+            try:
+                self._handling.handle([delivery])
+            finally:
+                suspect.release()
             return
         if delivery.decide():
-            store.give_back(store.queue, delivery.message)
+            store.give_back(store.queue, delivery.message, 0 if store.is_stopped or self._is_draining else CLAIM_WAIT)
         store.held.discard(delivery)
+        while self._is_draining and suspect.locked() and not store.is_stopped:
+            self._runtime.pause(POLL_INTERVAL)
 
-    def _may_crash(self, message: Any) -> bool:
-        """Whether to handle a message alone, so that a crash does not turn the others into dead letters.
 
-        A killed worker loses all of its messages, so a single expired lease is no reason.
-        """
-        limit = self._settings.max_attempts or math.inf
-        return bool(message.previous_lease_expired) and min(SUSPICIOUS_ATTEMPT, limit) <= message.attempt <= limit
+def _may_crash(delivery: Delivery) -> bool:
+    """Whether to handle a message alone, so that a crash does not turn the others into dead letters.
+
+    A killed worker loses all of its messages, so a single expired lease is no reason.
+    """
+    message, limit = delivery.message, delivery.rules.max_attempts or math.inf
+    return bool(message.previous_lease_expired) and min(SUSPICIOUS_ATTEMPT, limit) <= message.attempt <= limit

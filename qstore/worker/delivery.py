@@ -9,6 +9,8 @@ from contextlib import AbstractContextManager
 from enum import Enum, auto
 from typing import Any
 
+from qstore.worker.rules import Rules
+
 
 class State(Enum):
     """Where a delivery is. The lease is renewed only in the first two states."""
@@ -27,7 +29,13 @@ class State(Enum):
 class Delivery:
     """The thread of the handler and the thread that renews the leases share it. Only its methods change the state."""
 
-    def __init__(self, message: Any, lock: AbstractContextManager[object], visibility: float) -> None:
+    def __init__(
+        self, message: Any, rules: Rules, lock: AbstractContextManager[object], visibility: float, queue: str | None
+    ) -> None:
+        self.rules = rules
+        self.is_last_attempt = rules.is_last(message.attempt)
+        self._queue = queue
+        """The name of the queue, if the worker has several."""
         self.message = message
         """With the newest lease."""
         self.lock = lock
@@ -68,13 +76,13 @@ class Delivery:
         self.message = message or self.message
         self.renew_at = time.monotonic() + self.visibility / 3
 
-    def start(self, timeout: float) -> bool:
+    def start(self) -> bool:
         """Note that the handler starts. Like the next methods, it returns False if the state does not allow this."""
         with self.lock:
             if self.state is not State.WAITING:
                 return False
             self.started = time.monotonic()
-            self.ends_at, self.state = self.started + timeout, State.RUNNING
+            self.ends_at, self.state = self.started + self.rules.timeout, State.RUNNING
             return True
 
     def decide(self) -> bool:
@@ -102,4 +110,5 @@ class Delivery:
 
     def __str__(self) -> str:
         group = getattr(self.message, "group_id", None)
-        return f"message {self.id}" if group is None else f"message {self.id} of group {group!r}"
+        text = f"message {self.id}" if group is None else f"message {self.id} of group {group!r}"
+        return text if self._queue is None else f"{text} in {self._queue}"

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from qstore.worker.handling import Handling
+from qstore.worker.lane import Lane
 from qstore.worker.runtime import Runtime
-from qstore.worker.store import TRANSIENT, Store
+from qstore.worker.store import TRANSIENT
 
 INTERVAL = 0.1
 """Seconds between two rounds."""
@@ -20,45 +20,57 @@ CHECK_INTERVAL = 10.0
 
 
 class Duties:
-    """Runs each duty once in a round. A duty that is needed less often looks at the time itself."""
+    """Runs each duty once in a round, for all queues. A duty that is needed less often looks at the time itself."""
 
-    def __init__(
-        self, runtime: Runtime, store: Store, handling: Handling, on_error: Callable[[Exception], None]
-    ) -> None:
-        self._runtime, self._store, self._handling, self._on_error = runtime, store, handling, on_error
-        self._checked_at = time.monotonic()
+    def __init__(self, runtime: Runtime, lanes: Sequence[Lane]) -> None:
+        self._runtime, self._lanes = runtime, lanes
+        self._checked_at = dict.fromkeys(lanes, time.monotonic())
         self._ended = runtime.new_event()
+        self._pause = INTERVAL
 
     def run(self) -> None:
         """Do the duties until `end` is called."""
-        leases, pause = self._handling.leases, INTERVAL
         try:
-            while not self._ended.wait(pause):
-                pause = INTERVAL
-                for duty in (leases.end_late_handlers, leases.renew, self._send_acks, self._check_store):
-                    try:
-                        duty()
-                    except Exception as error:  # noqa: BLE001  the other duties must go on
-                        self._on_error(error)
-                        pause = PAUSE_AFTER_ERROR
+            while not self._ended.wait(self._pause):
+                self._pause = INTERVAL
+                self._round()
         finally:
-            self._runtime.finish(self._store.spare.close())
+            for lane in self._lanes:
+                self._runtime.finish(lane.store.spare.close())
 
     def end(self) -> None:
         """Begin no other round."""
         self._ended.set()
 
-    def _send_acks(self) -> None:
-        """Ack messages whose thread has gone on to a slow handler."""
-        self._handling.send_acks(self._store.spare)
+    def _round(self) -> None:
+        if busy := [lane for lane in self._lanes if lane.handling.leases.has_work]:
+            # First take the messages from all late handlers: one of them can hold SQLite's write lock, which is
+            # necessary to return any message.
+            self._do(lambda lane: lane.handling.leases.take_from_late_handlers(), busy)
+            self._do(lambda lane: lane.handling.leases.retry_late_messages(), busy)
+            self._do(lambda lane: lane.handling.leases.renew(), busy)
+            self._do(self._send_acks, busy)
+            self._do(self._check_store, busy)
 
-    def _check_store(self) -> None:
+    def _do(self, duty: Callable[[Lane], None], lanes: Sequence[Lane]) -> None:
+        for lane in lanes:
+            try:
+                duty(lane)
+            except Exception as error:  # noqa: BLE001  the other duties must go on
+                lane.on_error(error)
+                self._pause = PAUSE_AFTER_ERROR
+
+    def _send_acks(self, lane: Lane) -> None:
+        """Ack messages whose thread has gone on to a slow handler."""
+        lane.handling.send_acks(lane.store.spare)
+
+    def _check_store(self, lane: Lane) -> None:
         """Keep `is_healthy` true while all handlers are busy, and no lease is due."""
-        store, now = self._store, time.monotonic()
-        if now - max(store.reached_at, self._checked_at) < CHECK_INTERVAL or not store.held:
+        store, now = lane.store, time.monotonic()
+        if now - max(store.reached_at, self._checked_at[lane]) < CHECK_INTERVAL or not store.held:
             return
-        self._checked_at = now
-        if self._handling.turns.is_taken:  # a session has the write lock, for which a call would wait
+        self._checked_at[lane] = now
+        if lane.handling.turns.is_taken:  # a session has the write lock, for which a call would wait
             store.reached_at = now
             return
         with suppress(*TRANSIENT):

@@ -52,13 +52,14 @@ class Handling:
         settings: Settings,
         runtime: Runtime,
         store: Store,
+        turns: WriteTurns,
         report: Reporter,
         on_error: Callable[[Exception], None],
     ) -> None:
         self._on_error = on_error
         self._settings, self._runtime, self._store, self._report = settings, runtime, store, report
-        self.turns = WriteTurns(runtime)
-        self._retries = Retries(settings, store, report)
+        self.turns = turns
+        self._retries = Retries(store, report)
         self.leases = Leases(settings, store, self.turns, self._retries, report)
         self._acks: deque[Delivery] = deque()
         self._acking = runtime.new_lock()
@@ -90,16 +91,16 @@ class Handling:
                     self._ack(queue, batch)
 
     def _handle(self, delivery: Delivery) -> None:
-        settings, message = self._settings, delivery.message
-        if message.previous_lease_expired and message.attempt > (settings.max_attempts or message.attempt):
+        rules, message = delivery.rules, delivery.message
+        if message.previous_lease_expired and message.attempt > (rules.max_attempts or message.attempt):
             if delivery.decide():
                 self._retries.fail(self._store.queue, delivery, Reject(UNFINISHED))
-        elif delivery.start(settings.timeout):
+        elif delivery.start():
             self._report("started", delivery)
-            for pause in (*(() if settings.max_attempts == 1 else PAUSES), None):
+            for pause in (*(() if rules.max_attempts == 1 else PAUSES), None):
                 if self._attempt(delivery, may_repeat=pause is not None):
                     break
-                if delivery.duration > settings.visibility / 3:  # the renewal can have caused the conflict
+                if delivery.duration > self._settings.visibility / 3:  # the renewal can have caused the conflict
                     self._hold_for_repeat(delivery)
                 self._runtime.pause(pause or 0)
                 if delivery.is_abandoned:
@@ -145,7 +146,7 @@ class Handling:
         elif delivery.decide():
             delivery.succeed()
             # `on_event` is called in the thread of the handler. After a last attempt, a crash makes a dead letter.
-            if self._settings.on_event is not None or self._settings.is_last_attempt(delivery.message):
+            if self._settings.on_event is not None or delivery.is_last_attempt:
                 self._ack(self._store.queue, [delivery])
             else:
                 self._acks.append(delivery)

@@ -24,16 +24,26 @@ class Leases:
 
     def __init__(self, settings: Settings, store: Store, turns: WriteTurns, retries: Retries, report: Reporter) -> None:
         self._settings, self._store, self._turns, self._retries, self._report = settings, store, turns, retries, report
+        self._taken: list[tuple[Delivery, bool]] = []
+        """Messages of late handlers, and whether the reason was their timeout."""
 
-    def end_late_handlers(self) -> None:
-        """Try messages again whose handlers run beyond `timeout`, or beyond the grace period."""
+    @property
+    def has_work(self) -> bool:
+        """Whether the other methods can have anything to do."""
+        return bool(self._store.held) or self in self._turns.wanted_by
+
+    def take_from_late_handlers(self) -> None:
+        """Take the messages from handlers that run beyond `timeout`, or beyond the grace period."""
         store, now = self._store, time.monotonic()
         late = [each for each in tuple(store.held) if now >= min(each.ends_at, store.stops_at)]
-        # First take all messages from their handlers: one of them can hold SQLite's write lock, which is necessary to
-        # return any message.
-        for delivery in [each for each in late if self._take_from_handler(each)]:
-            if now < store.stops_at:
-                error = TimeoutError(f"the handler ran longer than its timeout of {self._settings.timeout:g} s")
+        self._taken += [(each, now < store.stops_at) for each in late if self._take_from_handler(each)]
+
+    def retry_late_messages(self) -> None:
+        """Return the messages that were taken to the queue."""
+        store, taken, self._taken = self._store, self._taken, []
+        for delivery, is_timeout in taken:
+            if is_timeout:
+                error = TimeoutError(f"the handler ran longer than its timeout of {delivery.rules.timeout:g} s")
                 self._retries.fail(store.spare, delivery, error)
             elif store.settle(store.spare.nack, delivery, 0):
                 text = "%s was returned to the queue: its handler did not end within the grace period"
@@ -45,14 +55,14 @@ class Leases:
         held = sorted(store.held.copy(), key=lambda each: each.renew_at)
         returned = {each for each in held if each.state is State.WAITING and now >= min(each.ends_at, store.stops_at)}
         due = [each for each in held if each in returned or each.is_due]
-        if due and not self._turns.wait_until_free():
+        if due and not self._turns.wait_until_free(self):
             return  # no other worker can claim while a session holds the write lock
         try:
             for delivery in due:
                 if not (self._return(delivery) if delivery in returned else self._renew(delivery)):
                     break  # each call would wait for the store. First look whether the worker should stop
         finally:
-            self._turns.is_wanted = False
+            self._turns.wanted_by.discard(self)
 
     def hold_until_timeout(self, delivery: Delivery) -> None:
         """Renew a lease once for as long as its handler may run.

@@ -67,6 +67,15 @@ def is_conflict(error: BaseException) -> bool:
     return isinstance(cause, ERRORS) and (is_conflict_error(cause) or is_busy(getattr(cause, "orig", None) or cause))
 
 
+def is_retried(error: BaseException, retry_on: type[BaseException] | tuple[type[BaseException], ...]) -> bool:
+    """Whether an error allows another attempt. In a group, each error must allow it."""
+    if isinstance(error, retry_on):
+        return True
+    if isinstance(error, BaseExceptionGroup):
+        return all(is_retried(each, retry_on) for each in error.exceptions)
+    return isinstance(error, (Retry, TimeoutError, StoreBusy)) or is_conflict(error)
+
+
 def describe(error: BaseException) -> str:
     """Return the reason that a dead letter stores: that of a Reject, or the type, message and cause of each error."""
     if isinstance(error, Reject) and hasattr(error, "reason"):

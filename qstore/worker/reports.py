@@ -38,6 +38,8 @@ class WorkerEvent:
     duration: float = 0.0
     error: BaseException | None = None
     retry_delay: float | None = None
+    queue: str = ""
+    """The name of the queue."""
 
 
 TEXTS = {
@@ -82,8 +84,10 @@ def _escaped_traceback(error: BaseException) -> str | None:
 class Reporter:
     """Logs failures, dead letters and lost messages in one line each, and calls `on_event`."""
 
-    def __init__(self, worker_id: str, on_event: Callable[[WorkerEvent], object] | None, runtime: Runtime) -> None:
-        self._worker_id, self._on_event, self._runtime = worker_id, on_event, runtime
+    def __init__(
+        self, worker_id: str, queue: str, on_event: Callable[[WorkerEvent], object] | None, runtime: Runtime
+    ) -> None:
+        self._worker_id, self._queue, self._on_event, self._runtime = worker_id, queue, on_event, runtime
         self._finished = count()
 
     def count_finished(self) -> int:
@@ -110,6 +114,7 @@ class Reporter:
                 *(delivery, message.attempt, *([] if retry_delay is None else [retry_delay]), reason),
                 error=error,
                 worker_id=self._worker_id,
+                queue=self._queue,
                 message_id=delivery.id,
                 group_id=getattr(message, "group_id", None),
                 attempt=message.attempt,
@@ -118,7 +123,7 @@ class Reporter:
             )
         if self._on_event is not None:
             try:
-                event = WorkerEvent(name, message, self._worker_id, duration, error, retry_delay)
+                event = WorkerEvent(name, message, self._worker_id, duration, error, retry_delay, self._queue)
                 self._runtime.finish(self._on_event(event))
             except (Exception, SystemExit) as failure:  # noqa: BLE001  it is logged
                 log(logging.ERROR, "on_event raised an exception for %r", name, error=failure)

@@ -7,38 +7,39 @@ from typing import Any
 
 from qstore.validation import seconds
 from qstore.worker.delivery import Delivery
-from qstore.worker.outcomes import Reject, decision, describe, exponential
+from qstore.worker.outcomes import Reject, decision, describe, exponential, is_retried
 from qstore.worker.reports import Name, Reporter, log
-from qstore.worker.settings import Settings
 from qstore.worker.store import Store
 
 
 class Retries:
     """Tells the store about failures."""
 
-    def __init__(self, settings: Settings, store: Store, report: Reporter) -> None:
-        self._settings, self._store, self._report = settings, store, report
+    def __init__(self, store: Store, report: Reporter) -> None:
+        self._store, self._report = store, report
 
     def fail(self, queue: Any, delivery: Delivery, error: BaseException) -> None:
         """Try a message again later, or make it a dead letter."""
         wish, reason = decision(error), describe(error)
         is_postponed = not (wish is None or isinstance(wish, Reject) or wish.count)
+        is_final = delivery.is_last_attempt or not is_retried(error, delivery.rules.retry_on)
         name: Name
-        if isinstance(wish, Reject) or (self._settings.is_last_attempt(delivery.message) and not is_postponed):
+        if isinstance(wish, Reject) or (is_final and not is_postponed):
             name, delay = "dead-lettered", None
             is_settled = self._store.settle(queue.dead_letter, delivery, reason)
         else:
             name = "postponed" if is_postponed else "failed"
-            delay = self._delay(delivery.message.attempt) if wish is None or wish.delay is None else wish.delay
+            delay = self._delay(delivery) if wish is None or wish.delay is None else wish.delay
             is_settled = self._store.settle(queue.give_back if is_postponed else queue.nack, delivery, delay)
         if is_settled:
             self._report(name, delivery, error=error, reason=reason, retry_delay=delay)
         else:
             self._report("lost", delivery, error=error, reason=reason)
 
-    def _delay(self, attempt: int) -> float:
+    def _delay(self, delivery: Delivery) -> float:
+        attempt = delivery.message.attempt
         try:
-            return seconds("retry_delay", self._settings.retry_delay(attempt))
+            return seconds("retry_delay", delivery.rules.retry_delay(attempt))
         except (Exception, SystemExit) as error:  # noqa: BLE001  it is logged
             log(logging.ERROR, "retry_delay failed for attempt %d. Using the default delay", attempt, error=error)
             return exponential(attempt)

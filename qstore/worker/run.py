@@ -1,22 +1,25 @@
 """One run of a worker.
 
-Several threads or tasks run `handle_messages`, and another one runs the duties. The thread or task that has started the
-run calls `supervise`. It never waits for the store, so the run ends in time whatever the server does.
+Each queue has a lane, for which several threads or tasks run `handle_messages`. Another one runs the duties of all
+lanes, and one their periodic functions. The thread or task that has started the run calls `supervise`. It never waits
+for the store, so the run ends in time whatever the server does.
 """
 
 from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Sequence
+from itertools import cycle
 from typing import Literal
 
-from qstore.worker.claiming import Claiming
+from qstore.worker.claiming import Claims
 from qstore.worker.duties import Duties
-from qstore.worker.handling import Handling
-from qstore.worker.reports import Reporter, log
+from qstore.worker.lane import Lane
+from qstore.worker.periodic import Periodic
+from qstore.worker.reports import log
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
-from qstore.worker.store import Store
 
 Mode = Literal["run", "drain", "background"]
 """`drain` raises each error. `run` raises those before the first claim. In the background, the worker only logs."""
@@ -31,49 +34,71 @@ SHORTEST_STALL = 0.5
 
 
 class Run:
-    """Claims and handles messages until it is stopped or, if it drains the queue, until there are none."""
+    """Claims and handles messages until it is stopped or, if it drains the queues, until there are none."""
 
-    def __init__(self, settings: Settings, runtime: Runtime, mode: Mode) -> None:
-        self._settings, self._runtime, self._mode = settings, runtime, mode
-        self.store = Store(settings, runtime)
-        self._report = Reporter(settings.worker_id, settings.on_event, runtime)
-        self._handling = Handling(settings, runtime, self.store, self._report, self._on_error)
-        self._claiming = Claiming(settings, runtime, self.store, self._handling, is_draining=mode == "drain")
-        self.duties = Duties(runtime, self.store, self._handling, self._on_error)
+    def __init__(self, all_settings: Sequence[Settings], runtime: Runtime, mode: Mode) -> None:
+        self._runtime, self._mode = runtime, mode
+        self.lanes: list[Lane] = []
+        claims = Claims(is_draining=mode == "drain")
+        for settings in all_settings:
+            self.lanes.append(Lane(settings, runtime, claims, self.lanes, self._on_error))
+        self.services: dict[str, Duties | Periodic] = {"duties": Duties(runtime, self.lanes)}
+        """What runs beside the handlers, each in a thread or task of its own."""
+        if mode != "drain" and any(settings.periodic for settings in all_settings):
+            self.services["periodic"] = Periodic(runtime, self.lanes)
         self._error: BaseException | None = None
         self._supervised_at = time.monotonic()
+        self._longest_stall = max(min(each.visibility for each in all_settings) * 2 / 3, SHORTEST_STALL)
+        self._in_turn = cycle(self.lanes)
 
     @property
     def is_healthy(self) -> bool:
-        """Whether the run has reached its store recently."""
-        return time.monotonic() - self.store.reached_at <= HEALTHY_FOR
+        """Whether the run has reached each of its queues recently."""
+        return all(time.monotonic() - lane.store.reached_at <= HEALTHY_FOR for lane in self.lanes)
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the run claims no more messages."""
+        return self.lanes[0].store.is_stopped
 
     @property
     def is_overdue(self) -> bool:
         """Whether the run must end without waiting any longer for its threads."""
-        return time.monotonic() >= self.store.stops_at + LONGEST_ENDING
+        return all(time.monotonic() >= lane.store.stops_at + LONGEST_ENDING for lane in self.lanes)
 
     def stop(self, grace: float | None = None) -> None:
         """Claim no more messages, and let the handlers finish within the grace period."""
-        ends = time.monotonic() + (self._settings.grace if grace is None else grace)
-        self.store.stops_at = min(ends, self.store.stops_at)
+        for lane in self.lanes:
+            ends = time.monotonic() + (lane.settings.grace if grace is None else grace)
+            lane.store.stops_at = min(ends, lane.store.stops_at)
+
+    def fail(self, error: BaseException) -> None:
+        """Stop, and let `result` raise the first error."""
+        self._error = self._error or error
+        self.stop()
+
+    def end(self) -> None:
+        """End the services, after the handlers."""
+        for service in self.services.values():
+            service.end()
+        self.stop()
 
     def result(self) -> int:
         """Return how many messages were acked or became dead letters, or raise the error that has ended the run."""
         if self._error is not None:
             raise self._error
-        return self._report.count_finished()
+        return sum(lane.report.count_finished() for lane in self.lanes)
 
-    def handle_messages(self) -> None:
-        """Handle messages until the run is stopped."""
+    def handle_messages(self, lane: Lane) -> None:
+        """Handle messages of one queue until the run is stopped."""
         while True:
             try:
-                if not (deliveries := self._claiming.next()):
+                if not (deliveries := lane.claiming.next()):
                     return
-                self._handling.handle(deliveries)
+                lane.handling.handle(deliveries)
             except Exception as error:  # noqa: BLE001  it is logged, or raised by the thread that started the run
-                self._on_error(error)
-                if not self.store.is_stopped:
+                self._on_error(lane, error)
+                if not lane.store.is_stopped:
                     self._runtime.pause(1)
             except BaseException as error:  # noqa: BLE001  the same
                 self._error = error
@@ -82,19 +107,24 @@ class Run:
 
     def supervise(self) -> None:
         """Notice what keeps the duties from running. To be called about ten times a second."""
-        now, settings = time.monotonic(), self._settings
+        now = time.monotonic()
         stalled, self._supervised_at = now - self._supervised_at, now
-        if stalled > max(settings.visibility * 2 / 3, SHORTEST_STALL):
+        if stalled > self._longest_stall:
             text = "%s for %.1f s, so leases were not renewed in time. Other workers can have taken the messages"
             log(logging.WARNING, text, self._runtime.stalled, stalled)
-        self.store.end_silent_calls()
-        # A task that was cancelled gets a second to end by itself.
-        if settings.ends_after_timeout and any(now >= each.ends_at + 1 for each in tuple(self.store.abandoned)):
-            self.stop(grace=settings.timeout)
+        # Before a stop, one queue at a time is often enough. So idle queues cost nothing here.
+        for lane in self.lanes if self.is_stopped else (next(self._in_turn),):
+            lane.store.end_silent_calls()
+            # A task that was cancelled gets a second to end by itself.
+            if lane.settings.ends_after_timeout and any(now >= it.ends_at + 1 for it in tuple(lane.store.abandoned)):
+                self.stop(grace=max(map(_longest_timeout, self.lanes)))
 
-    def _on_error(self, error: Exception) -> None:
-        if self._mode == "drain" or (self._mode == "run" and not self._claiming.has_claimed):
-            self._error = self._error or error
-            self.stop()
+    def _on_error(self, lane: Lane, error: Exception) -> None:
+        if self._mode == "drain" or (self._mode == "run" and not lane.claiming.has_claimed):
+            self.fail(error)
         else:
             log(logging.ERROR, "the worker goes on after an error: %r", error, error=error)
+
+
+def _longest_timeout(lane: Lane) -> float:
+    return max([lane.settings.timeout, *(each.rules.timeout for each in tuple(lane.store.held))])

@@ -17,6 +17,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, Protocol
 
+from sqlalchemy import Engine
 from sqlalchemy.util import await_only, greenlet_spawn
 from typing_extensions import override
 
@@ -98,6 +99,10 @@ class Runtime(ABC):
         """Call a method of the repository that waits for messages."""
         return self.call(method, *args, **kwargs)
 
+    def call_with_engine(self, function: Callable[[Engine], Any], engine: Engine) -> Any:
+        """Call a sync function of the application that uses an engine."""
+        return function(engine)
+
     @abstractmethod
     def isolate(self, handle: Callable[[Delivery], None], delivery: Delivery) -> None:
         """Handle a message with context variables of its own."""
@@ -143,21 +148,21 @@ class Threads(Runtime):
         time.sleep(duration)
 
 
-class Tasks(Runtime):
+class Greenlets(Runtime):
     """Each handler runs in an asyncio task."""
 
     stalled = "the event loop was blocked, for example by a call that belongs in asyncio.to_thread,"
 
     def __init__(self) -> None:
         super().__init__()
-        self._claim: asyncio.Future[Any] | None = None
+        self._claims: set[asyncio.Future[Any]] = set()
         self._has_ended = False
 
-    def end_claim(self) -> None:
-        """Let a claim that waits for messages return without one."""
+    def end_claims(self) -> None:
+        """Let the claims that wait for messages return without one."""
         self._has_ended = True
-        if self._claim is not None:
-            self._claim.cancel()
+        for claim in self._claims:
+            claim.cancel()
 
     @override
     def _result_of(self, handler: Callable[..., Any], args: tuple[Any, ...]) -> Any:
@@ -167,13 +172,22 @@ class Tasks(Runtime):
 
     @override
     def claim(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._claim = asyncio.ensure_future(method(*args, **kwargs))
+        claim = asyncio.ensure_future(method(*args, **kwargs))
+        self._claims.add(claim)
         try:
-            return await_only(self._claim)
+            return await_only(claim)
         except asyncio.CancelledError:
             if self._has_ended:
                 return []
             raise
+        finally:
+            self._claims.discard(claim)
+
+    @override
+    def call_with_engine(self, function: Callable[[Engine], Any], engine: Engine) -> Any:
+        if engine.dialect.is_async:
+            return function(engine)
+        return await_only(asyncio.to_thread(function, engine))  # a file that qstore opened has a sync driver
 
     @override
     def new_lock(self) -> Lock:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, TypedDict
+
+from sqlalchemy import Engine
 
 from qstore.errors import InvalidType
 from qstore.transport.interface import PARKED
@@ -14,15 +16,19 @@ from qstore.worker.arguments import (
     check_callbacks,
     check_handler,
     check_min_priority,
+    check_periodic,
     check_queue,
     check_session,
     new_worker_id,
 )
 from qstore.worker.outcomes import exponential
 from qstore.worker.reports import WorkerEvent
+from qstore.worker.rules import MessageOptions, check_max_attempts, check_retry_delay, check_timeout
 
 LONGEST_ID = 1024
 """Bytes of UTF-8 in a worker id."""
+
+PeriodicFunction = Callable[[Engine], Seconds]
 
 
 class WorkerOptions(TypedDict, total=False):
@@ -39,6 +45,8 @@ class WorkerOptions(TypedDict, total=False):
     around: Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]] | None
     min_priority: int
     handle_signals: bool
+    options_for: Callable[[Any], MessageOptions] | None
+    periodic: Sequence[PeriodicFunction]
 
 
 @dataclass(repr=False)
@@ -60,6 +68,8 @@ class Settings:
     around: Callable[[Any], Any] | None = None
     min_priority: int = 0
     handle_signals: bool = True
+    options_for: Callable[[Any], MessageOptions] | None = None
+    periodic: Sequence[PeriodicFunction] = ()
     ends_after_timeout: bool = False
     """Whether the worker stops after a handler has run beyond its timeout, because a new process will replace it."""
 
@@ -80,23 +90,17 @@ class Settings:
         return cls(queue, handler, session, **given)
 
     def __post_init__(self) -> None:
-        if not callable(self.retry_delay):
-            expected = "a function that takes the attempt and returns seconds"
-            raise InvalidType.of("retry_delay", self.retry_delay, expected)
+        check_retry_delay(self.retry_delay)
         if not isinstance(self.handle_signals, bool):
             raise InvalidType.of("handle_signals", self.handle_signals, "bool")
         self.min_priority = check_min_priority(self.queue, self.min_priority)
         self.concurrency = check_int("concurrency", self.concurrency, at_least=1, at_most=1000)
         self.visibility = seconds("visibility", self.visibility, above_zero=True)
-        self.timeout = seconds("timeout", self.timeout, above_zero=True)
-        if self.max_attempts is not None:
-            self.max_attempts = check_int("max_attempts", self.max_attempts, at_least=1)
+        self.timeout = check_timeout(self.timeout)
+        self.max_attempts = check_max_attempts(self.max_attempts)
+        self.periodic = check_periodic(self.periodic)
         self.grace = seconds("grace", self.grace)
         self.worker_id = check_text("worker_id", self.worker_id, at_most=LONGEST_ID, reserved=PARKED)
-
-    def is_last_attempt(self, message: Any) -> bool:
-        """Whether a message becomes a dead letter if this attempt fails."""
-        return self.max_attempts is not None and message.attempt >= self.max_attempts
 
     def __str__(self) -> str:
         name = getattr(self.handler, "__qualname__", None) or repr(self.handler)

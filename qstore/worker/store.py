@@ -13,7 +13,7 @@ from typing import Any
 from qstore.backends.database.errors import ERRORS, in_one_line
 from qstore.errors import BackendUnsupported, StaleLease, StaleReceipt, StoreBusy, StoreFull
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
-from qstore.repository import end_silent_calls, with_own_pool
+from qstore.repository import end_silent_calls
 from qstore.worker.delivery import Delivery
 from qstore.worker.reports import log
 from qstore.worker.runtime import Runtime
@@ -30,12 +30,12 @@ LONGEST_SILENCE, LONGEST_SILENCE_AFTER_GRACE = 30.0, 2.0
 
 
 class Store:
-    """The queue of one run, and the messages that the run holds. Several threads or tasks share it."""
+    """One queue of a run, and the messages that the run holds. Several threads or tasks share it."""
 
-    def __init__(self, settings: Settings, runtime: Runtime) -> None:
+    def __init__(self, settings: Settings, runtime: Runtime, spare: Any) -> None:
         self._settings, self._runtime = settings, runtime
         self.queue = settings.queue
-        self.spare = with_own_pool(settings.queue)
+        self.spare = spare
         """The queue for the worker's duties. It works also if the handlers use all connections of the application."""
         self._is_localqueue = isinstance(self.queue, (LocalQueueRepository, AsyncLocalQueueRepository))
         self.held: set[Delivery] = set()
@@ -112,11 +112,11 @@ class Store:
                     return False
                 self._runtime.pause(0.1)
 
-    def give_back(self, queue: Any, message: Any) -> bool:
+    def give_back(self, queue: Any, message: Any, delay: float = 0) -> bool:
         """Return a message whose handler has not started. Returns False if the store is not available."""
         try:
             with suppress(*STALE):
-                self.call(queue.give_back, message)
+                self.call(queue.give_back, message, delay)
         except TRANSIENT:
             return False
         return True

@@ -5,21 +5,23 @@ from __future__ import annotations
 import logging
 import queue as queues
 import threading
-import time
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
+from functools import partial
 from typing import Any, Protocol, TypeVar, Unpack, overload
 
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from typing_extensions import override
 
 from qstore.errors import QstoreError
 from qstore.validation import Seconds
+from qstore.worker.base import BaseWorker
 from qstore.worker.duties import INTERVAL
+from qstore.worker.lane import Lane
 from qstore.worker.reports import log
 from qstore.worker.run import Mode, Run
 from qstore.worker.runtime import Threads
 from qstore.worker.settings import Settings, WorkerOptions
-from qstore.worker.signals import stop_on_signals
 
 M = TypeVar("M")
 M_co = TypeVar("M_co", covariant=True)
@@ -40,7 +42,7 @@ class LocalQueue(Protocol[M_co]):
         """Receive messages."""
 
 
-class Worker:
+class Worker(BaseWorker):
     """Calls a function for each message of a transport or localqueue.
 
     `session`: a sessionmaker or scoped session for the database of the queue. The handler then gets a session and the
@@ -63,6 +65,12 @@ class Worker:
     - `around=None`: a function of the message that returns a context manager. It surrounds the handler and the commit.
     - `min_priority=0`: in the transport, handle only the groups with at least this priority.
     - `handle_signals=True`: whether SIGTERM and Ctrl-C stop the worker.
+    - `options_for=None`: a function of the message that returns `MessageOptions`, such as its own `max_attempts`.
+    - `periodic=()`: functions that take an engine and return the seconds until their next call. `run` calls them when
+      it starts and then when they are due, also while all handlers are busy.
+
+    `Worker.combine(workers)` returns one worker for several queues. `queues` has their names, and `only(names)` returns
+    a worker for some of them. `is_healthy` says whether the worker runs, and has reached its queues within 30 seconds.
     """
 
     @overload
@@ -92,25 +100,17 @@ class Worker:
         **options: Unpack[WorkerOptions],
     ) -> None:
         """Check the arguments. The worker starts with `run` or `drain`."""
-        self.settings = Settings.checked(queue, handler, session, options, awaited=False)
-        self._run: Run | None = None
-        self._is_stopped = False
-        self._changes: queues.SimpleQueue[None] = queues.SimpleQueue()  # a signal handler may use it at any time
-
-    @property
-    def is_healthy(self) -> bool:
-        """Whether the worker runs, and has reached its store within the last 30 seconds."""
-        return (run := self._run) is not None and run.is_healthy
+        super().__init__(Settings.checked(queue, handler, session, options, awaited=False))
 
     def run(self) -> None:
         """Handle messages until SIGTERM, Ctrl-C or `stop`.
 
         The worker then claims no more messages, lets its handlers finish within `grace` seconds, and returns the others
         to the queue. A second signal ends the process at once. Once the worker has reached its store, it logs errors
-        and goes on. If all handlers run longer than `timeout`, you get a QstoreError: exit the process then, because
-        Python cannot stop a thread.
+        and goes on. If all handlers of a queue run longer than `timeout`, you get a QstoreError: exit the process then,
+        because Python cannot stop a thread.
         """
-        with stop_on_signals(self.stop) if self.settings.handle_signals else nullcontext():
+        with self._stopping_on_signals():
             log(logging.INFO, "started %s", self)
             self._start("run")
             log(logging.INFO, "stopped %s", self)
@@ -121,9 +121,10 @@ class Worker:
         For tests and cron jobs. Messages that are delayed, for example after an error, stay in the queue.
         """
         self._is_stopped = False
-        with stop_on_signals(self.stop, repeat=True) if self.settings.handle_signals else nullcontext():
+        with self._stopping_on_signals(repeat=True):
             return self._start("drain")
 
+    @override
     def stop(self) -> None:
         """Stop the worker, as SIGTERM does. Returns at once; `run` returns when the handlers have ended.
 
@@ -134,33 +135,32 @@ class Worker:
             run.stop()
         self._changes.put(None)
 
-    def __repr__(self) -> str:
-        return f"<{self}>"
-
-    def __str__(self) -> str:
-        return f"worker {self.settings}"
+    @override
+    def _prepare(self) -> None:
+        self._changes: queues.SimpleQueue[None] = queues.SimpleQueue()  # a signal handler may use it at any time
 
     def _start(self, mode: Mode) -> int:
         if self._run is not None:
             raise QstoreError("this worker is already running")
-        run = self._run = Run(self.settings, Threads(), mode)
+        run = self._run = Run(self.all_settings, Threads(), mode)
         if self._is_stopped:
             run.stop()
-        duties: set[threading.Thread] = set()
-        handlers: set[threading.Thread] = set()
+        services: set[threading.Thread] = set()
+        handlers: dict[Lane, set[threading.Thread]] = {lane: set() for lane in run.lanes}
         try:
-            self._start_thread(run.duties.run, "qstore-duties", duties)
-            for number in range(1, self.settings.concurrency + 1):
-                self._start_thread(run.handle_messages, f"qstore-worker-{number}", handlers)
+            for name, service in run.services.items():
+                self._start_thread(service.run, f"qstore-{name}", services)
+            places = [lane for lane in run.lanes for _ in range(lane.settings.concurrency)]
+            for number, lane in enumerate(places, 1):
+                self._start_thread(partial(run.handle_messages, lane), f"qstore-worker-{number}", handlers[lane])
             self._supervise(run, handlers)
         except BaseException:  # perhaps of a signal handler. No handler may go on without a renewal of its lease
             run.stop(grace=0)
             self._supervise(run, handlers)
             raise
         finally:
-            run.duties.end()
-            run.stop()
-            while duties and not run.is_overdue:
+            run.end()
+            while services and not run.is_overdue:
                 self._wait(run)
             self._run, self._is_stopped = None, False
         return run.result()
@@ -181,19 +181,14 @@ class Worker:
             running.discard(thread)
             raise
 
-    def _supervise(self, run: Run, threads: set[threading.Thread]) -> None:
+    def _supervise(self, run: Run, handlers: dict[Lane, set[threading.Thread]]) -> None:
         """Wait until all threads have ended, except those whose handlers do not end."""
-        while threads and not run.is_overdue:
-            abandoned = tuple(run.store.abandoned)
-            if len(abandoned) >= len(threads) > 0:
-                if run.store.is_stopped:
-                    return
-                # A handler that has lost its lease is also abandoned, but may end soon.
-                if all(time.monotonic() >= delivery.ends_at for delivery in abandoned):
-                    raise QstoreError(
-                        f"all handlers ({len(threads)}) run longer than the timeout of {self.settings.timeout:g} s."
-                        " Python cannot stop threads: exit this process, and start a new one"
-                    )
+        while any(handlers.values()) and not run.is_overdue:
+            for lane, threads in handlers.items():
+                if lane.is_stuck(len(threads)) and not run.is_stopped and (text := lane.overrun(0)):
+                    run.fail(QstoreError(f"{text}. Python cannot stop threads: exit this process, and start a new one"))
+            if run.is_stopped and all(lane.is_stuck(len(threads)) for lane, threads in handlers.items()):
+                return
             self._wait(run)
 
     def _wait(self, run: Run) -> None:

@@ -30,8 +30,8 @@ class WriteTurns:
         self._owner: Delivery | None = None
         self.is_taken = False
         """Whether a session has the write lock, or waits for it in SQLite."""
-        self.is_wanted = False
-        """Whether a lease must be renewed before the next session takes the lock."""
+        self.wanted_by: set[object] = set()
+        """Those that must renew a lease before the next session takes the lock."""
 
     def take(self, delivery: Delivery) -> bool:
         """Wait for the turn of a session. Returns False if the message was taken from its handler."""
@@ -39,9 +39,9 @@ class WriteTurns:
             if delivery.is_abandoned:
                 return False
         self._owner, self.is_taken = delivery, True
-        if self.is_wanted:
+        if self.wanted_by:
             self.is_taken, ends = False, time.monotonic() + LONGEST_YIELD
-            while self.is_wanted and time.monotonic() < ends:
+            while self.wanted_by and time.monotonic() < ends:
                 self._runtime.pause(POLL_INTERVAL)
             self.is_taken = self._owner is delivery
         return not delivery.is_abandoned
@@ -53,9 +53,10 @@ class WriteTurns:
                 self._owner, self.is_taken = None, False
                 self._lock.release()
 
-    def wait_until_free(self) -> bool:
-        """Hold the next sessions back until `is_wanted` is reset. Returns False if one of them still has the lock."""
-        self.is_wanted, ends = True, time.monotonic() + LONGEST_WAIT
+    def wait_until_free(self, waiter: object) -> bool:
+        """Hold the next sessions back while `waiter` is in `wanted_by`. Returns False if one still has the lock."""
+        self.wanted_by.add(waiter)
+        ends = time.monotonic() + LONGEST_WAIT
         while self.is_taken:
             if time.monotonic() >= ends:
                 return False

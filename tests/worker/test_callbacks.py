@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from qstore import AsyncTransportRepository, AsyncWorker, Event, Lease, StoreBusy, WorkerEvent
-from qstore.worker.runtime import Tasks, Threads
+from qstore.worker.runtime import Greenlets, Threads
 from tests.worker.shop import Effect, Shop, id_of
 
 
@@ -84,7 +84,7 @@ def test_handler_is_not_repeated_if_its_message_was_returned_during_the_pause(
         calls.append(id_of(message))
         raise StoreBusy("busy")
 
-    for kind in (Threads, Tasks):
+    for kind in (Threads, Greenlets):
 
         def pause_until_returned(self: Any, _duration: float, pause: Any = kind.pause) -> None:
             worker.stop()
@@ -123,7 +123,7 @@ def test_worker_logs_that_it_cannot_claim_and_pauses(
     pauses: list[float] = []
     errors = [StoreBusy("the server may be starting")]
 
-    for kind in (Threads, Tasks):
+    for kind in (Threads, Greenlets):
 
         def claim(self: Any, method: Any, *args: Any, claim: Any = kind.claim, **named: Any) -> Any:
             if errors:
@@ -150,7 +150,7 @@ def test_drain_seldom_claims_while_it_waits_for_the_last_handler(
 
         return count
 
-    for kind in (Threads, Tasks):
+    for kind in (Threads, Greenlets):
         monkeypatch.setattr(kind, "claim", counted(kind.claim))
     file_shop.send("a")
     assert file_shop.worker(lambda _: time.sleep(0.5), in_session=False, concurrency=2).drain() == 1

@@ -15,7 +15,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from qstore import Event, QstoreError, StoreBusy, WorkerEvent
-from qstore.worker.runtime import Tasks, Threads
+from qstore.worker.runtime import Greenlets, Threads
 from tests.worker.shop import DATABASES, STORES, Effect, Shop, id_of, join_handlers, shop_on
 
 PATIENCE = 60
@@ -52,7 +52,7 @@ def test_lease_that_cannot_be_renewed_does_not_prevent_the_renewal_of_others(
     """On PostgreSQL, a transaction of the handler can lock the group of its message."""
     tried: set[int] = set()
 
-    for kind in (Threads, Tasks):
+    for kind in (Threads, Greenlets):
 
         def call(self: Any, method: Any, *args: Any, call: Any = kind.call, **named: Any) -> Any:
             if method.__name__ == "extend":

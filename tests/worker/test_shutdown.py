@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from qstore import AsyncTransportRepository, AsyncWorker, Event, QstoreError, StoreBusy, TransportRepository, Worker
 from qstore.worker.run import Run
-from qstore.worker.runtime import Tasks, Threads
+from qstore.worker.runtime import Greenlets, Threads
 from tests.worker.shop import Effect, Shop, id_of, shop_on
 from tests.worker.test_leases import PATIENCE, until
 
@@ -88,7 +88,7 @@ def test_worker_stops_although_the_changes_of_a_handler_wait_for_a_lock(tmp_path
 
 def test_worker_stops_although_it_cannot_ack(file_shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """For example because another program holds the write lock."""
-    for kind in (Threads, Tasks):
+    for kind in (Threads, Greenlets):
 
         def call(self: Any, method: Any, *args: Any, call: Any = kind.call, **named: Any) -> Any:
             if method.__name__ in ("ack", "ack_many"):
@@ -109,7 +109,7 @@ def test_worker_that_stops_waits_only_once_for_a_store_that_is_not_available(
     """Each call waits for SQLite's write lock for 5 seconds."""
     calls: list[str] = []
 
-    for kind in (Threads, Tasks):
+    for kind in (Threads, Greenlets):
 
         def call(self: Any, method: Any, *args: Any, call: Any = kind.call, **named: Any) -> Any:
             if method.__name__ in ("extend", "nack", "ack_many", "ack"):
@@ -206,7 +206,7 @@ def test_exception_in_the_main_thread_ends_the_handlers(tmp_path: Path, monkeypa
     supervise, has_started = Run.supervise, threading.Event()
 
     def interrupted(run: Run) -> None:
-        if not run.store.is_stopped and has_started.is_set():
+        if not run.lanes[0].store.is_stopped and has_started.is_set():
             raise KeyboardInterrupt
         supervise(run)
 
@@ -231,7 +231,7 @@ def test_async_handlers_are_cancelled_if_leases_cannot_be_renewed(
         has_started = asyncio.Event()
 
         def fail(run: Run) -> None:
-            if not run.store.is_stopped and has_started.is_set():
+            if not run.lanes[0].store.is_stopped and has_started.is_set():
                 raise QstoreError("no tables")
             supervise(run)
 

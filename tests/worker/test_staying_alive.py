@@ -13,7 +13,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from qstore import AsyncLocalQueueRepository, AsyncWorker
-from qstore.worker.runtime import Tasks, Threads
+from qstore.worker.runtime import Greenlets, Threads
 from tests.worker.shop import Shop, id_of, shop_on
 from tests.worker.test_leases import PATIENCE, lock_ends, until
 from tests.worker.test_shutdown import Running
@@ -23,7 +23,7 @@ def test_an_unknown_error_does_not_end_a_worker_that_has_started(
     file_shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     errors: list[Exception] = []
-    for kind in (Threads, Tasks):
+    for kind in (Threads, Greenlets):
 
         def claim(self: Any, *args: Any, claim: Any = kind.claim, **named: Any) -> Any:
             if errors:
@@ -117,8 +117,8 @@ def test_a_busy_worker_stays_healthy(tmp_path: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr("qstore.worker.duties.CHECK_INTERVAL", 0)
 
     def handle(_message: Any) -> None:
-        claimed_at = worker._run.store.reached_at
-        until(lambda: worker._run.store.reached_at > claimed_at)
+        claimed_at = worker._run.lanes[0].store.reached_at
+        until(lambda: worker._run.lanes[0].store.reached_at > claimed_at)
         assert worker.is_healthy
 
     with shop_on("sqlite", tmp_path, "localqueue") as shop:

@@ -1,0 +1,85 @@
+"""The attempts and the timeout of one message."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, TypedDict
+
+from qstore.errors import InvalidType
+from qstore.validation import Seconds, check_int, seconds
+
+Errors = type[BaseException] | tuple[type[BaseException], ...]
+
+
+class MessageOptions(TypedDict, total=False):
+    """What `options_for` returns. Each key replaces the worker's setting for one message.
+
+    `retry_on`: the exceptions after which the message is tried again. Others make it a dead letter at once, except
+    `Retry`, conflicts with other transactions, `StoreBusy` and `TimeoutError`.
+    """
+
+    max_attempts: int | None
+    retry_delay: Callable[[int], Seconds]
+    retry_on: Errors
+    timeout: Seconds
+
+
+@dataclass(slots=True)
+class Rules:
+    """The settings that can differ from message to message."""
+
+    max_attempts: int | None
+    retry_delay: Callable[[int], Seconds]
+    timeout: float
+    retry_on: Errors = BaseException
+
+    def replaced(self, options: MessageOptions) -> Rules:
+        """Check the options, and return the rules with them."""
+        if not isinstance(options, (dict, Mapping)):
+            raise InvalidType.of("options_for", options, "a dict as its result")
+        if not options:
+            return self
+        rules = Rules(self.max_attempts, self.retry_delay, self.timeout, self.retry_on)
+        for name, value in options.items():
+            if name not in CHECKS:
+                raise InvalidType(str(name), f"a message has no such option. Expected {', '.join(CHECKS)}")
+            setattr(rules, name, CHECKS[name](value))
+        return rules
+
+    def is_last(self, attempt: int) -> bool:
+        """Whether the message becomes a dead letter if this attempt fails."""
+        return self.max_attempts is not None and attempt >= self.max_attempts
+
+
+def check_max_attempts(value: Any) -> int | None:
+    """Check a number of attempts. None stands for no limit."""
+    return None if value is None else check_int("max_attempts", value, at_least=1)
+
+
+def check_retry_delay(value: Any) -> Any:
+    """Check that the delay is a function."""
+    if not callable(value):
+        raise InvalidType.of("retry_delay", value, "a function that takes the attempt and returns seconds")
+    return value
+
+
+def check_retry_on(value: Any) -> Any:
+    """Check that `except` would accept the value."""
+    for each in value if isinstance(value, tuple) else (value,):
+        if not (isinstance(each, type) and issubclass(each, BaseException)):
+            raise InvalidType.of("retry_on", each, "a class of exceptions, or a tuple of them")
+    return value
+
+
+def check_timeout(value: Any) -> float:
+    """Return a timeout in seconds."""
+    return seconds("timeout", value, above_zero=True)
+
+
+CHECKS: dict[str, Callable[[Any], object]] = {
+    "max_attempts": check_max_attempts,
+    "retry_delay": check_retry_delay,
+    "retry_on": check_retry_on,
+    "timeout": check_timeout,
+}
