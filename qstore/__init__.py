@@ -23,6 +23,7 @@ from qstore.mounting import MountedQueue, MountedStores, mount
 from qstore.naming import NATIVE, Naming
 from qstore.queues.records import QueuedMessage
 from qstore.repository import Opening
+from qstore.tasks import CurrentMessage, Sender, Sent, SentCall, Task, Tasks, current_message
 from qstore.transport import AsyncTransportRepository, Event, Lease, TransportRepository
 from qstore.validation import Seconds
 from qstore.worker import AsyncWorker, MessageOptions, Reject, Retry, Worker, WorkerEvent
@@ -39,6 +40,7 @@ __all__ = [
     "BackendUnsupported",
     "Checkpoint",
     "Clock",
+    "CurrentMessage",
     "Event",
     "Finding",
     "FormatError",
@@ -60,10 +62,15 @@ __all__ = [
     "Retry",
     "ScanPage",
     "Seconds",
+    "Sender",
+    "Sent",
+    "SentCall",
     "StaleLease",
     "StaleReceipt",
     "StoreBusy",
     "StoreFull",
+    "Task",
+    "Tasks",
     "TransportRepository",
     "UndecodablePayload",
     "View",
@@ -72,6 +79,7 @@ __all__ = [
     "__version__",
     "async_write_session",
     "checkpoint",
+    "current_message",
     "doctor",
     "log_size",
     "migrate",

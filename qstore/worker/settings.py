@@ -31,10 +31,9 @@ LONGEST_ID = 1024
 PeriodicFunction = Callable[[Engine], Seconds]
 
 
-class WorkerOptions(TypedDict, total=False):
-    """The keyword arguments of `Worker` and `AsyncWorker` besides `session`."""
+class QueueOptions(TypedDict, total=False):
+    """The keyword arguments that `Tasks.worker` passes to the worker of each queue."""
 
-    concurrency: int
     visibility: Seconds
     timeout: Seconds
     max_attempts: int | None
@@ -47,6 +46,12 @@ class WorkerOptions(TypedDict, total=False):
     handle_signals: bool
     options_for: Callable[[Any], MessageOptions] | None
     periodic: Sequence[PeriodicFunction]
+
+
+class WorkerOptions(QueueOptions, total=False):
+    """The keyword arguments of `Worker` and `AsyncWorker` besides `session`."""
+
+    concurrency: int
 
 
 @dataclass(repr=False)

@@ -1,0 +1,118 @@
+"""Turns a message into a call of its task."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from qstore.errors import InvalidInput, UndecodablePayload, short_repr
+from qstore.transport import Lease
+
+if TYPE_CHECKING:
+    from qstore.tasks.registry import Tasks
+    from qstore.tasks.task import Task
+
+
+@dataclass(frozen=True, slots=True)
+class CurrentMessage:
+    """The message that a task is handling. `group` is None in a queue without order.
+
+    `scheduled_for`: the tick, if a schedule has sent the message.
+    """
+
+    id: int
+    queue: str
+    kind: str
+    group: str | None
+    attempt: int
+    is_last_attempt: bool
+    scheduled_for: datetime | None
+    headers: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """A task with its arguments."""
+
+    task: Task[..., Any]
+    arguments: dict[str, Any]
+    message: CurrentMessage
+
+    def run(self, session: Any) -> Any:
+        """Call the function."""
+        args, kwargs = self.task.parameters.for_call(session, self.arguments)
+        return self.task.function(*args, **kwargs)
+
+    @contextmanager
+    def as_current(self) -> Iterator[None]:
+        """Let `current_message` return the message."""
+        token = current_call.set(self)
+        try:
+            with self.task.tasks.tracer.processing(self.message):
+                yield
+        finally:
+            current_call.reset(token)
+
+
+current_call: ContextVar[Call] = ContextVar("qstore_call")
+
+
+def current_message() -> CurrentMessage | None:
+    """In a task, return its message. None outside of a delivery."""
+    call = current_call.get(None)
+    return None if call is None else call.message
+
+
+def fields_of(message: Any) -> dict[str, Any] | None:
+    """Return the JSON object of a lease, or of another message. None if it has no `kind`."""
+    try:
+        fields = message.event if isinstance(message, Lease) else message.payload
+    except UndecodablePayload:
+        return None
+    return fields if isinstance(fields, dict) and isinstance(fields.get("kind"), str) and fields["kind"] else None
+
+
+def id_of(message: Any) -> int:
+    """Return the seq of a lease, or the id of another message."""
+    return message.seq if isinstance(message, Lease) else int(message.id)
+
+
+def read_call(
+    tasks: Tasks,
+    queue: str,
+    message: Any,
+    fields: dict[str, Any],
+    *,
+    attempt: int,
+    max_attempts: int | None,
+    is_async: bool,
+) -> Call:
+    """Return the call in a message. InvalidInput if this process cannot run it, but a later version perhaps can."""
+    if (task := tasks.registered.get(fields["kind"])) is None:
+        raise InvalidInput("kind", f"this process knows no task {short_repr(fields['kind'])}. Import its module")
+    if reason := task.why_unfit(is_async=is_async):
+        raise InvalidInput("kind", reason)
+    most, headers = task.message_options.get("max_attempts", max_attempts), fields.get("headers")
+    current = CurrentMessage(
+        id=id_of(message),
+        queue=queue,
+        kind=task.name,
+        group=getattr(message, "group_id", None),
+        attempt=attempt,
+        is_last_attempt=most is not None and attempt >= most,
+        scheduled_for=_time(fields["scheduled_for"]) if "scheduled_for" in fields else None,
+        headers=headers if isinstance(headers, dict) else {},
+    )
+    return Call(task, task.parameters.decode(fields.get("data", {})), current)
+
+
+def _time(text: Any) -> datetime | None:
+    try:
+        found = datetime.fromisoformat(text)
+    except (TypeError, ValueError):  # another program has written it
+        return None
+    return found if found.tzinfo else found.replace(tzinfo=UTC)

@@ -1,0 +1,220 @@
+"""`Tasks`: the queues of an application, and the functions that are registered for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, overload
+from weakref import WeakKeyDictionary
+
+from pydantic import TypeAdapter
+from sqlalchemy import Engine, MetaData
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.util import greenlet_spawn
+
+from qstore.backends.aio.binds import AsyncBind, is_async, is_scoped_session, sync_bind
+from qstore.backends.binds import Bind, reading
+from qstore.clock import Clock
+from qstore.errors import InvalidInput, InvalidType
+from qstore.mounting import MountedStores, mount
+from qstore.tasks import in_tests
+from qstore.tasks.in_tests import SentCall
+from qstore.tasks.schedules import Schedules
+from qstore.tasks.sending import check_bind
+from qstore.tasks.task import Task, TaskOptions
+from qstore.tasks.tracer import Tracer
+from qstore.tasks.working import create_worker
+from qstore.validation import Seconds, check_choice, check_list
+from qstore.worker import AsyncWorker, Worker
+from qstore.worker.settings import QueueOptions
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
+
+P = ParamSpec("P")
+R = TypeVar("R")
+S = TypeVar("S", bound="Session | AsyncSession")
+
+_ANY_JSON: TypeAdapter[Any] = TypeAdapter(Any)
+
+_queues_with_tasks: WeakKeyDictionary[MountedStores, set[str]] = WeakKeyDictionary()
+
+
+class TaskDecorator(Protocol):
+    """What `tasks.task(…)` returns."""
+
+    @overload
+    def __call__(self, function: Callable[Concatenate[S, P], R], /) -> Task[P, Callable[Concatenate[S, P], R]]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Task[P, Callable[P, R]]: ...
+
+
+class Tasks:
+    """Mounts named queues on the base of your models, and registers the functions that workers call.
+
+    The first of `queues` is the default of each task. In `ordered_queues`, the messages of a group are handled one at a
+    time, in order. `prefix`, `schema` and `max_payload` as in `mount`. `clock`: for tests on SQLite.
+    """
+
+    def __init__(
+        self,
+        base: type[Any] | MetaData,
+        *,
+        queues: Iterable[str] = ("default",),
+        ordered_queues: Iterable[str] = (),
+        prefix: str = "qstore_",
+        schema: str | None = None,
+        clock: Clock | None = None,
+        max_payload: int | None = None,
+    ) -> None:
+        self.queues = tuple(check_list("queues", queues, "names"))
+        self.ordered_queues = tuple(check_list("ordered_queues", ordered_queues, "names"))
+        self.all_queues = self.queues + self.ordered_queues
+        if not self.all_queues:
+            raise InvalidInput("queues", "expected at least one name, found none")
+        self.stores = mount(
+            base,
+            prefix=prefix,
+            schema=schema,
+            queues=self.queues,
+            ordered_queues=self.ordered_queues,
+            max_payload=max_payload,
+        )
+        """The mounted stores: the queues and the localkv."""
+        taken = _queues_with_tasks.setdefault(self.stores, set())
+        if shared := taken.intersection(self.all_queues):
+            advice = "Import that one, or use other queues or another prefix"
+            raise InvalidInput("queues", f"another Tasks on this base already has the queue {min(shared)!r}. {advice}")
+        taken.update(self.all_queues)
+        self.clock = clock
+        self.registered: dict[str, Task[..., Any]] = {}
+        """The tasks by name."""
+        self.schedules = Schedules(self)
+        self.tracer = Tracer()
+
+    @overload
+    def task(
+        self, function: Callable[Concatenate[S, P], R], /, **options: Unpack[TaskOptions]
+    ) -> Task[P, Callable[Concatenate[S, P], R]]: ...
+    @overload
+    def task(self, function: Callable[P, R], /, **options: Unpack[TaskOptions]) -> Task[P, Callable[P, R]]: ...
+    @overload
+    def task(self, /, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
+    def task(self, function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
+        """Register a function. If its first parameter is a session, its changes are committed with the ack.
+
+        - `name`: the `kind` of its messages. By default, the name of the function.
+        - `queue`: by default, the first one. `group`: in an ordered queue, the parameter whose argument is the group.
+        - `max_attempts`, `retry_delay` (seconds, or a function of the attempt), `timeout`: replace those of the worker.
+        - `retry_on`: the exceptions after which the task is tried again. Others make a dead letter at once.
+        - `cron`, `every`, `timezone`: a schedule, as in `schedule`.
+        """
+        if unknown := options.keys() - TaskOptions.__annotations__:
+            raise InvalidType(
+                min(unknown), f"a task has no such option. Expected {', '.join(TaskOptions.__annotations__)}"
+            )
+        if function is None:
+            return partial(self.task, **options)
+        task = Task[..., Any](self, function, options)
+        if (other := self.registered.get(task.name)) is not None:
+            where = f"{other.function.__module__}.{other.function.__qualname__}"
+            raise InvalidInput("name", f"the task {task.name} exists already, as {where}. Pass another name=")
+        cron, every, timezone = options.get("cron"), options.get("every"), options.get("timezone")
+        if (cron, every, timezone) != (None, None, None):
+            self.schedules.add(task, name=None, cron=cron, every=every, timezone=timezone, arguments=None)
+        self.registered[task.name] = task
+        return task
+
+    def schedule(
+        self,
+        task: Task[..., Any],
+        *,
+        name: str | None = None,
+        cron: str | None = None,
+        every: Seconds | None = None,
+        timezone: str | None = None,
+        arguments: Mapping[str, Any] | None = None,
+    ) -> None:
+        """Let the workers of its queue send a task at regular times.
+
+        `cron`: five fields, in `timezone` (by default UTC). Or `every`: seconds, counted from the epoch. `name`: by
+        default, that of the task.
+        """
+        if not isinstance(task, Task) or task.tasks is not self:
+            raise InvalidType.of("task", task, "a function that has the decorator `task` of this Tasks")
+        self.schedules.add(task, name=name, cron=cron, every=every, timezone=timezone, arguments=arguments)
+
+    @overload
+    def worker(
+        self,
+        sessions: sessionmaker[Any] | scoped_session[Any],
+        *,
+        queues: Iterable[str] | None = None,
+        concurrency: int | Mapping[str, int] = 1,
+        **options: Unpack[QueueOptions],
+    ) -> Worker: ...
+    @overload
+    def worker(
+        self,
+        sessions: async_sessionmaker[Any] | async_scoped_session[Any],
+        *,
+        queues: Iterable[str] | None = None,
+        concurrency: int | Mapping[str, int] = 1,
+        **options: Unpack[QueueOptions],
+    ) -> AsyncWorker: ...
+    def worker(self, sessions: Any, *, queues: Any = None, concurrency: Any = 1, **options: Any) -> Any:
+        """Return a worker for all queues or for some. It also sends the ticks of their schedules.
+
+        `concurrency`: for each queue, or a dict by queue, in which a missing one gets 1. The other options are those of
+        `Worker`. With async sessions, the worker is async, and runs sync tasks without a session in threads.
+        """
+        return create_worker(self, sessions, queues, concurrency, options)
+
+    @overload
+    def sent(self, bind: Bind) -> list[SentCall]: ...
+    @overload
+    def sent(self, bind: AsyncBind) -> Coroutine[Any, Any, list[SentCall]]: ...
+    def sent(self, bind: Any) -> Any:
+        """For tests: return the waiting messages, also delayed ones, by queue and id. This changes nothing."""
+        check_bind(bind)
+        if is_async(bind):
+            return greenlet_spawn(self.sent, sync_bind(bind))
+        if not isinstance(bind, (Engine, sessionmaker)):
+            return in_tests.sent(self, bind)
+        with reading(bind) as connection:
+            return in_tests.sent(self, connection)
+
+    @overload
+    def drain(self, session: Session | scoped_session[Any]) -> int: ...
+    @overload
+    def drain(self, session: AsyncSession | async_scoped_session[Any]) -> Coroutine[Any, Any, int]: ...
+    def drain(self, session: Any) -> Any:
+        """For tests: run the waiting calls in this session, also delayed ones and those that they send.
+
+        Returns their number. Commits and rollbacks of the tasks stay inside the session's transaction. If a task
+        fails, its changes are undone, its message stays, and you get its exception.
+        """
+        if isinstance(session, scoped_session) or is_scoped_session(session):
+            session = session()
+        if isinstance(session, Session):
+            return in_tests.drain(self, session, session)
+        if not hasattr(session, "sync_session"):
+            raise InvalidType.of("session", session, "a Session or an AsyncSession. With an engine, use a worker")
+        return greenlet_spawn(in_tests.drain, self, session.sync_session, session)
+
+    def check_queue(self, name: str | None, field: str = "queue") -> str:
+        """Return the name of a queue, or that of the default one for None. InvalidInput if it is unknown."""
+        return self.all_queues[0] if name is None else check_choice(field, name, self.all_queues)
+
+    def repository(self, bind: Any, name: str) -> Any:
+        """Return the repository of a queue. In an ordered one, the events are plain JSON values."""
+        if name in self.ordered_queues:
+            return self.stores.transport(bind, name=name, event_type=_ANY_JSON, clock=self.clock)
+        return self.stores.localqueue(bind, name=name, clock=self.clock)
+
+    def localkv(self, bind: Any) -> Any:
+        """Return the localkv, which has the keys of unique messages and the ticks of schedules."""
+        return self.stores.localkv(bind, clock=self.clock)
+
+    def __repr__(self) -> str:
+        return f"<{len(self.registered)} tasks in the queues {', '.join(self.all_queues)}>"

@@ -1,0 +1,18 @@
+"""Where `qstore.tracing` adds its spans."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+
+class Tracer:
+    """Surrounds each send and each delivery. This class does nothing."""
+
+    def sending(self, queue: str, kind: str, headers: dict[str, Any]) -> AbstractContextManager[list[Any]]:  # noqa: ARG002  for subclasses
+        """Surround a send. This can add headers. The sender adds each `Sent` to the list."""
+        return nullcontext([])
+
+    def processing(self, message: Any) -> AbstractContextManager[object]:  # noqa: ARG002  the same
+        """Surround the call and the commit for a `CurrentMessage`."""
+        return nullcontext()

@@ -1,0 +1,83 @@
+"""Traces of tasks with OpenTelemetry. This needs the extra `opentelemetry`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import TYPE_CHECKING, Any
+
+from typing_extensions import override
+
+from qstore.errors import BackendUnsupported, InvalidType
+from qstore.tasks import CurrentMessage, Sent, Tasks
+from qstore.tasks.tracer import Tracer
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import TracerProvider
+
+__all__ = ["instrument"]
+
+
+def instrument(tasks: Tasks, *, tracer_provider: TracerProvider | None = None) -> None:
+    """Create a span for each send and each delivery. By default, with the global provider.
+
+    The context travels in the headers of the message. The span of the sender is the parent at the first attempt, and a
+    link at later ones.
+    """
+    if not isinstance(tasks, Tasks):
+        raise InvalidType.of("tasks", tasks, "a qstore.Tasks")
+    tasks.tracer = _Spans(tracer_provider)
+
+
+class _Spans(Tracer):
+    def __init__(self, provider: TracerProvider | None) -> None:
+        try:
+            from opentelemetry import context, propagate, trace  # noqa: PLC0415  needs the extra
+        except ImportError as error:
+            raise BackendUnsupported("traces need OpenTelemetry: pip install 'qstore[opentelemetry]'") from error
+        self._context, self._propagate, self._trace = context, propagate, trace
+        self._tracer = trace.get_tracer("qstore", tracer_provider=provider)
+
+    @override
+    @contextmanager
+    def sending(self, queue: str, kind: str, headers: dict[str, Any]) -> Iterator[list[Sent]]:
+        sent: list[Sent] = []
+        with self._span("send", queue, kind, kind=self._trace.SpanKind.PRODUCER) as span:
+            self._propagate.inject(headers)
+            yield sent
+            if len(sent) == 1:
+                span.set_attribute("messaging.message.id", str(sent[0].id))
+            else:
+                span.set_attribute("messaging.batch.message_count", len(sent))
+
+    @override
+    @contextmanager
+    def processing(self, message: CurrentMessage) -> Iterator[None]:
+        trace = self._trace
+        carrier = {name: value for name, value in message.headers.items() if isinstance(value, str)}
+        context, links = self._propagate.extract(carrier), []
+        if message.attempt > 1:  # a retry can come hours later, and would stretch the sender's trace
+            sender = trace.get_current_span(context).get_span_context()
+            links = [trace.Link(sender)] if sender.is_valid else []
+            context = trace.set_span_in_context(trace.INVALID_SPAN, context)
+        token = self._context.attach(context)  # with the baggage
+        try:
+            with self._span("process", message.queue, message.kind, kind=trace.SpanKind.CONSUMER, links=links) as span:
+                span.set_attributes({"messaging.message.id": str(message.id), "qstore.attempt": message.attempt})
+                try:
+                    yield
+                except Exception as error:
+                    span.set_attribute("error.type", type(error).__qualname__)
+                    raise
+        finally:
+            self._context.detach(token)
+
+    def _span(self, operation: str, queue: str, task: str, **options: Any) -> AbstractContextManager[Any]:
+        attributes = {
+            "messaging.system": "qstore",
+            "messaging.operation.name": operation,
+            "messaging.operation.type": operation,
+            "messaging.destination.name": queue,
+            "qstore.task": task,
+        }
+        return self._tracer.start_as_current_span(f"{operation} {queue}", attributes=attributes, **options)
