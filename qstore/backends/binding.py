@@ -103,11 +103,12 @@ def join(database: Database, bind: CallerTransaction) -> Database:
     engine = database.engine
     joined = CallerTransactionDatabase(bind, database.context)
     if not same_database(joined.engine, engine):
+        name = "" if (queue := database.context.naming.queue) is None else f", name={queue!r}"
         raise InvalidInput(
             "session_or_connection",
             f"expected a transaction on {display_name(engine)}, where this store is, found one on"
             f" {display_name(joined.engine)}. For the store in that database, use stores.{database.context.names.store}"
-            "(session)",
+            f"(session{name})",
         )
     return joined
 

@@ -103,7 +103,7 @@ def downgrade(
     drop_data: bool = False,
     to: str | None = None,
 ) -> None:
-    """Remove from a database what qstore has created. With `to`, undo only the revisions of one store after this one.
+    """Remove from a database what qstore has created. With `to`, undo only the revisions after this one of its store.
 
     A native file keeps the tables that the format defines, with all rows, so that other programs can go on using it.
     With `drop_data=True` these tables are dropped too. In an application's database and on a server, all tables are
@@ -196,7 +196,7 @@ def sql(dialect: str = "sqlite", *, naming: Naming | None = None, stores: Iterab
     if naming is None and (stores is None or len(stores) != 1):
         naming = SERVER
     naming = _check_naming(naming, dialect)
-    parts = _mounted(naming) if stores is None else {naming: stores}
+    parts = _by_default(naming) if stores is None else {naming: stores}
     if naming.native and len(parts[naming]) != 1:
         raise InvalidInput("stores", f"expected one of {', '.join(FORMATS)} (a native file contains one store)")
     if dialect == "sqlite" and naming.schema is not None:
@@ -280,14 +280,22 @@ def _parts(bind: Bind, naming: Naming | None, stores: Iterable[str] | None, goal
     elif naming.native:
         return {naming: (_native_store(bind),)}
     else:
-        parts = _mounted(naming)
+        parts = _by_default(naming)
     return {_translated(bind, each): chosen for each, chosen in parts.items()}
 
 
 def _mounted(naming: Naming) -> _Parts:
-    """The stores and named queues that are mounted under a naming, or else all stores."""
+    """The stores and named queues that are mounted under a naming."""
     parts: _Parts = {naming: stores} if (stores := naming.mounted_stores()) else {}
     parts.update((each, (store,)) for each, store in naming.mounted_queues())
+    return parts
+
+
+def _by_default(naming: Naming) -> _Parts:
+    """What is mounted under a naming, or else all stores."""
+    parts = _mounted(naming)
+    if not parts and naming.queue is not None:
+        raise InvalidInput("stores", f"expected the store of the queue {naming.queue!r}, because it is not mounted")
     return parts or {naming: tuple(FORMATS)}
 
 

@@ -161,6 +161,7 @@ class Migration:
             return
         if rows:
             lost = ", ".join(f"{count:,} rows of {table}" for table, count in rows.items())
+            lost += f" in the queue {self.naming.queue}" if self.naming.queue else ""
             raise InvalidInput(
                 "drop_data",
                 f"the downgrade of {revision} would delete {lost}. To delete them, pass drop_data=True"

@@ -14,8 +14,8 @@ from qstore import migrate
 from tests.backends import TWINS
 
 ENTERED = {"__enter__": "__aenter__", "__exit__": "__aexit__"}
-NOT_COROUTINES = {"__init__", "open", "iter_prefix", "within"}
-"""Methods that are not coroutines. `open` and `iter_prefix` return an object for `async with` and `async for`."""
+NOT_COROUTINES = {"__init__", "open", "iter_prefix", "within", "name"}
+"""Names that are not coroutines. `open` and `iter_prefix` return an object for `async with` and `async for`."""
 
 each_pair = pytest.mark.parametrize(("sync", "twin"), TWINS.items(), ids=[kind.__name__ for kind in TWINS])
 
@@ -53,6 +53,9 @@ def test_an_async_repository_has_the_same_methods_in_the_same_order(sync: type, 
 @each_pair
 def test_an_async_method_has_the_same_arguments_and_return_type(sync: type, twin: type) -> None:
     for name in set(_public_names(sync)):
+        if isinstance(getattr(sync, name), property):
+            assert _signature(getattr(sync, name).fget) == _signature(getattr(twin, name).fget), name
+            continue
         otherwise = [(r"\bBind\b", "AsyncBind"), (r"\bIterator\b", "AsyncIterator")]
         otherwise.append((r"\bCallerTransaction\b", "AsyncBind"))
         if name == "open":
