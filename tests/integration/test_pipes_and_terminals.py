@@ -106,7 +106,8 @@ def test_reading_stops_at_the_limit(line: str, mib: int, qstore: Command) -> Non
     assert "expected at most" in done.err
 
 
-def test_stored_text_is_shown_as_text(qstore: Command, tmp_path: Path) -> None:
+def test_stored_text_is_shown_as_text(qstore: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "200")  # a narrow table wraps the key
     text, shown = "a:key:b[/]\\[b]\n\t\x1b[31m\x9b", r"a:key:b[/]\[b]\n\t\x1b[31m\x9b"
     with LocalKvRepository.open(tmp_path) as kv, LocalQueueRepository.open(tmp_path) as queue:
         kv.put(text, text.encode())
