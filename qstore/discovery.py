@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 
 from sqlalchemy import URL, Connection, Engine, inspect
 
-from qstore import deprecated, migrate
+from qstore import deprecated
 from qstore.backends.binds import Bind, engine_of, reading
 from qstore.backends.database.errors import display_name, translating_errors, without_passwords
 from qstore.backends.database.inspection import StoreState, inspect_store
@@ -131,39 +131,16 @@ def open_stores(
     naming: Naming | None = None,
 ) -> list[StoreLocation]:
     """Open all stores of a target, in files of their own or mounted. InvalidInput if there are none."""
-    places = _opened(target, closing, read_only=read_only, naming=naming)
+    places = stores_at(target, closing, read_only=read_only, naming=naming)
     if not places:
         raise InvalidInput(field, f"expected a place with stores, found none in {display_target(target)}")
     return places
 
 
-def create_stores(
-    target: Target, stores: Collection[str], closing: ExitStack, naming: Naming | None = None
-) -> list[StoreLocation]:
-    """Create the missing ones of these stores in a target, and open all of them.
-
-    In the database of an application, the new tables get the prefix of the existing ones, or that of `naming`.
-    """
-    with ExitStack() as engines:
-        found = _opened(target, engines, read_only=True, naming=naming)
-    mounted = naming or _only_mount([place.mount for place in found if not place.naming.native], display_target(target))
-    missing = [store for store in stores if store not in {place.store for place in found if place.queue is None}]
-    if mounted is None:
-        for store in missing:
-            STORES[store].repository.open(of_store(target, store)).close()
-    elif missing:
-        if is_directory(target):
-            raise InvalidInput("naming", f"expected no prefix for a data directory, found {mounted.prefix!r}")
-        engine = open_application(target)
-        closing.callback(engine.dispose)
-        migrate.upgrade(engine, naming=mounted, stores=missing)
-    opened = _opened(target, closing, read_only=False, naming=naming)
-    return [place for place in opened if place.store in stores and place.queue is None]
-
-
-def _opened(
+def stores_at(
     target: Target, closing: ExitStack, *, read_only: bool, naming: Naming | None = None
 ) -> list[StoreLocation]:
+    """Open the stores of a target, which may have none yet."""
     opened = []
     for url in urls_at(target):
         engine = open_engine(url, read_only=True)  # opening for writing would change another application's file
@@ -254,10 +231,11 @@ def mounts_in(target: Target, naming: Naming | None = None) -> dict[Naming, list
 
 def mounted_in(target: Target) -> Naming | None:
     """Return the names under which an application's database contains stores. None if they have their own database."""
-    return _only_mount(mounts_in(target), display_target(target))
+    return only_mount(mounts_in(target), display_target(target))
 
 
-def _only_mount(mounts: Iterable[Naming], target: str) -> Naming | None:
+def only_mount(mounts: Iterable[Naming], target: str) -> Naming | None:
+    """Return the one mount among these, or None. InvalidInput if there are several."""
     mounted = list(dict.fromkeys(mounts))
     if len(mounted) > 1:
         raise InvalidInput(

@@ -32,6 +32,9 @@ def _not_a_pipe(target: str) -> str:
 Target = Annotated[str, typer.Argument(help=_EMPTY, metavar="TARGET", callback=_not_a_pipe)]
 
 
+Queue = Annotated[str | None, typer.Option(help="Only the queue with this name, as `stats` shows it.", metavar="NAME")]
+
+
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
     app.command()(copy)
@@ -46,13 +49,14 @@ def copy(
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
+    queue: Queue = None,
 ) -> None:
     """Copy stores between SQLite and PostgreSQL, and compare them.
 
     Stop the processes that write to the source first. Ids, order, leases, attempts and expiries do not change. If the
     copy is interrupted, run the same command again. --prefix and --schema choose tables of the source.
     """
-    rows = transfer.copy(source, target, naming=naming_of(prefix, schema), track=_progress_bar)
+    rows = transfer.copy(source, target, naming=naming_of(prefix, schema), queue=queue, track=_progress_bar)
     _print(rows, json, "copied and compared")
 
 
@@ -76,6 +80,7 @@ def export(
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
+    queue: Queue = None,
 ) -> None:
     """Write all rows of the stores to a new file of JSON lines.
 
@@ -94,7 +99,7 @@ def export(
         # A progress bar would be drawn between the rows in a terminal.
         bar = (lambda rows, _: rows) if is_stdout and stdout().isatty() else _progress_bar
         try:
-            rows = transfer.export(place, output, overwrite=overwrite, naming=naming, track=bar)
+            rows = transfer.export(place, output, overwrite=overwrite, naming=naming, queue=queue, track=bar)
         except BrokenPipeError as error:
             raise QstoreError("the export is incomplete, because the reader has closed the pipe") from error
     _print(rows, json, f"exported to {'stdout' if is_stdout else file}", err=is_stdout)
@@ -108,10 +113,11 @@ def import_(
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
+    queue: Queue = None,
 ) -> None:
     """Create stores from an exported file. If the import is interrupted, run the same command again."""
     given = stdin("FILE") if file == "-" else file
-    rows = transfer.import_(given, target, naming=naming_of(prefix, schema), track=_progress_bar)
+    rows = transfer.import_(given, target, naming=naming_of(prefix, schema), queue=queue, track=_progress_bar)
     _print(rows, json, "imported and compared")
 
 

@@ -76,7 +76,7 @@ def work(
 def _run(target: str, concurrency: int | None, queues: str | None, link: Link | None) -> int:
     """Run the worker in this process. Returns the exit code."""
     with closing(asyncio.Runner()) as runner:  # it creates an event loop only when one is needed
-        worker = _find(target, runner)
+        worker = find_worker(target, runner)
         _set_up_logging()
         if queues is not None:
             worker = worker.only([name.strip() for name in queues.split(",")])
@@ -117,7 +117,8 @@ def _set_up_logging() -> None:
         alembic.setLevel(logging.WARNING)  # it logs each of its plugins when it is imported
 
 
-def _find(target: str, runner: asyncio.Runner) -> Worker | AsyncWorker:
+def find_worker(target: str, runner: asyncio.Runner) -> Worker | AsyncWorker:
+    """Import the worker that MODULE:WORKER names. An async function that returns it runs in `runner`."""
     module_name, _, name = target.rpartition(":")
     if not module_name or not name:
         raise typer.BadParameter(f"expected MODULE:WORKER, such as shop.jobs:worker, found {target!r}")

@@ -8,28 +8,35 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 from qstore.backends.urls import Target
-from qstore.discovery import open_stores
+from qstore.discovery import StoreLocation, choose_queue, open_stores
 from qstore.naming import Naming
+from qstore.transfer.contents import Track, chosen, prefixes_of
 from qstore.transfer.jsonl import read_file, write_file
 from qstore.transfer.reading import File, open_text
-from qstore.transfer.rows import Track, read_stores, write_stores
+from qstore.transfer.rows import read_stores, write_stores
+from qstore.transfer.target import is_data_directory
 from qstore.transfer.writing import open_output
 
 __all__ = ["copy", "export", "import_"]
 
 
 def copy(
-    source: Target, target: Target, *, naming: Naming | None = None, track: Track = lambda rows, _: rows
+    source: Target,
+    target: Target,
+    *,
+    naming: Naming | None = None,
+    queue: str | None = None,
+    track: Track = lambda rows, _: rows,
 ) -> dict[str, int]:
     """Copy all stores of a file, data directory or server to another one. Returns the number of rows of each store.
 
     Ids, order, leases, attempts and expiries do not change, and the target never reuses an id of the source. Stop the
     processes that write to the source first. InvalidInput, and nothing is copied, if one of them adds or removes rows
-    during the copy, or if the target has rows. `naming`: how the source's tables are named, if its database has stores
-    with several prefixes. `track` may show progress, like `rich.progress.track`.
+    during the copy, or if the target has rows. `naming`: copy only the stores with this prefix and schema. `queue`:
+    copy only the queue with this name. `track` may show progress, like `rich.progress.track`.
     """
     with ExitStack() as closing:
-        places = open_stores(source, closing, naming=naming)
+        places = _stores(source, closing, naming, queue)
         return write_stores(target, lambda: read_stores(places), track)
 
 
@@ -39,17 +46,18 @@ def export(
     *,
     overwrite: bool = False,
     naming: Naming | None = None,
+    queue: str | None = None,
     track: Track = lambda rows, _: rows,
 ) -> dict[str, int]:
     """Write all rows of the stores to a new file of JSON lines. Returns the number of rows of each store.
 
-    Each store is read from one snapshot, and other processes can write to it during the export. The file appears when
+    Each database is read from one snapshot, and other processes can write to it meanwhile. The file appears when
     it is complete. InvalidInput if the file exists. `overwrite=True` replaces an earlier export, but no other file.
     A name that ends with `.gz` is compressed. `file` can also be a binary stream, which stays open.
-    `naming` and `track`: as for `copy`.
+    `naming`, `queue` and `track`: as for `copy`.
     """
     with open_output(file, overwrite=overwrite) as lines, ExitStack() as closing:
-        return write_file(lines, lambda: read_stores(open_stores(source, closing, naming=naming)), track)
+        return write_file(lines, lambda: read_stores(_stores(source, closing, naming, queue)), track)
 
 
 def import_(
@@ -57,13 +65,25 @@ def import_(
     target: Target,
     *,
     naming: Naming | None = None,
+    queue: str | None = None,
     track: Track = lambda rows, _: rows,
 ) -> dict[str, int]:
     """Create stores from an exported file. Returns the number of rows of each store.
 
     `file` is a path or a binary stream. It can be compressed with gzip, and saved as UTF-8 or UTF-16.
     InvalidInput if the target has rows, or if the file is damaged or incomplete. Nothing is imported then. `naming`:
-    how the tables are named in the database of an application.
+    how the tables are named in the database of an application. If the file has several prefixes, it chooses one of
+    them. `queue`: import only the queue with this name.
     """
     with open_text(file) as text:
-        return write_stores(target, lambda: read_file(text), track, naming)
+        in_target = naming
+        if naming is not None and queue is None and is_data_directory(target):
+            with read_file(text) as (stores, _):
+                if len(prefixes_of(stores)) > 1:  # then the naming only chooses
+                    in_target = None
+        return write_stores(target, lambda: chosen(lambda: read_file(text), queue, naming), track, in_target)
+
+
+def _stores(source: Target, closing: ExitStack, naming: Naming | None, queue: str | None) -> list[StoreLocation]:
+    places = open_stores(source, closing, naming=naming)
+    return places if queue is None else [choose_queue(places, queue)]

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from qstore.stores import STORES, TRANSPORT
-from qstore.transfer.rows import Line, Summary
+from qstore.transfer.contents import Line, Summary
 from qstore.transfer.tables import TABLES
 
 _ADDED = {(store, table.name): table.added.name for store in TABLES for table in TABLES[store] if table.added}

@@ -4,45 +4,64 @@ from __future__ import annotations
 
 import json
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from itertools import islice
-from typing import IO, Annotated, Any, TypeVar
+from typing import IO, Annotated, Any, Self, TypeVar
 
-from pydantic import BaseModel, Field, PositiveInt, ValidationError
+from pydantic import BaseModel, Field, PositiveInt, ValidationError, model_validator
 from pydantic_core import from_json
 
 from qstore.errors import InvalidInput, short_repr
 from qstore.stores import STORES
 from qstore.transfer import first_layout
+from qstore.transfer.contents import Content, Contents, Line, Source, StoreName, Summary, Track, prefixes_of
 from qstore.transfer.reading import TextFile
-from qstore.transfer.rows import Line, Source, Summary, Track
 from qstore.transfer.tables import tables_of
 
-LAYOUT = 1
-"""The number in the first line. Raise it when the lines that `write_file` writes change."""
+LAYOUT = 2
+"""The highest number in the first line. Raise it when the lines that `write_file` writes change."""
 
-_Store = Annotated[str, Field(pattern=f"^({'|'.join(STORES)})$")]
 _L = TypeVar("_L", bound=Line | first_layout.Highest)
 
 
 class _Numbered(BaseModel):
     """What the first line has in every layout."""
 
-    qstore_export: PositiveInt = LAYOUT
+    qstore_export: PositiveInt = 1
 
 
 class Header(_Numbered):
-    """The first line of a file. The first layout has the same number, and a list of the stores."""
+    """The first line of a file without named queues and with one prefix, so that earlier releases can import it.
 
-    stores: Annotated[dict[_Store, Summary] | list[_Store], Field(min_length=1)]
+    The first layout has the same number, and a list of the stores.
+    """
+
+    stores: Annotated[dict[StoreName, Summary] | list[StoreName], Field(min_length=1)]
+
+
+class HeaderWithNames(_Numbered):
+    """The first line of every other file."""
+
+    stores: Annotated[list[Content], Field(min_length=1)]
+
+    @model_validator(mode="after")
+    def _has_distinct_stores(self) -> Self:
+        if len({each.name for each in self.stores}) < len(self.stores):
+            raise ValueError("two stores have the same name")
+        return self
 
 
 def write_file(file: IO[bytes], source: Source, track: Track) -> dict[str, int]:
     """Write the stores of a source. Returns the number of rows of each store."""
     with source() as (stores, lines):
         counts = {store: summary.rows for store, summary in stores.items()}
-        file.write(Header(stores=stores).model_dump_json().encode() + b"\n")
+        header: Header | HeaderWithNames
+        if len(prefixes_of(stores)) < 2 and all(each.name == each.store and not each.queue for each in stores.values()):
+            header = Header(stores={name: Summary(rows=it.rows, last_id=it.last_id) for name, it in stores.items()})
+        else:
+            header = HeaderWithNames(qstore_export=LAYOUT, stores=list(stores.values()))
+        file.write(header.model_dump_json().encode() + b"\n")
         for line in track(lines, sum(counts.values())):
             text = json.dumps(line._asdict(), ensure_ascii=False, default=_encode)
             # Text that is not UTF-8 has lone surrogates here. They are written as JSON escapes.
@@ -51,14 +70,20 @@ def write_file(file: IO[bytes], source: Source, track: Track) -> dict[str, int]:
 
 
 @contextmanager
-def read_file(file: TextFile) -> Iterator[tuple[dict[str, Summary], Iterator[Line]]]:
+def read_file(file: TextFile) -> Iterator[Contents]:
     """Open an exported file as a source. InvalidInput, also while it is read, if it is damaged or incomplete."""
     with ExitStack() as readers:
         texts = readers.enter_context(closing(file.lines()))
-        stores = _header(file.name, next(texts, (0, ""))[1]).stores
-        if isinstance(stores, dict):
-            yield stores, _counted(file.name, texts, stores)
+        header = _header(file.name, next(texts, (0, ""))[1])
+        if isinstance(header, HeaderWithNames):
+            contents = {each.name: each for each in header.stores}
+            yield contents, _counted(file.name, texts, contents)
             return
+        if isinstance(header.stores, dict):
+            contents = _without_names(header.stores)
+            yield contents, _counted(file.name, texts, contents)
+            return
+        stores = {store: store for store in header.stores}
         summaries, groups = first_layout.summarize(stores, _lines(file.name, texts, stores, first_layout.parse))
         if missing := [name for name in stores if name not in summaries]:
             raise InvalidInput(
@@ -66,18 +91,23 @@ def read_file(file: TextFile) -> Iterator[tuple[dict[str, Summary], Iterator[Lin
                 f"expected the messages of the {missing[0]} in {file.name}, found its end: export the stores again",
             )
         again = islice(readers.enter_context(closing(file.lines())), 1, None)
-        yield summaries, first_layout.rows_of(_lines(file.name, again, stores, first_layout.parse), groups)
+        lines = _lines(file.name, again, stores, first_layout.parse)
+        yield _without_names(summaries), first_layout.rows_of(lines, groups)
 
 
-def _header(name: str, text: str) -> Header:
+def _without_names(summaries: Mapping[str, Summary]) -> dict[str, Content]:
+    return {name: Content(name=name, store=name, **dict(summaries[name])) for name in STORES if name in summaries}
+
+
+def _header(name: str, text: str) -> Header | HeaderWithNames:
     try:
         if (layout := _Numbered.model_validate_json(text).qstore_export) > LAYOUT:
             raise InvalidInput(
                 "file",
-                f"expected an export with the layout {LAYOUT}, found the layout {layout} in {name}. A newer"
+                f"expected an export up to the layout {LAYOUT}, found the layout {layout} in {name}. A newer"
                 " version of qstore has written it: upgrade qstore",
             )
-        return Header.model_validate_json(text)
+        return (Header if layout == 1 else HeaderWithNames).model_validate_json(text)
     except ValidationError as error:
         found = f"another one: {name}, which begins with {short_repr(text[:40])}" if text else f"an empty one: {name}"
         if text in ("{", "["):
@@ -85,9 +115,10 @@ def _header(name: str, text: str) -> Header:
         raise InvalidInput("file", f"expected a file that export has written, found {found}") from error
 
 
-def _counted(name: str, texts: Iterable[tuple[int, str]], stores: dict[str, Summary]) -> Iterator[Line]:
+def _counted(name: str, texts: Iterable[tuple[int, str]], stores: dict[str, Content]) -> Iterator[Line]:
     expected, found = 1 + sum(summary.rows for summary in stores.values()), 1
-    for line in _lines(name, texts, stores, lambda fields: Line(**fields)):
+    kinds = {each.name: each.store for each in stores.values()}
+    for line in _lines(name, texts, kinds, lambda fields: Line(**fields)):
         found += 1
         yield line
     if found != expected:
@@ -95,9 +126,10 @@ def _counted(name: str, texts: Iterable[tuple[int, str]], stores: dict[str, Summ
 
 
 def _lines(
-    name: str, texts: Iterable[tuple[int, str]], stores: Container[str], parse: Callable[[dict[str, Any]], _L]
+    name: str, texts: Iterable[tuple[int, str]], stores: Mapping[str, str], parse: Callable[[dict[str, Any]], _L]
 ) -> Iterator[_L]:
-    columns = {(store, table.name): set(table.fields) for store in STORES for table in tables_of(store)}
+    """Parse and check lines. `stores`: the kind of each store, by its name."""
+    columns = {(store, table.name): set(table.fields) for store, kind in stores.items() for table in tables_of(kind)}
     for number, text in texts:
         try:
             line = parse(_fields(text))

@@ -3,28 +3,29 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from itertools import groupby, zip_longest
 from operator import length_hint
-from typing import Annotated, Any, NamedTuple
+from typing import Any
 
-from pydantic import BaseModel, Field
 from sqlalchemy import Connection, CursorResult, Engine, inspect, text
 from sqlalchemy.exc import DataError, IntegrityError, InterfaceError, ProgrammingError
 
 from qstore import migrate, write_session
 from qstore.backends.database.errors import in_one_line
 from qstore.backends.urls import Target
-from qstore.discovery import StoreLocation, create_stores
+from qstore.discovery import StoreLocation
 from qstore.discovery import display_target as redacted
-from qstore.errors import InvalidInput, short_repr
+from qstore.errors import InvalidInput
 from qstore.formats import later_tables
 from qstore.formats.format import DEAD_LETTERS
 from qstore.naming import Naming
 from qstore.stores import LOCALQUEUE, TRANSPORT
+from qstore.transfer.contents import Content, Contents, Line, Source, Track
 from qstore.transfer.tables import Table, tables_of
+from qstore.transfer.target import create_stores
 
 BATCH = 10
 """Rows that are read at a time. Only a few, because a row can have 16 MiB or more."""
@@ -33,39 +34,18 @@ WRITTEN_ROWS, WRITTEN_BYTES = 200, 2**20
 """Rows are collected for one statement until they reach this number, or about this size."""
 
 
-class Line(NamedTuple):
-    """A row of a store. Each line of an exported file, except the first one, contains one."""
-
-    store: str
-    table: str
-    row: dict[str, Any]
-
-    def __str__(self) -> str:
-        return f"{self.store} {self.table} {short_repr(next(iter(self.row.values()), None))}"
-
-
-class Summary(BaseModel):
-    """The number of rows in a store, and the highest id that it has ever generated."""
-
-    rows: Annotated[int, Field(ge=0, lt=2**63)]
-    last_id: Annotated[int, Field(ge=0, lt=2**63)]
-
-
-Source = Callable[[], AbstractContextManager[tuple[dict[str, Summary], Iterator[Line]]]]
-"""A function that opens a source. It yields the stores, and their rows in the order of stores, tables and keys."""
-
-Track = Callable[[Iterable[Line], int], Iterable[Line]]
-"""A function that gets the rows and their number, and returns the rows. It can show progress, like
-`rich.progress.track`."""
-
-
 @contextmanager
-def read_stores(places: Iterable[StoreLocation]) -> Iterator[tuple[dict[str, Summary], Iterator[Line]]]:
-    """Open stores as a source. Each store is read in one transaction, from one snapshot."""
+def read_stores(places: Iterable[StoreLocation]) -> Iterator[Contents]:
+    """Open stores as a source. Each database is read in one transaction, from one snapshot."""
     with ExitStack() as snapshots:
-        stores = [replace(place, bind=snapshots.enter_context(_snapshot(place))) for place in places]
+        connections: dict[Engine, Connection] = {}
+        stores = []
+        for place in places:
+            if place.engine not in connections:
+                connections[place.engine] = snapshots.enter_context(_snapshot(place))
+            stores.append(replace(place, bind=connections[place.engine]))
         with closing(_lines(stores)) as lines:
-            yield {place.store: _summary(place) for place in stores}, lines
+            yield {place.name: _content(place) for place in stores}, lines
 
 
 @contextmanager
@@ -112,12 +92,19 @@ def _column_list(table: Table) -> str:
     return ", ".join(column if table.later is None else f'"{column}"' for column in table.columns)
 
 
-def _summary(place: StoreLocation) -> Summary:
-    counts = (_run(place, f"SELECT count(*) FROM {_contents(table)}").scalar_one() for table in _tables(place))
-    return Summary(rows=sum(counts), last_id=max(_last_id(place), _highest_id(place)))
+def _content(place: StoreLocation) -> Content:
+    counts = (_run(place, f"SELECT count(*) FROM {_from(table)}").scalar_one() for table in _tables(place))
+    return Content(
+        rows=sum(counts),
+        last_id=max(_last_id(place), _highest_id(place)),
+        name=place.name,
+        store=place.store,
+        queue=place.queue,
+        prefix=place.mount.prefix,
+    )
 
 
-def _contents(table: Table) -> str:
+def _from(table: Table) -> str:
     return f"{{{table.name}}} AS t WHERE {table.condition or 'true'}"
 
 
@@ -129,12 +116,12 @@ def _lines(places: Iterable[StoreLocation]) -> Generator[Line, None, None]:
             if added is not None:
                 is_missing = place.naming.name(place.store, added.place[dialect]).lower() in missing
                 columns += f", {0 if is_missing else added.read[dialect]} AS {added.name}"
-            query = f"SELECT {columns} FROM {_contents(table)} ORDER BY {table.order(dialect)}"
+            query = f"SELECT {columns} FROM {_from(table)} ORDER BY {table.order(dialect)}"
             booleans = table.booleans
             with _run(place, query, yield_per=BATCH) as rows:
                 for row in rows.mappings():
                     converted = {name: bool(row[name]) for name in booleans if row[name] is not None}
-                    yield Line(place.store, table.name, {**row, **converted})
+                    yield Line(place.name, table.name, {**row, **converted})
 
 
 def write_stores(target: Target, source: Source, track: Track, naming: Naming | None = None) -> dict[str, int]:
@@ -146,16 +133,19 @@ def write_stores(target: Target, source: Source, track: Track, naming: Naming | 
         with source() as (stores, lines):
             counts = {store: summary.rows for store, summary in stores.items()}
             places = _begin(create_stores(target, stores, transactions, naming), transactions)
-            found = {place.store: _summary(place) for place in places}
+            found = {place.name: _content(place) for place in places}
             # The files of a data directory are committed one after the other. If the process was killed in between,
             # some stores have all their rows already: then only the others are written.
             full = [store for store in stores if found[store].rows]
-            if full and (found == stores or any(found[store].rows != counts[store] for store in full)):
+            is_complete = all(
+                (found[name].rows, found[name].last_id) == (it.rows, it.last_id) for name, it in stores.items()
+            )
+            if full and (is_complete or any(found[store].rows != counts[store] for store in full)):
                 raise InvalidInput(
                     "target", f"expected {redacted(target)} to be empty, found rows in {', '.join(full)}"
                 )
             missing = (line for line in track(lines, sum(counts.values())) if line.store not in full)
-            _insert({place.store: place for place in places}, missing)
+            _insert({place.name: place for place in places}, missing)
         with source() as (_, lines), closing(_lines(places)) as written:
             if different := next((one or other for one, other in zip_longest(lines, written) if one != other), None):
                 reason = (
@@ -164,7 +154,7 @@ def write_stores(target: Target, source: Source, track: Track, naming: Naming | 
                 )
                 raise InvalidInput("source", f"{different} is not the same in source and target: {reason}")
         for place in places:
-            _finish(place, max(stores[place.store].last_id, found[place.store].last_id))
+            _finish(place, max(stores[place.name].last_id, found[place.name].last_id))
         with source() as (latest, _):
             if latest != stores:
                 raise InvalidInput(
@@ -203,8 +193,8 @@ def _read_committed(engine: Engine) -> Engine:
 
 def _insert(places: dict[str, StoreLocation], lines: Iterable[Line]) -> None:
     for (store, name), group in groupby(lines, lambda line: line[:2]):
-        [table] = [each for each in tables_of(store) if each.name == name]
         place = places[store]
+        [table] = [each for each in tables_of(place.store) if each.name == name]
         for batch in _batches(group, WRITTEN_ROWS):
             if place.engine.name == "sqlite":
                 _insert_batch(place, table, batch)

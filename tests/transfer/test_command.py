@@ -70,7 +70,7 @@ def test_prefix_chooses_one_of_several_stores_of_a_kind(tmp_path: Path) -> None:
         migrate.upgrade(engine, naming=naming, stores=["localkv"])
         LocalKvRepository(engine, naming=naming).put(f"key of {prefix}", b"value")
     engine.dispose()
-    assert "--prefix" in refused("export", "shop.db", "all.jsonl", cwd=tmp_path)
+    assert lines("export", "shop.db", "all.jsonl", cwd=tmp_path) == [{"a_localkv": 1, "b_localkv": 1}]
     assert "--prefix" in refused("copy", "shop.db", "copied", cwd=tmp_path)
     assert lines("export", "shop.db", "b.jsonl", "--prefix", "b_", cwd=tmp_path) == [{"localkv": 1}]
     assert "key of b_" in (tmp_path / "b.jsonl").read_text()

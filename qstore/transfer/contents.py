@@ -1,0 +1,86 @@
+"""What a source contains: the stores, and their rows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from typing import Annotated, Any, NamedTuple, Self
+
+from pydantic import BaseModel, Field, model_validator
+
+from qstore.errors import InvalidInput, InvalidType, short_repr
+from qstore.naming import PREFIX, QUEUE_NAME, Naming
+from qstore.stores import QUEUES, STORES
+
+StoreName = Annotated[str, Field(pattern=f"^({'|'.join(STORES)})$")]
+
+
+class Line(NamedTuple):
+    """A row of a store. Each line of an exported file, except the first one, contains one."""
+
+    store: str
+    """The name of the store in its source."""
+    table: str
+    row: dict[str, Any]
+
+    def __str__(self) -> str:
+        return f"{self.store} {self.table} {short_repr(next(iter(self.row.values()), None))}"
+
+
+class Summary(BaseModel):
+    """The number of rows in a store, and the highest id that it has ever generated."""
+
+    rows: Annotated[int, Field(ge=0, lt=2**63)]
+    last_id: Annotated[int, Field(ge=0, lt=2**63)]
+
+
+class Content(Summary):
+    """A store of a source: its name there, its kind, the name of a named queue, and the prefix of its mount."""
+
+    name: str
+    store: StoreName
+    queue: Annotated[str, Field(pattern=f"^{QUEUE_NAME.pattern}$")] | None = None
+    prefix: Annotated[str, Field(pattern=f"^{PREFIX.pattern}$")] | None = None
+
+    @model_validator(mode="after")
+    def _is_a_queue_if_named(self) -> Self:
+        if self.queue is not None and self.store not in QUEUES:
+            raise ValueError("only queues have names")
+        return self
+
+
+Contents = tuple[dict[str, Content], Iterator[Line]]
+"""The stores by name, and their rows in the order of stores, tables and keys."""
+
+Source = Callable[[], AbstractContextManager[Contents]]
+"""A function that opens a source."""
+
+Track = Callable[[Iterable[Line], int], Iterable[Line]]
+"""A function that gets the rows and their number, and returns the rows. It can show progress, like
+`rich.progress.track`."""
+
+
+def prefixes_of(stores: Mapping[str, Content]) -> list[str]:
+    """Return the prefixes of the mounts to which stores belong."""
+    return list(dict.fromkeys(each.prefix for each in stores.values() if each.prefix is not None))
+
+
+@contextmanager
+def chosen(source: Source, queue: str | None, naming: Naming | None) -> Iterator[Contents]:
+    """Open a part of a source: one queue, or else one of several prefixes."""
+    with source() as (stores, lines):
+        part = stores
+        if queue is not None:
+            queues = [name for name, each in stores.items() if each.store in QUEUES]
+            if not isinstance(queue, str):
+                raise InvalidType.of("queue", queue, "str")
+            if queue not in queues:
+                known = f"one of {', '.join(queues)}" if queues else "no name, because there is no queue"
+                raise InvalidInput("queue", f"expected {known}, found {short_repr(queue)}")
+            part = {queue: stores[queue]}
+        elif naming is not None and len(prefixes := prefixes_of(stores)) > 1:
+            if naming.prefix not in prefixes:
+                known = ", ".join(map(repr, prefixes))
+                raise InvalidInput("naming", f"expected one of the exported prefixes {known}, found {naming.prefix!r}")
+            part = {name: each for name, each in stores.items() if each.prefix == naming.prefix}
+        yield part, (line for line in lines if line.store in part)

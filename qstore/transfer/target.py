@@ -1,0 +1,96 @@
+"""Decides where each store of a source goes in a target, and creates the stores that are missing there."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+
+from qstore import migrate
+from qstore.backends.engines import open_application
+from qstore.backends.urls import Target, is_directory, of_file, of_store
+from qstore.discovery import StoreLocation, display_target, only_mount, stores_at
+from qstore.errors import InvalidInput
+from qstore.naming import SERVER, Naming
+from qstore.stores import LOCALKV, STORES
+from qstore.transfer.contents import Content, prefixes_of
+
+
+def create_stores(
+    target: Target, stores: Mapping[str, Content], closing: ExitStack, naming: Naming | None = None
+) -> list[StoreLocation]:
+    """Create the missing ones of these stores in a target. Returns all of them, with the source's names and order.
+
+    The stores of one mount get the prefix of `naming`, or else that of the target's stores. Those of several mounts
+    keep their prefixes.
+    """
+    with ExitStack() as engines:
+        found = stores_at(target, engines, read_only=True, naming=naming)
+    mounts, prefixes = [place.mount for place in found if not place.naming.native], prefixes_of(stores)
+    if naming is None and not mounts and not _needs_prefix(target, stores):
+        return _opened_by_default(target, stores, found, closing)
+    if naming is not None and is_directory(target):
+        raise InvalidInput("naming", f"expected no prefix for a data directory, found {naming.prefix!r}")
+    if naming is None and found and not mounts:
+        raise InvalidInput(
+            "target", f"expected a place for {', '.join(stores)}, found the file of one store: {display_target(target)}"
+        )
+    if naming is None and len(prefixes) < 2:
+        naming = only_mount([each for each in mounts if each.prefix in prefixes] or mounts, display_target(target))
+        naming = naming or SERVER
+    wanted = {name: (_tables(each, naming), each.store) for name, each in stores.items()}
+    _refuse_same_place(wanted)
+    existing = {(place.naming, place.store) for place in found}
+    if missing := [each for each in wanted.values() if each not in existing]:
+        engine = open_application(target)
+        closing.callback(engine.dispose)
+        for tables, store in missing:
+            migrate.upgrade(engine, naming=tables, stores=[store])
+    places = {(each.naming, each.store): each for each in stores_at(target, closing, read_only=False, naming=naming)}
+    return [replace(places[each], name=name) for name, each in wanted.items()]
+
+
+def is_data_directory(target: Target) -> bool:
+    """Whether a target is a directory, or becomes one when a store is opened there."""
+    return of_store(target, LOCALKV.name) != of_file(target)
+
+
+def _tables(store: Content, naming: Naming | None) -> Naming:
+    mount = naming or Naming(store.prefix)
+    return mount if store.queue is None else mount.for_queue(store.queue)
+
+
+def _needs_prefix(target: Target, stores: Mapping[str, Content]) -> bool:
+    """Whether only the names of their tables can tell the queues apart in a target."""
+    if is_data_directory(target) or (len(stores) == 1 and of_file(target).get_backend_name() == "sqlite"):
+        return False
+    return len(prefixes_of(stores)) > 1 or any(each.queue for each in stores.values())
+
+
+def _opened_by_default(
+    target: Target, stores: Mapping[str, Content], found: Sequence[StoreLocation], closing: ExitStack
+) -> list[StoreLocation]:
+    """Create stores as `open` does. A single file takes a queue of any name."""
+    has_names = is_data_directory(target)
+
+    def key(store: Content | StoreLocation) -> tuple[str, str | None]:
+        return store.store, store.queue if has_names else None
+
+    wanted = {name: key(each) for name, each in stores.items()}
+    _refuse_same_place(wanted)
+    for store, queue in wanted.values():
+        if (store, queue) not in map(key, found):
+            STORES[store].repository.open(of_store(target, store, name=queue)).close()
+    places = {key(place): place for place in stores_at(target, closing, read_only=False)}
+    return [replace(places[each], name=name) for name, each in wanted.items()]
+
+
+def _refuse_same_place(wanted: Mapping[str, object]) -> None:
+    names: dict[object, str] = {}
+    for name, place in wanted.items():
+        if (first := names.setdefault(place, name)) != name:
+            raise InvalidInput(
+                "target",
+                f"expected a place for both {first} and {name}, found one without prefixes. Use a database as the"
+                " target, or choose one prefix with naming=Naming(prefix), or with --prefix on the command line",
+            )
