@@ -61,7 +61,7 @@ class AsyncWorker(BaseWorker):
     The arguments are the same, but `session` is an async_sessionmaker or async_scoped_session, and `concurrency` the
     number of tasks. `on_event` and the context manager of `around` can be async. A handler is cancelled if it runs
     longer than `timeout`, or if another worker has taken its message. The functions of `periodic` are sync here too.
-    They get a sync engine, whose calls do not block the event loop.
+    They get a sync engine, whose sessions do not block the event loop.
 
     `async with AsyncWorker(…):` handles messages in the background, for example in the lifespan of a web application.
     If the tables are missing there, the worker logs this, and goes on when they exist.
@@ -204,7 +204,7 @@ class AsyncWorker(BaseWorker):
             for lane, tasks in handlers.items():
                 if lane.is_stuck(len(tasks)) and not run.is_stopped and (text := lane.overrun(LONGEST_CLEANUP)):
                     advice = "Do not suppress asyncio.CancelledError, for example with `except:`"
-                    run.fail(QstoreError(f"{text}, and ignore their cancellation. {advice}"))
+                    run.give_up(lane, QstoreError(f"{text}, and ignore their cancellation. {advice}"))
                     self._wake()
             if run.is_stopped and all(lane.is_stuck(len(tasks)) for lane, tasks in handlers.items()):
                 await asyncio.wait([task for tasks in handlers.values() for task in tasks], timeout=CANCELLATION_TIME)

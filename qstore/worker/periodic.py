@@ -7,12 +7,10 @@ import math
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from datetime import timedelta
 
-from sqlalchemy import Engine
-
-from qstore.repository import engine_behind, with_own_pool
-from qstore.validation import seconds
+from qstore.backends.database.engine_watcher import with_new_pool
+from qstore.errors import InvalidType
 from qstore.worker.lane import Lane
 from qstore.worker.reports import log
 from qstore.worker.runtime import Runtime
@@ -22,6 +20,7 @@ SHORTEST_PAUSE, LONGEST_PAUSE = 1.0, 30.0
 """Seconds until a function is called again after an error. The pause doubles while it fails."""
 
 LONGEST_WAIT = 3600.0
+"""Seconds of one wait. A thread cannot wait for an infinite time."""
 
 
 @dataclass
@@ -29,7 +28,8 @@ class _Call:
     function: PeriodicFunction
     lane: Lane
     due_at: float = -math.inf
-    pause: float = SHORTEST_PAUSE
+    pause: float = 0
+    """After the last call, if it has failed."""
 
 
 class Periodic:
@@ -37,24 +37,23 @@ class Periodic:
 
     def __init__(self, runtime: Runtime, lanes: Sequence[Lane]) -> None:
         self._runtime = runtime
-        self.calls = [_Call(function, lane) for lane in lanes for function in lane.settings.periodic]
-        self._spares: dict[Engine, Any] = {call.lane.engine: call.lane.settings.queue for call in self.calls}
-        self._spares = {engine: with_own_pool(queue) for engine, queue in self._spares.items()}
+        self._calls = [_Call(function, lane) for lane in lanes for function in lane.settings.periodic]
+        self._engines = {each: with_new_pool(each) for each in {it.lane.engine for it in self._calls}}
         self._ended = runtime.new_event()
 
     def run(self) -> None:
         """Call the functions until the worker is stopped."""
         try:
             while True:
-                call = min(self.calls, key=lambda each: each.due_at)
+                call = min(self._calls, key=lambda each: each.due_at)
                 wait = min(max(0, call.due_at - time.monotonic()), LONGEST_WAIT)
                 if self._ended.wait(wait) or call.lane.store.is_stopped:
                     return
                 if time.monotonic() >= call.due_at:
                     call.due_at = self._call(call) + time.monotonic()
         finally:
-            for spare in self._spares.values():
-                self._runtime.finish(spare.close())
+            for engine in self._engines.values():
+                engine.pool.dispose()  # `engine.dispose` would call the listeners of the application's engine
 
     def end(self) -> None:
         """Begin no other call."""
@@ -62,14 +61,24 @@ class Periodic:
 
     def _call(self, call: _Call) -> float:
         """Returns the seconds until the next call."""
+        engine = self._engines[call.lane.engine]
         try:
-            result = self._runtime.call_with_engine(call.function, engine_behind(self._spares[call.lane.engine]))
-            is_late = isinstance(result, (int, float)) and result < 0
-            wait = 0 if is_late else seconds("the result of a periodic function", result)
+            result = self._runtime.call_with_engine(call.function, engine)
+            wait = _seconds_until(result)
         except (Exception, SystemExit) as error:  # noqa: BLE001  it is logged
-            wait, call.pause = call.pause, min(2 * call.pause, LONGEST_PAUSE)
+            wait = call.pause = min(2 * call.pause or SHORTEST_PAUSE, LONGEST_PAUSE)
             name = getattr(call.function, "__qualname__", None) or repr(call.function)
             log(logging.ERROR, "the periodic function %s failed, next call in %g s: %r", name, wait, error, error=error)
         else:
-            call.pause = SHORTEST_PAUSE
+            call.pause = 0
+        if engine.name == "sqlite":  # a process that a handler forks must not inherit an open connection
+            engine.pool.dispose()
         return wait
+
+
+def _seconds_until(result: object) -> float:
+    """A negative time means that the next call is overdue."""
+    wait = result.total_seconds() if isinstance(result, timedelta) else result
+    if isinstance(wait, bool) or not isinstance(wait, (int, float)) or math.isnan(wait):
+        raise InvalidType.of("periodic", result, "the seconds until the next call as its result")
+    return max(0, wait)

@@ -72,10 +72,13 @@ class Run:
             ends = time.monotonic() + (lane.settings.grace if grace is None else grace)
             lane.store.stops_at = min(ends, lane.store.stops_at)
 
-    def fail(self, error: BaseException) -> None:
-        """Stop, and let `result` raise the first error."""
+    def give_up(self, lane: Lane, error: Exception) -> None:
+        """Stop with an error, because all handlers of a queue hang. Those of the other queues can finish."""
         self._error = self._error or error
-        self.stop()
+        if lane.settings.ends_after_timeout:
+            self._stop_after_handlers()
+        else:
+            self.stop()
 
     def end(self) -> None:
         """End the services, after the handlers."""
@@ -117,14 +120,15 @@ class Run:
             lane.store.end_silent_calls()
             # A task that was cancelled gets a second to end by itself.
             if lane.settings.ends_after_timeout and any(now >= it.ends_at + 1 for it in tuple(lane.store.abandoned)):
-                self.stop(grace=max(map(_longest_timeout, self.lanes)))
+                self._stop_after_handlers()
+
+    def _stop_after_handlers(self) -> None:
+        running = [each.rules.timeout for lane in self.lanes for each in tuple(lane.store.held)]
+        self.stop(grace=max(running + [lane.settings.timeout for lane in self.lanes]))
 
     def _on_error(self, lane: Lane, error: Exception) -> None:
         if self._mode == "drain" or (self._mode == "run" and not lane.claiming.has_claimed):
-            self.fail(error)
+            self._error = self._error or error
+            self.stop()
         else:
             log(logging.ERROR, "the worker goes on after an error: %r", error, error=error)
-
-
-def _longest_timeout(lane: Lane) -> float:
-    return max([lane.settings.timeout, *(each.rules.timeout for each in tuple(lane.store.held))])

@@ -140,13 +140,15 @@ class AwaitedWorker:
         if self._worker is not None:
             self._worker.stop()
 
+    def create(self, engine: AsyncEngine) -> AsyncWorker:
+        session = async_sessionmaker(engine) if self._in_session else None
+        handler: Any = self._with_session if self._in_session else self._without_session
+        return AsyncWorker(getattr(STORES, self._shop.store)(engine), handler, session=session, **self._arguments)
+
     async def _call(self, method: str) -> Any:
         engine = async_engine(self._shop.engine.url, self._shop.database)
         try:
-            kind = getattr(STORES, self._shop.store)
-            session = async_sessionmaker(engine) if self._in_session else None
-            handler: Any = self._with_session if self._in_session else self._without_session
-            self._worker = AsyncWorker(kind(engine), handler, session=session, **self._arguments)
+            self._worker = self.create(engine)
             if self._is_stopped:
                 self._worker.stop()
             return await getattr(self._worker, method)()

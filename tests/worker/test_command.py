@@ -56,6 +56,18 @@ async def create_async():
     return worker
 """
 
+SEVERAL = """
+from sqlalchemy import MetaData, create_engine
+from qstore import Worker, mount
+
+metadata, engine = MetaData(), create_engine("sqlite:///shop.db")
+stores = mount(metadata, queues=["mails", "reports", "bills"])
+metadata.create_all(engine)
+worker = Worker.combine(
+    Worker(stores.localqueue(engine, name=name), print, worker_id="shop") for name in stores.queues
+)
+"""
+
 SHOP = """
 from sqlalchemy import MetaData, create_engine
 from qstore import AsyncWorker, Worker, mount, open_async_engine
@@ -91,6 +103,28 @@ def test_worker_runs_until_a_signal_and_exits_with_code_0(directory: Path, numbe
     assert process.returncode == 0, log
     assert "started worker" in log
     assert "stopped worker" in log
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("options", "name"), [([], "shop"), (["--processes=1"], "shop-1")])
+def test_queues_can_be_chosen_and_each_gets_the_concurrency(tmp_path: Path, options: list[str], name: str) -> None:
+    (tmp_path / "shop.py").write_text(SEVERAL)
+    command = [sys.executable, "-m", "qstore", "work", "shop:worker", "--queues=bills, mails", "--concurrency=3"]
+    with subprocess.Popen([*command, *options], cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:
+        assert process.stderr is not None
+        line = process.stderr.readline()
+        process.terminate()
+        process.communicate(timeout=PATIENCE)
+    assert line.endswith(f"worker {name}: print, 3 at a time from mails; {name}: print, 3 at a time from bills\n")
+    assert process.returncode == 0
+
+
+@pytest.mark.slow
+def test_unknown_queue_ends_the_command_and_its_processes(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(SEVERAL)
+    done = run("-m", "qstore", "work", "shop:worker", "--queues=mail", "--processes=2", cwd=tmp_path)
+    assert done.returncode == 2
+    assert done.stderr.count("(mails, reports, bills), found 'mail'") == 1
 
 
 def test_worker_whose_handlers_all_hang_exits_with_an_error(directory: Path) -> None:
