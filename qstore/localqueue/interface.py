@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import Available
 from qstore.errors import StaleReceipt
@@ -18,6 +19,8 @@ Receipt = tuple[int, str]
 
 class LocalQueueOperations(Protocol):
     """The operations. They do not commit. Durations are in milliseconds."""
+
+    FIRST_DUE: FirstDue
 
     def send(self, tx: Transaction, payload_type: str, payload_data: str, delay: int) -> int:
         """Add a message that can be received after a delay. Returns its id."""

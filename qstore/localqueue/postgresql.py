@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available
 from qstore.backends.postgresql.isolation import is_snapshot_isolated
@@ -17,6 +18,8 @@ from qstore.localqueue.records import ReceivedMessage, queued_message
 from qstore.queues.ids import chosen
 from qstore.queues.peeking import Ranges, read_on_server
 from qstore.queues.records import QueuedMessage
+
+FIRST_DUE = FirstDue(statements.FIRST_DUE, is_relative=True)
 
 
 def send(tx: Transaction, payload_type: str, payload_data: str, delay: int) -> int:

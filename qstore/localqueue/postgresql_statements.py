@@ -122,6 +122,10 @@ COUNT_AVAILABLE = Statement(f"""
       FROM (SELECT {SERVER_MILLISECONDS} AS now) AS t
 """)
 
+# The seconds until the first message is visible.
+FIRST_DUE = f"""(SELECT CASE number WHEN 0 THEN next_in / 1000.0 ELSE 0 END
+    FROM ({COUNT_AVAILABLE.text.replace(":at_most", "1")}) AS c (number, next_in))"""
+
 ACK = Statement(f"DELETE FROM {{messages}} WHERE id = :id AND receipt_handle = :receipt AND {LIMIT_LOCK_WAIT}")
 
 # `given_back` is the number of deliveries at the time when a worker gave the message back. It is negative if the

@@ -106,7 +106,7 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         operations = self._operations
         return self._take(
             wait,
-            (operations.count_available,),
+            (operations.count_available, operations.FIRST_DUE),
             operations.receive,
             max_messages,
             hidden,

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
+from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available
 from qstore.backends.sql import READ_SCHEMA_VERSION
@@ -20,6 +21,8 @@ from qstore.localqueue.records import ReceivedMessage, queued_message
 from qstore.queues.ids import ranges
 from qstore.queues.peeking import Ranges, read_on_sqlite
 from qstore.queues.records import QueuedMessage
+
+FIRST_DUE = FirstDue(statements.FIRST_DUE, is_relative=False)
 
 
 def send(tx: Transaction, payload_type: str, payload_data: str, delay: int) -> int:

@@ -44,6 +44,13 @@ NEXT_VISIBLE = Statement("""
       WHERE visible_at <> enqueued_at AND visible_at > :now AND visible_at < '' ORDER BY visible_at LIMIT 1
 """)
 
+# The epoch seconds at which the first message is visible.
+FIRST_DUE = """nullif(min(
+    coalesce((SELECT enqueued_at FROM {messages} INDEXED BY {idx_messages_fresh}
+      WHERE visible_at = enqueued_at AND enqueued_at < '' ORDER BY enqueued_at LIMIT 1), 9e999),
+    coalesce((SELECT visible_at FROM {messages} INDEXED BY {idx_messages_again}
+      WHERE visible_at <> enqueued_at AND visible_at < '' ORDER BY visible_at LIMIT 1), 9e999)), 9e999) / 1000.0"""
+
 SCHEMA_CHECKED = Statement(f"""
     INSERT INTO {{redelivery_watermark}} (id, visible_at, schema_version) VALUES (0, -9e999, {SCHEMA_VERSION})
       ON CONFLICT (id) DO UPDATE SET schema_version = excluded.schema_version

@@ -8,6 +8,7 @@ from typing import Protocol
 
 from pydantic import TypeAdapter
 
+from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import Available
 from qstore.errors import StaleLease, short_repr
@@ -21,6 +22,8 @@ PARKED = "__parked__"
 
 class TransportOperations(Protocol):
     """The operations. Times are epoch seconds. None of them commits."""
+
+    FIRST_DUE: FirstDue
 
     def publish(self, tx: Transaction, group_id: str, event: str, priority: int) -> int:
         """Add a message, and its group if there is none. Returns the seq."""

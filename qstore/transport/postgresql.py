@@ -16,6 +16,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
+from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available
 from qstore.backends.sql import LOCK_TIMEOUT, Statement
@@ -37,6 +38,8 @@ MAX_LOCKS = 1000
 """Groups that a redrive locks one by one. PostgreSQL has memory for a limited number of locks."""
 
 PAUSE = Statement("SELECT pg_sleep(0.002)")
+
+FIRST_DUE = FirstDue(statements.FIRST_DUE, is_relative=True)
 
 
 def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:

@@ -236,6 +236,10 @@ def _count_available(priority: str) -> Statement:
 
 COUNT_AVAILABLE = _count_available("true")
 
+# The seconds until a message of any priority is available.
+FIRST_DUE = f"""(SELECT CASE WHEN number > 0 OR has_foreign THEN 0 ELSE next_in END
+    FROM ({COUNT_AVAILABLE.text.replace(":at_most", "1")}) AS c)"""
+
 # The condition `> 0` lets PostgreSQL use the index on priorities, which does not contain the lowest one.
 COUNT_PRIORITIES = _count_available("g.priority > 0 AND g.priority >= CAST(:min_priority AS integer)")
 

@@ -119,7 +119,7 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         checked = _check_claim(worker_id, visibility, min_priority)
         return self._take(
             wait,
-            (self._operations.count_available, checked[-1]),
+            (self._operations.count_available, self._operations.FIRST_DUE, checked[-1]),
             self._operations.claim,
             *checked,
             self._adapter,
@@ -143,7 +143,7 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         checked = _check_claim(worker_id, visibility, min_priority)
         return self._take(
             wait,
-            (self._operations.count_available, checked[-1]),
+            (self._operations.count_available, self._operations.FIRST_DUE, checked[-1]),
             self._operations.claim_many,
             count,
             *checked,

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from pydantic import TypeAdapter
 
+from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import Available
 from qstore.backends.sql import READ_SCHEMA_VERSION
@@ -20,6 +21,8 @@ from qstore.queues.records import QueuedMessage
 from qstore.transport import sqlite_statements as statements
 from qstore.transport.interface import PARKED, gone_error, overtaken_error, stale_error
 from qstore.transport.records import EventT, Lease, queued_message
+
+FIRST_DUE = FirstDue(statements.FIRST_DUE, is_relative=False)
 
 
 def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:

@@ -61,6 +61,10 @@ AVAILABLE = Statement(f"""
            (SELECT locked_until FROM {_SCHEDULE} AND locked_until IS NOT NULL ORDER BY locked_until LIMIT 1)
 """)
 
+# When the first group is free. NULL sorts first. After a change of the schema, `group_schedule` may be out of date.
+FIRST_DUE = f"""CASE WHEN EXISTS (SELECT 1 FROM {{group_schedule}} WHERE id = 0 AND schema_version = {SCHEMA_VERSION})
+    THEN (SELECT coalesce(locked_until, -9e999) FROM {_SCHEDULE} ORDER BY locked_until LIMIT 1) ELSE -9e999 END"""
+
 SCHEMA_CHECKED = Statement(f"UPDATE {{group_schedule}} SET schema_version = {SCHEMA_VERSION} WHERE id = 0")
 
 REBUILD = tuple(map(Statement, TRANSPORT.schemas["sqlite"].backfill))

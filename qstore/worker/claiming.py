@@ -19,9 +19,12 @@ from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
 from qstore.worker.store import TRANSIENT, Store
 
-CLAIM_WAIT = 1.0
-"""Seconds that a claim waits for messages. Then the worker checks whether it should stop. If it drains the queue, these
-are the seconds between two claims while a handler is running."""
+IDLE_WAIT = 60.0
+"""Seconds that a claim waits for messages, unless the worker stops. The next claim keeps a firewall from dropping the
+connection."""
+
+CLAIM_INTERVAL = 1.0
+"""Seconds until the next claim if a draining worker waits for a handler, or if a message has to wait for another."""
 
 POLL_INTERVAL = 0.005
 """Seconds between two checks whether the other handlers have ended."""
@@ -118,7 +121,7 @@ class Claiming:
         elif is_last_look:
             self.empty_after = latest
         else:
-            ends = time.monotonic() + CLAIM_WAIT
+            ends = time.monotonic() + CLAIM_INTERVAL
             while len(store.held) == count_held and not (claims.is_quiet or store.is_stopped):
                 if time.monotonic() >= ends:
                     break
@@ -138,7 +141,7 @@ class Claiming:
         idle = self._idle()
         count = 1 if self._is_careful else min(idle * self._batch_size(), max(idle, MAX_BATCH))
         try:
-            messages = self._store.claim(count, 0 if self._is_draining else CLAIM_WAIT)
+            messages = self._store.claim(count, 0 if self._is_draining else IDLE_WAIT)
         except TRANSIENT as error:
             is_unfit = isinstance(error, BackendUnsupported) and not self.has_claimed
             if is_unfit or (self._is_draining and not isinstance(error, StoreBusy)):
@@ -192,7 +195,9 @@ class Claiming:
                 suspect.release()
             return
         if delivery.decide():
-            store.give_back(store.queue, delivery.message, 0 if store.is_stopped or self._is_draining else CLAIM_WAIT)
+            store.give_back(
+                store.queue, delivery.message, 0 if store.is_stopped or self._is_draining else CLAIM_INTERVAL
+            )
         store.held.discard(delivery)
         while self._is_draining and suspect.locked() and not store.is_stopped:
             self._runtime.pause(POLL_INTERVAL)

@@ -54,7 +54,7 @@ class Run:
     @property
     def is_healthy(self) -> bool:
         """Whether the run has reached each of its queues recently."""
-        return all(time.monotonic() - lane.store.reached_at <= HEALTHY_FOR for lane in self.lanes)
+        return all(time.monotonic() - lane.store.answered_at <= HEALTHY_FOR for lane in self.lanes)
 
     @property
     def is_stopped(self) -> bool:
@@ -69,8 +69,7 @@ class Run:
     def stop(self, grace: float | None = None) -> None:
         """Claim no more messages, and let the handlers finish within the grace period."""
         for lane in self.lanes:
-            ends = time.monotonic() + (lane.settings.grace if grace is None else grace)
-            lane.store.stops_at = min(ends, lane.store.stops_at)
+            lane.store.stop(time.monotonic() + (lane.settings.grace if grace is None else grace))
 
     def give_up(self, lane: Lane, error: Exception) -> None:
         """Stop with an error, because all handlers of a queue hang. Those of the other queues can finish."""

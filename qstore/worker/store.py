@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from qstore.backends.database.errors import ERRORS, in_one_line
+from qstore.backends.database.watcher import EndableWait
 from qstore.errors import BackendUnsupported, StaleLease, StaleReceipt, StoreBusy, StoreFull
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.repository import end_silent_calls
@@ -27,6 +28,9 @@ TRANSIENT = (StoreBusy, StoreFull, BackendUnsupported, OSError, *ERRORS)
 
 LONGEST_SILENCE, LONGEST_SILENCE_AFTER_GRACE = 30.0, 2.0
 """Seconds for which a call waits for the server's answer."""
+
+LONGEST_UNWATCHED = 3.0
+"""Seconds after which the worker claims again if the watcher has not confirmed that the queue is empty."""
 
 
 class Store:
@@ -46,6 +50,8 @@ class Store:
         """When the grace period ends, after the worker was stopped."""
         self.reached_at = -math.inf
         """When the last call has succeeded."""
+        self._wait = EndableWait()
+        """The wait of the latest claim."""
         self._unavailable: Exception | None = None
         """The error if the store was not available after the grace period. Then the leases expire."""
 
@@ -54,8 +60,23 @@ class Store:
         """Whether the worker claims no more messages."""
         return self.stops_at != math.inf
 
+    @property
+    def answered_at(self) -> float:
+        """When the store has last answered a call, or the watcher of a waiting claim."""
+        call = self._wait.call
+        return self.reached_at if call is None else max(self.reached_at, call.empty_at)
+
+    def stop(self, ends: float) -> None:
+        """Claim no more messages. `ends`: the end of the grace period. A signal handler can call this."""
+        self.stops_at = min(ends, self.stops_at)
+        self._wait.end()
+
     def claim(self, count: int, wait: float) -> list[Any]:
         """Take messages."""
+        if wait:
+            wait = self._wait = EndableWait(wait)
+            if self.is_stopped:  # `stop` has ended the previous wait
+                return []
         settings, claim = self._settings, self._runtime.claim
         if self._is_localqueue:
             found = claim(self.queue.receive, count, visibility_timeout=settings.visibility, wait=wait)
@@ -123,6 +144,10 @@ class Store:
 
     def end_silent_calls(self) -> None:
         """Let calls fail whose connections no longer answer. This does not wait."""
+        # If the watcher's connection is silent, the next claim finds the messages, or that its own is silent too.
+        wait = self._wait
+        if wait.call is not None and not wait.is_ended and time.monotonic() - wait.call.empty_at > LONGEST_UNWATCHED:
+            wait.end()
         limit = LONGEST_SILENCE_AFTER_GRACE if time.monotonic() >= self.stops_at else LONGEST_SILENCE
         if end_silent_calls(self.queue, limit) + end_silent_calls(self.spare, limit):
             log(logging.WARNING, "the server has not answered for %g s. The worker has closed the connection", limit)

@@ -39,6 +39,7 @@ SECTIONS = {
     "settings": "payloads, page size, checkpoints",
     "memory": "peak memory",
     "workers": "workers with an empty handler",
+    "idle": "a worker with ten idle queues",
     "transfer": "import against export",
     "turso": "turso against sqlite3",
 }

@@ -78,6 +78,9 @@ WRITES_WITHOUT_CLOCK = {
 """The writes that do not read the clock."""
 
 READS: dict[str, Operation] = {
+    "peek at events": ("transport", lambda it, filled: it.peek([filled.lease.seq])[0].payload == filled.lease.event),
+    "peek at messages": ("localqueue", lambda it, _: len(it.peek(limit=1)) == 1),
+    "now": ("localkv", lambda it, _: it.now() > 0),
     "get": ("localkv", lambda it, _: it.get("live") == b"v"),
     "get an expired key": ("localkv", lambda it, _: it.get("expired") is None),
     "exists": ("localkv", lambda it, _: it.exists("live")),

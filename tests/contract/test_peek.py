@@ -44,7 +44,7 @@ def test_peek_shows_the_deliveries_and_changes_nothing(shared_backend: Backend, 
 @each_queue
 def test_peek_chooses_messages_by_id(shared_backend: Backend, store: str) -> None:
     queue: Any = getattr(shared_backend, store)()
-    events = [Event(kind=f"ä{number}") for number in range(6)]
+    events: list[Any] = [Event(kind=f"ä{number}") for number in range(6)]
     if store == "transport":
         ids, payloads, group = queue.publish_many(("é", event) for event in events), events, "é"
     else:

@@ -24,7 +24,7 @@ async def take_async(database: EngineDatabase, wait: Wait, write: Callable[[], A
             with suppress(TimeoutError):
                 async with asyncio.timeout(call.seconds_left()):
                     await woken.wait()
-            if not woken.is_set() or call.is_closed():
+            if not woken.is_set() or call.is_closed() or call.is_ended:
                 return result
             woken.clear()
             try:

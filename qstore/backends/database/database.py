@@ -171,7 +171,7 @@ class EngineDatabase(Database):
         try:
             while True:
                 self.watcher.add(call)
-                if not woken.acquire(timeout=call.seconds_left()) or self._is_closed:
+                if not woken.acquire(timeout=call.seconds_left()) or self._is_closed or call.is_ended:
                     return result
                 try:
                     if result := self.write(operation, *args, undo=undo):

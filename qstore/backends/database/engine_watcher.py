@@ -13,7 +13,7 @@ from sqlalchemy import Connection, Engine, create_engine
 from sqlalchemy.util import greenlet_spawn
 from typing_extensions import override
 
-from qstore.backends.database.transaction import ConnectionTransaction, StoreContext
+from qstore.backends.database.transaction import ConnectionTransaction, Row, StoreContext
 from qstore.backends.database.watcher import Available, CountAvailable, WaitingCalls, Watcher
 
 
@@ -55,6 +55,11 @@ class EngineWatcher(Watcher):
     def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
         with self._connection.begin():
             return operation(self.transaction(self._connection, context, is_own=True), *args)
+
+    @override
+    def select(self, sql: str) -> Row:
+        with self._connection.begin():
+            return self._connection.exec_driver_sql(sql).one()
 
     @override
     def wait_for_change(self, timeout: float) -> None:

@@ -11,7 +11,7 @@ import atexit
 import os
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from functools import cache
@@ -21,7 +21,8 @@ from threading import Lock
 from typing import Any
 from weakref import WeakSet
 
-from qstore.backends.database.transaction import StoreContext
+from qstore.backends.database.first_due import FirstDue, seconds_until_due
+from qstore.backends.database.transaction import Row, StoreContext
 
 Available = tuple[int, float | None]
 """How many messages can be taken now, and the seconds until the next one becomes available by time."""
@@ -45,13 +46,29 @@ ERROR_PAUSE = 0.5
 """Seconds until the thread connects again after an error."""
 
 
+class EndableWait(float):
+    """A value for the argument `wait` of one call. With it, another thread can follow the call, and end it early."""
+
+    call: WaitingCall | None = None
+    """The call, once it has found no message."""
+    is_ended = False
+
+    def end(self) -> None:
+        """Let the call return without a message, unless it is just taking one. This does not block."""
+        self.is_ended = True
+        if self.call is not None:
+            self.call.notify()
+
+
 @dataclass(frozen=True, slots=True)
 class Wait:
     """How long a call waits, and for which messages."""
 
     seconds: float
     count_available: CountAvailable
+    first_due: FirstDue
     args: tuple[Any, ...] = ()
+    endable: EndableWait | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -73,9 +90,21 @@ class WaitingCall:
     """Seconds for which it is not woken again, because it was woken in vain."""
     paused_until: float = 0.0
     ends: float = field(init=False)
+    empty_at: float = field(init=False)
+    """When the store has last answered that there is no message for the call."""
 
     def __post_init__(self) -> None:
-        self.ends = time.monotonic() + self.wait.seconds
+        self.empty_at = time.monotonic()
+        self.ends = self.empty_at + self.wait.seconds
+        if self.wait.endable is not None:
+            self.wait.endable.call = self
+            if self.is_ended:
+                self.notify()
+
+    @property
+    def is_ended(self) -> bool:
+        """Whether the caller has ended the wait."""
+        return self.wait.endable is not None and self.wait.endable.is_ended
 
     def seconds_left(self) -> float:
         """Return how long the call may still wait."""
@@ -127,6 +156,10 @@ class Watcher(ABC):
     @abstractmethod
     def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
         """Run an operation on this connection."""
+
+    @abstractmethod
+    def select(self, sql: str) -> Row:
+        """Run a statement without parameters on this connection. Returns its only row."""
 
     @abstractmethod
     def wait_for_change(self, timeout: float) -> None:
@@ -235,15 +268,14 @@ class Watcher(ABC):
             if call.is_closed():
                 call.wake()
                 pause = RETRY  # the call ends soon, and then the thread may end
-        for same in calls.values():
-            context, wait = same[0].context, same[0].wait
-            count, next_in = self.read(context, wait.count_available, len(same), *wait.args)
+        for same, (count, next_in) in self._count(calls):
             if count:
                 is_woken = _wake(same, count) or is_woken
                 pause = min(pause, RETRY)  # woken calls may take other messages than those that were counted
             else:
                 for call in same:
                     call.pause = call.paused_until = 0.0
+                    call.empty_at = time.monotonic()
             if next_in is not None:
                 pause = min(pause, max(next_in, 0.001))
         if is_woken:
@@ -252,6 +284,17 @@ class Watcher(ABC):
             time.sleep(self._rest)
             self._rest = min(2 * self._rest, LONGEST_REST)
         return pause
+
+    def _count(self, calls: WaitingCalls) -> Iterator[tuple[list[WaitingCall], Available]]:
+        """Count the messages of each queue. With several queues, one statement first rules out those without any."""
+        # The same queues give the same statement, which the database then has to plan only once.
+        queues = sorted(calls.values(), key=lambda same: same[0].context.names["messages"])
+        dues = [0.0]
+        if len(queues) != 1:
+            dues = seconds_until_due([(same[0].context, same[0].wait.first_due) for same in queues], self.select)
+        for same, due_in in zip(queues, dues, strict=True):
+            context, wait = same[0].context, same[0].wait
+            yield same, (0, due_in) if due_in > 0 else self.read(context, wait.count_available, len(same), *wait.args)
 
 
 def release(lock: Lock) -> None:

@@ -13,7 +13,7 @@ from sqlalchemy.util import await_only
 from typing_extensions import override
 
 from qstore.backends.database.engine_watcher import EngineWatcher
-from qstore.backends.database.transaction import StoreContext
+from qstore.backends.database.transaction import Row, StoreContext
 from qstore.backends.database.watcher import Available, CountAvailable, WaitingCalls
 from qstore.backends.postgresql.notifier import CHANNEL, CHECK_INTERVAL, HOLD_LOCK, NOTIFY_INTERVAL
 from qstore.backends.postgresql.silence import shut_down
@@ -89,9 +89,19 @@ class Listener(EngineWatcher):
 
     @override
     def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
+        with self._awaiting_answer():
+            return super().read(context, operation, *args)
+
+    @override
+    def select(self, sql: str) -> Row:
+        with self._awaiting_answer():
+            return super().select(sql)
+
+    @contextmanager
+    def _awaiting_answer(self) -> Iterator[None]:
         self._sent_at = time.monotonic()
         try:
-            return super().read(context, operation, *args)
+            yield
         finally:
             self._sent_at = None
 
@@ -113,6 +123,8 @@ class Listener(EngineWatcher):
             self._driver.add_termination_listener(notified)
             await_only(self._driver.add_listener(CHANNEL, notified))
         self._connection.exec_driver_sql(HOLD_LOCK)
+        # The estimated costs of many queues in one statement can add up to the limit at which the server compiles it.
+        self._connection.exec_driver_sql("SET jit = off")
         self._connection.commit()
 
     @override

@@ -12,7 +12,7 @@ from typing import Any
 from typing_extensions import override
 
 from qstore.backends.database.engine_watcher import EngineWatcher
-from qstore.backends.database.transaction import StoreContext
+from qstore.backends.database.transaction import Row, StoreContext
 from qstore.backends.database.watcher import Available, CountAvailable, Watcher
 from qstore.backends.sqlite.group_commit import GroupCommit, SQLiteTransaction
 
@@ -78,6 +78,12 @@ class FileWatcher(DataVersionWatcher):
     def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
         self._writer.file.check(self._cursor.connection)  # an error if the file was deleted or replaced
         return operation(SQLiteTransaction(self._cursor, context), *args)
+
+    @override
+    def select(self, sql: str) -> Row:
+        self._writer.file.check(self._cursor.connection)
+        row: Row = self._cursor.execute(sql).fetchall()[0]
+        return row
 
     @override
     def cursor(self) -> sqlite3.Cursor:

@@ -1,0 +1,85 @@
+"""What an idle worker costs, and that it still notices what happens."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from threading import Event as Flag
+from typing import Any
+
+import pytest
+from sqlalchemy import URL, Engine, create_engine, event, make_url
+
+from qstore.backends.database.watcher import Watcher
+from tests import postgres
+from tests.worker.idle import create_queues, idle_worker, queue_on
+from tests.worker.test_leases import until
+
+
+@pytest.fixture(params=["sqlite", "postgresql"])
+def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> URL:
+    monkeypatch.setattr("qstore.backends.postgresql.listener.Listener.slow_poll", 0.01)
+    monkeypatch.setattr("qstore.backends.sqlite.watcher.DataVersionWatcher.slow_poll", 0.01)
+    url = postgres.database() if request.param == "postgresql" else make_url(f"sqlite:///{tmp_path / 'app.sqlite'}")
+    create_queues(url)
+    return url
+
+
+@pytest.fixture
+def statements() -> Iterator[list[tuple[object, str]]]:
+    """The statements of all engines, each with its connection."""
+    seen: list[tuple[object, str]] = []
+
+    def note(connection: Any, _cursor: object, statement: str, *_: object) -> None:
+        seen.append((connection.connection.dbapi_connection, statement))
+
+    event.listen(Engine, "before_cursor_execute", note)
+    yield seen
+    event.remove(Engine, "before_cursor_execute", note)
+
+
+@pytest.mark.slow  # creates ten queues, and waits longer than a short claim would
+def test_ten_idle_queues_need_one_connection_and_one_statement_for_each_look(
+    url: URL, awaited: bool, statements: list[tuple[object, str]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    looks: list[int] = []
+    look = Watcher._look
+
+    def count(watcher: Watcher, calls: Any) -> float:
+        if len(calls) == 10:
+            looks.append(len(statements))
+        return look(watcher, calls)
+
+    monkeypatch.setattr(Watcher, "_look", count)
+    monkeypatch.setattr("qstore.worker.store.LONGEST_UNWATCHED", 60)
+    with idle_worker(url, 10, awaited=awaited) as worker:
+        until(lambda: len(looks) > 1)
+        first, answered_at = len(looks) - 1, worker._run.lanes[-1].store.answered_at
+        time.sleep(1.2)
+        until(lambda: len(looks) > first + 5)
+        last = len(looks) - 1
+        assert list(Counter(statements[looks[first] : looks[last]]).values()) == [last - first]
+        assert worker._run.lanes[-1].store.answered_at > answered_at
+        if url.get_backend_name() == "postgresql":
+            assert sum("pg_advisory_lock_shared" in statement for _, statement in statements) == 1
+
+
+@pytest.mark.parametrize("url", ["sqlite"], indirect=True)
+def test_worker_claims_by_itself_while_the_watcher_gets_no_answer(
+    url: URL, awaited: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers, handled = Flag(), list[Any]()
+    monkeypatch.setattr(Watcher, "_look", lambda *_: answers.wait() and 0.01)
+    monkeypatch.setattr("qstore.worker.store.LONGEST_UNWATCHED", 0.05)
+    monkeypatch.setattr("qstore.worker.claiming.IDLE_WAIT", 3600)
+    engine = create_engine(url)
+    try:
+        with idle_worker(url, 1, awaited=awaited, handled=handled):
+            queue_on(engine, "q0").send("now")
+            until(lambda: handled)
+    finally:
+        answers.set()
+        engine.dispose()
+    assert [message.payload for message in handled] == ["now"]
