@@ -1,7 +1,8 @@
 """A request that sends, and a handler with a session, on the application's engine.
 
 A request adds one ORM row and sends one message. A handler adds one ORM row. The baseline is the same code without a
-queue. Other packages run the handler in a session of its own. All commits wait for the disk.
+queue, and that of a task is the plain handler. Other packages run the handler in a session of its own.
+All commits wait for the disk.
 """
 
 from __future__ import annotations
@@ -35,6 +36,10 @@ LIMITS = {"SQLite": {1: 1.6, CONCURRENCY: 2.6}, "PostgreSQL": {1: 1.7, CONCURREN
 """How many times as long as the baseline a handler of the localqueue may take, for each concurrency."""
 TRANSPORT = 1.5
 """The factor by which the limits of the transport are higher."""
+TASK = "a task"
+PLAIN = "localqueue, concurrency 1"
+TASK_LIMIT = 1.3
+"""How many times as long as the plain handler a task may take."""
 
 
 class Base(DeclarativeBase):
@@ -48,6 +53,12 @@ class Row(Base):
 
 
 stores = qstore.mount(Base)
+tasks = qstore.Tasks(Base)
+
+
+@tasks.task
+def add_row(session: Session, number: int) -> None:
+    session.add(Row(number=number))
 
 
 def lines(directory: Path, scale: Scale) -> Iterator[Line]:
@@ -83,6 +94,8 @@ class Application:
                 what = f"{name}, concurrency {threads}"
                 self.handlers[what] = Contender(self._draining(store, threads), before=fill)
                 self.limits[what] = limit * factor
+        worker = tasks.worker(self.sessions)
+        self.handlers[TASK] = Contender(lambda _: worker.drain(), before=self._send_tasks)
 
     def add_row(self, number: int) -> None:
         """Do the application's work in a transaction of its own."""
@@ -99,6 +112,10 @@ class Application:
 
     def _fill_transport(self, times: int) -> None:
         self.transport.publish_many((f"group{number % 100}", qstore.Event(kind="row")) for number in range(times))
+
+    def _send_tasks(self, times: int) -> None:
+        with self.sessions.begin() as session:
+            add_row.options().send_many(session, [{"number": number} for number in range(times)])
 
     def _alone(self, times: int) -> None:
         for number in range(times):
@@ -130,7 +147,8 @@ class Application:
             raise RuntimeError(f"the contenders for {work} added {found} rows, expected {expected}")
         for name in contenders:
             limit = at_most(self.limits[name]) if name in self.limits else None
-            yield slower(f"{self.database}, {work}, {name}", figures, name, ALONE, limit)
+            baseline, limit = (PLAIN, at_most(TASK_LIMIT)) if name == TASK else (ALONE, limit)
+            yield slower(f"{self.database}, {work}, {name}", figures, name, baseline, limit)
 
 
 def _on_sqlite(directory: Path, scale: Scale) -> Iterator[Line]:

@@ -1,0 +1,169 @@
+"""An application with one table of its own and three queues. Each test adds its tasks."""
+
+import asyncio
+import inspect
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from typing import Any
+
+from sqlalchemy import Engine, select
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
+
+import qstore
+from tests.backends import ManualClock
+
+QUEUES = ("default", "reports", "orders")
+BOTH_KINDS = ("default", "orders")
+"""A queue of each kind."""
+
+
+class Own(DeclarativeBase):
+    pass
+
+
+class Note(Own):
+    __tablename__ = "notes"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    text: Mapped[str] = mapped_column(unique=True)
+
+
+def new_base() -> Any:
+    class Base(DeclarativeBase):
+        pass
+
+    return Base
+
+
+class Application:
+    """One release of the application. `is_async`: whether its workers are async."""
+
+    def __init__(self, engine: Engine, clock: ManualClock, *, is_async: bool = False) -> None:
+        self.engine, self.clock, self.is_async = engine, clock, is_async
+        self.base = new_base()
+        timed: dict[str, Any] = {"clock": clock} if engine.dialect.name == "sqlite" else {}
+        self.tasks = qstore.Tasks(self.base, queues=["default", "reports"], ordered_queues=["orders"], **timed)
+        self.sessions = sessionmaker(engine)
+        self.calls: list[Any] = []
+
+    def next_release(self) -> "Application":
+        """Return an application on the same database that has no tasks yet."""
+        return Application(self.engine, self.clock, is_async=self.is_async)
+
+    def task(self, **options: Any) -> Callable[[Callable[..., Any]], Any]:
+        """Register a function. If it has a session, an async application gets its async twin."""
+
+        def register(function: Callable[..., Any]) -> Any:
+            needs_twin = self.is_async and function.__annotations__.get("session") is Session
+            return self.tasks.task(**options)(_async_twin(function) if needs_twin else function)
+
+        return register
+
+    def recorder(self, **options: Any) -> Any:
+        """Register the task `record`, which adds its argument to `calls`."""
+
+        def record(value: Any = None) -> None:
+            self.calls.append(value)
+
+        return self.task(**options)(record)
+
+    def writer(self, **options: Any) -> Any:
+        """Register the task `write`, which adds a note in the worker's session."""
+
+        def write(session: Session, text: str) -> None:
+            session.add(Note(text=text))
+
+        return self.task(**options)(write)
+
+    def drain(self, **options: Any) -> int:
+        """Let a worker handle all messages that are due."""
+        if not self.is_async:
+            return self.tasks.worker(self.sessions, **options).drain()
+
+        async def drain() -> int:
+            async with self.async_engine() as engine:
+                return await self.tasks.worker(async_sessionmaker(engine), **options).drain()
+
+        return asyncio.run(drain())
+
+    @contextmanager
+    def running(self, **options: Any) -> Iterator[None]:
+        """Run a worker in the background."""
+        ended = threading.Event()
+
+        async def run() -> None:
+            async with self.async_engine() as engine, self.tasks.worker(async_sessionmaker(engine), **options):
+                await asyncio.to_thread(ended.wait)
+
+        worker = None if self.is_async else self.tasks.worker(self.sessions, **options)
+        thread = threading.Thread(target=worker.run if worker else lambda: asyncio.run(run()))
+        thread.start()
+        try:
+            yield
+        finally:
+            ended.set()
+            if worker:
+                worker.stop()
+            thread.join()
+
+    @asynccontextmanager
+    async def async_engine(self) -> AsyncIterator[AsyncEngine]:
+        driver = {"sqlite": "sqlite+aiosqlite", "postgresql": "postgresql+asyncpg"}[self.engine.dialect.name]
+        engine = create_async_engine(self.engine.url.set(drivername=driver))
+        try:
+            yield engine
+        finally:
+            await engine.dispose()
+
+    def queue(self, name: str) -> Any:
+        """Return the repository of a queue."""
+        return self.tasks.repository(self.engine, name)
+
+    def put(self, queue: str, **fields: Any) -> int:
+        """Write a message as another program does."""
+        if queue == "orders":
+            return self.tasks.stores.transport(self.engine, name=queue, event_type=dict).publish("group", fields)
+        return int(self.queue(queue).send(fields))
+
+    def waiting(self, queue: str = "default") -> list[Any]:
+        return list(self.queue(queue).peek())
+
+    def reasons(self, queue: str = "default") -> list[str]:
+        """Return why each dead letter was set aside."""
+        with self.sessions() as session:
+            return list(session.scalars(select(self.tasks.stores.queue(queue).DeadLetter.reason)))
+
+    def notes(self) -> list[str]:
+        with self.sessions() as session:
+            return notes_in(session)
+
+    def keys(self) -> list[str]:
+        """Return the keys that are stored in the localkv, also the expired ones."""
+        with self.sessions() as session:
+            return list(session.scalars(select(self.tasks.stores.KvEntry.key)))
+
+
+def notes_in(session: Session) -> list[str]:
+    return list(session.scalars(select(Note.text).order_by(Note.id)))
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline, "the condition was not met within a minute"
+        time.sleep(0.01)
+
+
+def _async_twin(function: Callable[..., Any]) -> Callable[..., Any]:
+    async def twin(session: AsyncSession, *args: Any, **kwargs: Any) -> None:
+        await session.run_sync(function, *args, **kwargs)
+
+    signature = inspect.signature(function)
+    first, *rest = signature.parameters.values()
+    twin.__name__ = twin.__qualname__ = function.__name__
+    twin.__annotations__ = {**function.__annotations__, "session": AsyncSession}
+    vars(twin)["__signature__"] = signature.replace(parameters=[first.replace(annotation=AsyncSession), *rest])
+    return twin

@@ -1,0 +1,80 @@
+"""Applications on each database. The tables are created once, and each test finds them empty."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from shutil import copyfile
+from typing import Any
+
+import pytest
+from sqlalchemy import URL, create_engine, delete
+
+from tests import postgres
+from tests.backends import ManualClock
+from tests.tasks.application import QUEUES, Application, Note, Own
+
+
+def _create_tables(url: str | URL) -> None:
+    engine = create_engine(url)
+    Own.metadata.create_all(engine)
+    Application(engine, ManualClock()).base.metadata.create_all(engine)
+    engine.dispose()
+
+
+@pytest.fixture(scope="session")
+def tasks_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    path = tmp_path_factory.mktemp("tasks") / "template.sqlite"
+    _create_tables(f"sqlite:///{path}")
+    return path
+
+
+@pytest.fixture(scope="session")
+def tasks_database() -> Iterator[URL]:
+    url = postgres.empty_database()
+    postgres.use_manual_clock(url)
+    _create_tables(url)
+    yield url
+    postgres.drop(url)
+
+
+@contextmanager
+def _application(request: pytest.FixtureRequest, kind: str) -> Iterator[Application]:
+    clock, is_async = ManualClock(), kind.startswith("async")
+    if kind.endswith("sqlite"):
+        path = copyfile(request.getfixturevalue("tasks_file"), request.getfixturevalue("tmp_path") / "app.sqlite")
+        engine = create_engine(f"sqlite:///{path}")
+        yield Application(engine, clock, is_async=is_async)
+    else:
+        engine = create_engine(request.getfixturevalue("tasks_database"))
+        application = Application(engine, clock, is_async=is_async)
+        _empty(application)
+        with postgres.connect(engine.url) as connection:
+            clock.control(connection)
+            yield application
+    engine.dispose()
+
+
+def _empty(application: Application) -> None:
+    stores = application.tasks.stores
+    classes: list[Any] = [Note, stores.KvEntry]
+    for name in QUEUES:
+        application.queue(name).delete_dead_letters()
+        classes.append(stores.queue(name).Message)
+    with application.engine.begin() as connection:
+        for mapped in (*classes, stores.queue("orders").Group):
+            connection.execute(delete(mapped))
+
+
+def _applications(default: list[str], slow: list[str], meaning: str) -> Any:
+    def each(request: pytest.FixtureRequest) -> Iterator[Application]:
+        with _application(request, request.param) as application:
+            yield application
+
+    each.__doc__ = meaning
+    return pytest.fixture(params=[*default, *(pytest.param(kind, marks=pytest.mark.slow) for kind in slow)])(each)
+
+
+app = _applications(["sqlite"], [], "For what does not depend on the database.")
+each_database = _applications(["sqlite"], ["postgresql"], "Both databases, with sync workers.")
+each_app = _applications(["sqlite"], ["postgresql", "async sqlite", "async postgresql"], "Also with async workers.")
+on_server = _applications(["postgresql"], ["async postgresql"], "For transactions that are open at the same time.")

@@ -1,0 +1,199 @@
+"""`Tasks`, and what its decorator accepts."""
+
+from collections.abc import Callable
+from functools import wraps
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from sqlalchemy import create_engine, inspect
+from sqlalchemy.orm import Session, sessionmaker
+
+import qstore
+from qstore import InvalidInput
+from tests.tasks.application import Application, Note, new_base, notes_in
+
+if TYPE_CHECKING:
+    from decimal import Context
+
+    from sqlalchemy import orm
+    from sqlalchemy.orm import Session as CheckedSession
+
+
+class ShopSession(Session):
+    pass
+
+
+def nothing() -> None:
+    pass
+
+
+def test_the_only_queue_is_a_named_one_called_default() -> None:
+    base, engine = new_base(), create_engine("sqlite://")
+    mounted = qstore.mount(base)
+    tasks = qstore.Tasks(base)
+    base.metadata.create_all(engine)
+    assert (tasks.stores.queues, tasks.stores.ordered_queues) == (("default",), ())
+    assert tasks.task(nothing).send(engine).queue == "default"
+    assert mounted.localqueue(engine).receive() == []
+    assert len(tasks.stores.localqueue(engine, name="default").receive()) == 1
+    engine.dispose()
+
+
+def test_the_first_queue_is_the_default_and_the_prefix_names_its_tables() -> None:
+    base, engine = new_base(), create_engine("sqlite://")
+    tasks = qstore.Tasks(base, queues=["mails", "default"], prefix="shop_")
+    base.metadata.create_all(engine)
+    assert tasks.task(nothing).send(engine).queue == "mails"
+    assert "shop_mails_localqueue_messages" in inspect(engine).get_table_names()
+    engine.dispose()
+
+
+def test_the_schema_is_passed_to_mount() -> None:
+    base = new_base()
+    qstore.Tasks(base, schema="background")
+    assert {table.schema for table in base.metadata.tables.values()} == {"background"}
+
+
+def test_a_second_tasks_needs_another_queue_or_prefix() -> None:
+    base = new_base()
+    qstore.Tasks(base, queues=["mails"])
+    with pytest.raises(InvalidInput, match="mails"):
+        qstore.Tasks(base, queues=["reports", "mails"])
+    qstore.Tasks(base, queues=["reports"])
+    qstore.Tasks(base, queues=["mails"], prefix="other_")
+    qstore.Tasks(new_base(), queues=["mails"])
+
+
+def test_a_task_is_still_an_ordinary_function(app: Application) -> None:
+    @app.tasks.task
+    def add(session: Session, text: str) -> int:
+        """Add a note."""
+        session.add(Note(text=text))
+        return len(text)
+
+    with app.sessions() as session:
+        assert add(session, "now") == 3
+        assert notes_in(session) == ["now"]
+    assert add.__doc__ == "Add a note."
+    assert app.waiting() == []
+
+
+def test_a_task_is_named_after_its_function_and_the_name_is_unique(app: Application) -> None:
+    app.tasks.task(nothing).send(app.engine)
+    app.tasks.task(name="shop.other")(nothing).send(app.engine)
+    assert [message.payload["kind"] for message in app.waiting()] == ["nothing", "shop.other"]
+    with pytest.raises(InvalidInput, match="nothing"):
+        app.tasks.task(queue="reports")(nothing)
+    with pytest.raises(InvalidInput, match=r"shop\.other"):
+        app.recorder(name="shop.other")
+
+
+def test_wrong_options_are_refused_at_the_decorator(app: Application) -> None:
+    wrong: list[tuple[dict[str, Any], str]] = [
+        ({"queue": "mails"}, "default.*reports.*orders"),
+        ({"name": ""}, "name"),
+        ({"name": 7}, "name"),
+        ({"group": "value"}, "ordered"),
+        ({"queue": "orders", "group": "customer"}, "customer"),
+        ({"max_attempts": 0}, "max_attempts"),
+        ({"max_attempts": "3"}, "max_attempts"),
+        ({"retry_delay": -1}, "retry_delay"),
+        ({"retry_delay": "soon"}, "retry_delay"),
+        ({"retry_on": ValueError()}, "retry_on"),
+        ({"retry_on": (ValueError, int)}, "retry_on"),
+        ({"timeout": 0}, "timeout"),
+        ({"cron": "every night"}, "cron"),
+    ]
+    for options, word in wrong:
+        with pytest.raises(InvalidInput, match=word):
+            app.recorder(**options)
+    app.recorder()  # no refused task has taken the name
+
+
+def test_the_session_is_no_group(app: Application) -> None:
+    with pytest.raises(InvalidInput, match="session"):
+        app.writer(queue="orders", group="session")
+
+
+def test_variable_arguments_methods_and_generators_are_refused(app: Application) -> None:
+    def positional(*numbers: int) -> None: ...
+    def named(**numbers: int) -> None: ...
+    def generator() -> Any:
+        yield
+
+    class Mailer:
+        def deliver(self, number: int) -> None: ...
+
+    functions: list[Any] = [positional, named, generator, Mailer.deliver, Mailer().deliver, "name"]
+    for function in functions:
+        with pytest.raises(InvalidInput):
+            app.tasks.task(function)
+
+
+def test_annotations_are_resolved_at_first_use_and_that_of_the_result_never(
+    app: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def later(number: int) -> "Context | None":
+        app.calls.append(number)
+        return None
+
+    later.__annotations__["number"] = "DefinedLater"
+    task = app.tasks.task(later)
+    with pytest.raises(InvalidInput, match="DefinedLater"):
+        task.send(app.engine, 1)
+    monkeypatch.setitem(globals(), "DefinedLater", int)
+    task.send(app.engine, 2)
+    app.drain()
+    assert app.calls == [2]
+
+
+def test_each_way_to_ask_for_the_session(app: Application) -> None:
+    def subclass(db: ShopSession, text: str) -> None:
+        db.add(Note(text=text))
+
+    def quoted(db: "Session", text: str) -> None:
+        db.add(Note(text=text))
+
+    def only_for_the_checker(db: "orm.Session", text: str) -> None:
+        db.add(Note(text=text))
+
+    def renamed_for_the_checker(db: "CheckedSession", text: str) -> None:
+        db.add(Note(text=text))
+
+    def by_name(session, text):  # type: ignore[no-untyped-def]  # the case under test
+        session.add(Note(text=text))
+
+    functions: list[Any] = [subclass, quoted, only_for_the_checker, renamed_for_the_checker, by_name]
+    for function in functions:
+        app.tasks.task(function).send(app.engine, function.__name__)
+    app.tasks.worker(sessionmaker(app.engine, class_=ShopSession)).drain()
+    assert app.notes() == [function.__name__ for function in functions]
+
+
+def test_a_parameter_called_session_with_another_type_is_an_argument(app: Application) -> None:
+    @app.task()
+    def log_out(session: str) -> None:
+        app.calls.append(session)
+
+    log_out.send(app.engine, session="cookie")
+    app.drain()
+    assert app.calls == ["cookie"]
+
+
+def test_a_decorated_function_keeps_its_signature(app: Application) -> None:
+    def logged(function: Callable[..., None]) -> Callable[..., None]:
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> None:
+            app.calls.append("logged")
+            function(*args, **kwargs)
+
+        return call
+
+    @app.task()
+    @logged
+    def write(session: "ShopSession", text: "str") -> None:
+        session.add(Note(text=text))
+
+    write.send(app.engine, "a")
+    app.tasks.worker(sessionmaker(app.engine, class_=ShopSession)).drain()
+    assert (app.calls, app.notes()) == (["logged"], ["a"])

@@ -1,0 +1,98 @@
+"""Spans for OpenTelemetry."""
+
+import asyncio
+from typing import Any
+
+import pytest
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import SpanKind, StatusCode
+from sqlalchemy.orm import Session
+
+import qstore
+from qstore.tracing import instrument
+from tests.tasks.application import BOTH_KINDS, Application, Note
+
+
+class Spans:
+    """Instruments an application, and collects its spans."""
+
+    def __init__(self, app: Application) -> None:
+        self._exporter = InMemorySpanExporter()
+        provider = TracerProvider(shutdown_on_exit=False)
+        provider.add_span_processor(SimpleSpanProcessor(self._exporter))
+        self.tracer = provider.get_tracer("application")
+        instrument(app.tasks, tracer_provider=provider)
+
+    def named(self, name: str) -> list[Any]:
+        return [span for span in self._exporter.get_finished_spans() if span.name == name]
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_the_sender_is_the_parent_of_the_first_attempt_and_a_link_of_later_ones(
+    each_app: Application, queue: str
+) -> None:
+    app = each_app
+    spans = Spans(app)
+
+    @app.task(queue=queue, retry_delay=0)
+    def flaky() -> None:
+        message: Any = qstore.current_message()
+        app.calls.append((trace.get_current_span().get_span_context().span_id, message.headers))
+        if message.attempt == 1:
+            raise ConnectionError
+
+    headers = {"tenant": "a"}
+    with spans.tracer.start_as_current_span("request") as request:
+        sent = flaky.options(headers=headers).send(app.engine)
+    app.drain()
+    (send,), (first, second) = spans.named(f"send {queue}"), spans.named(f"process {queue}")
+    assert (send.kind, first.kind) == (SpanKind.PRODUCER, SpanKind.CONSUMER)
+    assert send.parent.span_id == request.get_span_context().span_id
+    assert first.parent.span_id == send.context.span_id
+    assert (second.parent, [link.context.span_id for link in second.links]) == (None, [send.context.span_id])
+    assert (first.status.status_code, second.status.status_code) == (StatusCode.ERROR, StatusCode.UNSET)
+    assert [span_id for span_id, _ in app.calls] == [first.context.span_id, second.context.span_id]
+    assert (set(app.calls[0][1]), headers) == ({"tenant", "traceparent"}, {"tenant": "a"})
+    for span, operation in ((send, "send"), (first, "process")):
+        assert dict(span.attributes).items() >= {
+            ("messaging.system", "qstore"),
+            ("messaging.destination.name", queue),
+            ("messaging.operation.name", operation),
+            ("messaging.operation.type", operation),
+            ("messaging.message.id", str(sent.id)),
+        }
+
+
+def test_awaited_sends_and_batches_carry_the_context(app: Application) -> None:
+    spans, record = Spans(app), app.recorder()
+
+    async def send() -> None:
+        async with app.async_engine() as engine:
+            with spans.tracer.start_as_current_span("request"):
+                await record.send(engine)
+                await record.options().send_many(engine, [{}, {}])
+
+    asyncio.run(send())
+    app.drain()
+    (request,) = spans.named("request")
+    assert [span.context.trace_id for span in spans.named("process default")] == [request.context.trace_id] * 3
+
+
+def test_the_span_includes_the_commit_but_a_postponement_is_no_error(app: Application) -> None:
+    spans = Spans(app)
+
+    @app.task(max_attempts=1)
+    def write_twice(session: Session) -> None:
+        session.add_all([Note(text="same"), Note(text="same")])
+
+    @app.task()
+    def later() -> None:
+        raise qstore.Retry(60, count=False)
+
+    app.put("default", kind="write_twice")  # without a context
+    later.send(app.engine)
+    app.drain()
+    assert [span.status.status_code for span in spans.named("process default")] == [StatusCode.ERROR, StatusCode.UNSET]

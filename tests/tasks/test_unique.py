@@ -1,0 +1,202 @@
+"""`unique=` and `unique_for=`."""
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+
+import qstore
+from tests import postgres
+from tests.tasks.application import BOTH_KINDS, Application, Note, notes_in, wait_until
+
+each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
+
+
+def test_the_waiting_message_keeps_its_arguments_and_its_time(each_app: Application) -> None:
+    app = each_app
+    record = app.recorder()
+    first = record.options(unique="meter:7", delay=60).send(app.engine, "first")
+    second = record.options(unique="meter:7").send(app.engine, "second")
+    assert (first.is_new, second.is_new, second.id, second.queue) == (True, False, first.id, "default")
+    assert app.drain() == 0
+    app.clock.advance(60)
+    app.drain()
+    assert (app.calls, app.keys()) == (["first"], [])
+
+
+def test_a_key_belongs_to_one_task(app: Application) -> None:
+    pairs = [("a", "b:c"), ("a:b", "c"), ("a", "c"), ("b", "c")]
+    tasks = {name: app.recorder(name=name) for name in dict(pairs)}
+    for period in (None, 60):
+        for expected in (True, False):
+            sent = [tasks[name].options(unique=key, unique_for=period).send(app.engine) for name, key in pairs]
+            assert [each.is_new for each in sent] == [expected] * len(pairs)
+
+
+def test_a_key_does_not_mistake_a_message_of_another_queue_for_its_own(app: Application) -> None:
+    record = app.recorder()
+    first = record.options(unique="key").send(app.engine, "deleted")
+    app.queue("default").delete(first.id)
+    assert record.options(queue="reports").send(app.engine, "other").id == first.id
+    assert record.options(queue="reports", unique="key").send(app.engine, "needed").is_new
+
+
+def test_the_key_is_free_as_soon_as_the_handler_starts(each_app: Application) -> None:
+    app = each_app
+
+    @app.task()
+    def again(left: int) -> None:
+        if left:
+            app.calls.extend(again.options(unique="key").send(app.engine, left - 1).is_new for _ in range(2))
+
+    again.options(unique="key").send(app.engine, 1)
+    assert app.drain() == 2
+    assert app.calls == [True, False]
+
+
+def test_a_retry_neither_holds_the_key_nor_frees_that_of_a_later_message(each_app: Application) -> None:
+    app = each_app
+
+    @app.task(retry_delay=10)
+    def fail(session: Session) -> None:
+        raise ConnectionError
+
+    fail.options(unique="key").send(app.engine)
+    app.drain()
+    later = fail.options(unique="key", delay=600).send(app.engine)
+    assert later.is_new
+    app.clock.advance(10)
+    app.drain()
+    skipped = fail.options(unique="key").send(app.engine)
+    assert (skipped.is_new, skipped.id) == (False, later.id)
+
+
+def test_the_key_is_free_after_a_rollback_a_delete_and_a_purge(each_database: Application) -> None:
+    app = each_database
+    once = app.recorder().options(unique="key")
+    with app.sessions() as session:
+        assert [once.send(session).is_new for _ in range(2)] == [True, False]
+    sent = once.send(app.engine)
+    assert sent.is_new
+    app.queue("default").delete(sent.id)
+    assert once.send(app.engine).is_new
+    app.queue("default").purge()
+    assert once.send(app.engine).is_new
+
+
+def is_blocked(app: Application) -> bool:
+    """Whether a transaction waits for a lock."""
+    waiting = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+    with app.engine.connect() as connection:
+        return bool(connection.scalar(text(waiting)))
+
+
+@contextmanager
+def short_lock_timeout(app: Application) -> Iterator[None]:
+    """Let the connections that are opened in the block wait only 20 ms for a lock."""
+    with postgres.connect(app.engine.url) as connection:
+        connection.execute(f"ALTER DATABASE {app.engine.url.database} SET lock_timeout = 20".encode())
+        try:
+            yield
+        finally:
+            connection.execute(f"ALTER DATABASE {app.engine.url.database} RESET lock_timeout".encode())
+
+
+def reader(app: Application, **options: Any) -> Any:
+    @app.task(**options)
+    def read(session: Session) -> None:
+        app.calls.append(notes_in(session))
+
+    return read.options(unique="key")
+
+
+def test_the_handler_sees_what_a_skipped_sender_has_written(on_server: Application) -> None:
+    app = on_server
+    read = reader(app)
+    read.send(app.engine)
+    with ThreadPoolExecutor() as threads, app.sessions() as session:
+        session.add(Note(text="late"))
+        assert not read.send(session).is_new
+        draining = threads.submit(app.drain)
+        wait_until(lambda: is_blocked(app) or draining.done())
+        session.commit()
+        assert draining.result() == 1
+    assert app.calls == [["late"]]
+
+
+def test_a_message_is_postponed_if_the_wait_for_a_sender_times_out(on_server: Application) -> None:
+    app = on_server
+    read = reader(app, max_attempts=1)
+    read.send(app.engine)
+    with app.sessions() as session:
+        session.add(Note(text="late"))
+        assert not read.send(session).is_new
+        with short_lock_timeout(app):
+            assert app.drain() == 0
+        assert [message.attempts for message in app.waiting()] == [0]
+        session.commit()
+    app.clock.advance(60)
+    app.drain()
+    assert app.calls == [["late"]]
+
+
+@pytest.mark.parametrize("period", [None, 60])
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_second_sender_waits_for_the_first(on_server: Application, period: int | None, commits: bool) -> None:
+    app = on_server
+    once = app.recorder().options(unique="key", unique_for=period)
+    with ThreadPoolExecutor() as threads, app.sessions() as session:
+        once.send(session)
+        second = threads.submit(once.send, app.engine)
+        wait_until(lambda: is_blocked(app) or second.done())
+        if commits:
+            session.commit()
+        session.rollback()
+        assert second.result().is_new is not commits
+    assert [message.id for message in app.waiting()] == [second.result().id]
+
+
+@each_kind
+def test_unique_for_allows_one_message_in_its_period(each_database: Application, queue: str) -> None:
+    app = each_database
+    once = app.recorder(queue=queue).options(unique="receipt:17", unique_for=100)
+    with app.sessions() as session:
+        assert once.send(session, "rolled back").is_new
+    first = once.send(app.engine, "first")
+    assert app.drain() == 1
+    app.clock.advance(99)
+    skipped = once.send(app.engine, "skipped")
+    assert (first.is_new, skipped.is_new, skipped.id, skipped.queue) == (True, False, first.id, queue)
+    app.clock.advance(1)  # the skipped send has not lengthened the period
+    deleted = once.send(app.engine, "deleted")
+    assert deleted.is_new
+    app.queue(queue).delete(deleted.id)
+    assert not once.send(app.engine, "skipped").is_new
+    assert app.calls == ["first"]
+
+
+@pytest.mark.parametrize("period", [None, 60])
+def test_a_refused_send_takes_no_key(each_database: Application, period: int | None) -> None:
+    app = each_database
+    once = app.recorder().options(unique="key", unique_for=period)
+    with app.sessions.begin() as session:
+        for refused in (object(), "x" * 70_000):
+            with pytest.raises(qstore.InvalidInput):
+                once.send(session, refused)
+    assert app.keys() == []
+    assert once.send(app.engine).is_new
+
+
+def test_expired_keys_are_removed(each_database: Application) -> None:
+    app = each_database
+    record = app.recorder()
+    for number in range(3):
+        record.options(unique=f"receipt:{number}", unique_for=60).send(app.engine)
+    assert len(app.keys()) == 3
+    app.clock.advance(61)
+    with app.running():
+        wait_until(lambda: not app.keys())

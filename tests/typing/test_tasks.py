@@ -1,0 +1,106 @@
+"""`send` has the signature of the function. mypy runs over this file, and tells of an ignored error that is none."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from decimal import Decimal
+from pathlib import Path
+from typing import assert_type
+
+import pytest
+from sqlalchemy import Engine, create_engine
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker
+
+from qstore import AsyncWorker, InvalidInput, Sent, Tasks, Worker
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class ShopSession(Session):
+    pass
+
+
+tasks = Tasks(Base, queues=["default", "awaited"], ordered_queues=["orders"])
+
+
+@tasks.task
+def receipt(session: Session, order_id: int) -> str:
+    return f"receipt {order_id}"
+
+
+@tasks.task(queue="orders", group="customer_id", max_attempts=5, retry_delay=3, retry_on=(KeyError, OSError))
+def charge(session: ShopSession, customer_id: int, *, amount: Decimal = Decimal(0)) -> None: ...
+
+
+@tasks.task(retry_delay=lambda attempt: attempt * 2)
+def ping(url: str) -> None: ...
+
+
+@tasks.task(cron="0 4 * * *", timezone="Europe/Berlin")
+def rebuild() -> None: ...
+
+
+@tasks.task(queue="awaited")
+async def notify(session: AsyncSession, user_id: int) -> int:
+    return user_id
+
+
+@pytest.fixture
+def engine(tmp_path: Path) -> Iterator[Engine]:
+    engine = create_engine(f"sqlite:///{tmp_path / 'host.sqlite'}")
+    Base.metadata.create_all(engine)
+    yield engine
+    engine.dispose()
+
+
+def test_right_arguments(engine: Engine) -> None:
+    sessions = sessionmaker(engine, class_=ShopSession)
+    scoped = scoped_session(sessions)
+    with sessions.begin() as session:
+        assert_type(receipt.send(session, order_id=1), Sent)
+        assert_type(receipt.options(delay=60).send(session.connection(), 1), Sent)
+        assert_type(charge.send(session, 1, amount=Decimal(2)), Sent)
+        assert_type(notify.send(session, user_id=1), Sent)
+        assert_type(ping.options().send_many(session, [{"url": "a"}]), list[Sent])
+        assert_type(receipt(session, 1), str)
+    assert_type(rebuild.send(engine), Sent)
+    assert_type(ping.send(scoped, "a"), Sent)
+    scoped.remove()
+    assert_type(tasks.worker(sessions, queues=["default"], concurrency={"default": 2}, grace=1), Worker)
+    assert len(tasks.sent(engine)) == 6
+
+
+def test_right_arguments_with_an_async_bind(engine: Engine) -> None:
+    async def send() -> None:
+        awaited = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
+        async with AsyncSession(awaited) as session:
+            assert_type(await notify.send(session, 1), Sent)
+            assert_type(await notify(session, 1), int)
+            assert_type(await tasks.drain(session), int)
+        assert_type(await receipt.options(unique="key").send(awaited, order_id=1), Sent)
+        assert_type(tasks.worker(async_sessionmaker(awaited), queues=["awaited"]), AsyncWorker)
+        assert len(await tasks.sent(awaited)) == 1
+        await awaited.dispose()
+
+    asyncio.run(send())
+
+
+def test_wrong_arguments_are_errors_to_the_checker_and_at_run_time(engine: Engine) -> None:
+    with pytest.raises(InvalidInput):
+        receipt.send(engine, order_id="1")  # type: ignore[call-overload]  # a wrong type
+    with pytest.raises(InvalidInput):
+        receipt.send(engine)  # type: ignore[call-overload]  # a missing argument
+    with pytest.raises(InvalidInput):
+        receipt.options(delay=1).send(engine, order=1)  # type: ignore[call-overload]  # a wrong name
+    with pytest.raises(InvalidInput):
+        charge.send(engine, 1, Decimal(2))  # type: ignore[call-overload]  # only by name
+    with pytest.raises(InvalidInput):
+        notify.send(engine, "1")  # type: ignore[call-overload]  # a wrong type for an async task
+    with pytest.raises(InvalidInput):
+        rebuild.send(engine, 1)  # type: ignore[call-overload]  # one too many
+    with pytest.raises(InvalidInput):
+        ping.send("a")  # type: ignore[call-overload]  # no bind
