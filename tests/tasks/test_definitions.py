@@ -2,10 +2,12 @@
 
 from collections.abc import Callable
 from functools import wraps
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 from sqlalchemy import create_engine, inspect
+from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
@@ -17,6 +19,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import orm
     from sqlalchemy.orm import Session as CheckedSession
+    from sqlalchemy.orm import Session as Database
 
 
 class ShopSession(Session):
@@ -27,8 +30,8 @@ def nothing() -> None:
     pass
 
 
-def test_the_only_queue_is_a_named_one_called_default() -> None:
-    base, engine = new_base(), create_engine("sqlite://")
+def test_the_only_queue_is_a_named_one_called_default(tmp_path: Path) -> None:
+    base, engine = new_base(), create_engine(f"sqlite:///{tmp_path}/app.sqlite")
     mounted = qstore.mount(base)
     tasks = qstore.Tasks(base)
     base.metadata.create_all(engine)
@@ -39,8 +42,8 @@ def test_the_only_queue_is_a_named_one_called_default() -> None:
     engine.dispose()
 
 
-def test_the_first_queue_is_the_default_and_the_prefix_names_its_tables() -> None:
-    base, engine = new_base(), create_engine("sqlite://")
+def test_the_first_queue_is_the_default_and_the_prefix_names_its_tables(tmp_path: Path) -> None:
+    base, engine = new_base(), create_engine(f"sqlite:///{tmp_path}/app.sqlite")
     tasks = qstore.Tasks(base, queues=["mails", "default"], prefix="shop_")
     base.metadata.create_all(engine)
     assert tasks.task(nothing).send(engine).queue == "mails"
@@ -160,10 +163,13 @@ def test_each_way_to_ask_for_the_session(app: Application) -> None:
     def renamed_for_the_checker(db: "CheckedSession", text: str) -> None:
         db.add(Note(text=text))
 
+    def named_at_will(session: "Database", text: str) -> None:
+        session.add(Note(text=text))
+
     def by_name(session, text):  # type: ignore[no-untyped-def]  # the case under test
         session.add(Note(text=text))
 
-    functions: list[Any] = [subclass, quoted, only_for_the_checker, renamed_for_the_checker, by_name]
+    functions: list[Any] = [subclass, quoted, only_for_the_checker, renamed_for_the_checker, named_at_will, by_name]
     for function in functions:
         app.tasks.task(function).send(app.engine, function.__name__)
     app.tasks.worker(sessionmaker(app.engine, class_=ShopSession)).drain()
@@ -197,3 +203,13 @@ def test_a_decorated_function_keeps_its_signature(app: Application) -> None:
     write.send(app.engine, "a")
     app.tasks.worker(sessionmaker(app.engine, class_=ShopSession)).drain()
     assert (app.calls, app.notes()) == (["logged"], ["a"])
+
+
+def test_a_session_of_the_wrong_kind_is_refused(app: Application) -> None:
+    async def awaited(session: Session) -> None: ...
+    def blocking(session: AsyncSession) -> None: ...
+
+    functions: list[Any] = [awaited, blocking]
+    for function in functions:
+        with pytest.raises(InvalidInput, match="AsyncSession"):
+            app.tasks.task(function)

@@ -215,3 +215,14 @@ def test_scheduled_for_is_an_aware_datetime(app: Application) -> None:
         look.message({}, scheduled_for=tick).send(session)
     app.drain()
     assert app.calls == [tick]
+
+
+def test_is_last_attempt_follows_options_for(app: Application) -> None:
+    @app.task()
+    def look() -> None:
+        message: Any = qstore.current_message()
+        app.calls.append(message.is_last_attempt)
+
+    look.send(app.engine)
+    app.drain(options_for=lambda message: {"max_attempts": 1})
+    assert app.calls == [True]

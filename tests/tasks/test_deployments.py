@@ -114,3 +114,11 @@ def test_a_deployment_loses_and_reorders_nothing(each_app: Application) -> None:
     assert handled() == {"a": ["1", "2 back", "3"], "b": ["1", "2 EUR", "3"], "c": ["1", "2", "3"]}
     assert "new mail" in old.notes()
     assert (old.reasons("orders"), old.reasons(), new.tasks.sent(new.engine)) == ([], [], [])
+
+
+def test_an_old_worker_does_not_apply_its_max_attempts_to_an_unknown_task(app: Application) -> None:
+    app.next_release().recorder(max_attempts=5).send(app.engine)
+    app.queue("default").receive(visibility_timeout=1)  # by a new worker, which crashes
+    app.clock.advance(2)
+    app.drain(max_attempts=1)
+    assert (len(app.waiting()), app.reasons()) == (1, [])

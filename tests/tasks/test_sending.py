@@ -6,7 +6,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import scoped_session
 
 from qstore import InvalidInput
@@ -18,6 +18,7 @@ def test_the_bind_decides_who_commits(each_database: Application, queue: str) ->
     app = each_database
     record = app.recorder(queue=queue)
     record.send(app.engine, "engine")
+    record.send(app.sessions, "sessionmaker")
     scoped = scoped_session(app.sessions)
     with app.sessions() as session, app.engine.connect() as connection:
         for name, bind in (("session", session), ("connection", connection), ("scoped", scoped)):
@@ -27,7 +28,7 @@ def test_the_bind_decides_who_commits(each_database: Application, queue: str) ->
             bind.commit()
     scoped.remove()
     app.drain()
-    assert app.calls == ["engine", "session", "connection", "scoped"]
+    assert app.calls == ["engine", "sessionmaker", "session", "connection", "scoped"]
 
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)
@@ -39,6 +40,8 @@ def test_a_send_with_an_async_bind_is_awaited(each_database: Application, queue:
         async with app.async_engine() as engine, AsyncSession(engine) as session, engine.connect() as connection:
             sent = await record.send(engine, "engine")
             assert (sent.queue, sent.is_new) == (queue, True)
+            await record.send(async_sessionmaker(engine), "sessionmaker")
+            assert len(await app.tasks.sent(async_sessionmaker(engine))) == 2
             for name, bind in (("session", session), ("connection", connection)):
                 await record.send(bind, "rolled back")
                 await bind.rollback()
@@ -49,7 +52,7 @@ def test_a_send_with_an_async_bind_is_awaited(each_database: Application, queue:
 
     asyncio.run(send())
     app.drain()
-    assert app.calls == ["engine", "session", "connection", "once"]
+    assert app.calls == ["engine", "sessionmaker", "session", "connection", "once"]
 
 
 def test_a_message_commits_with_the_applications_rows(each_database: Application) -> None:
@@ -64,8 +67,8 @@ def test_a_message_commits_with_the_applications_rows(each_database: Application
 
 def test_a_forgotten_bind_is_refused(app: Application) -> None:
     record = app.recorder()
-    for bind in (17, None, "sqlite://", app.sessions):
-        with pytest.raises(InvalidInput, match="Session"):
+    for bind in (17, None, "sqlite://"):
+        with pytest.raises(InvalidInput, match="session"):
             record.send(bind)
 
 

@@ -191,12 +191,42 @@ def test_a_refused_send_takes_no_key(each_database: Application, period: int | N
     assert once.send(app.engine).is_new
 
 
-def test_expired_keys_are_removed(each_database: Application) -> None:
+def test_later_sends_remove_expired_keys(each_database: Application) -> None:
     app = each_database
     record = app.recorder()
-    for number in range(3):
-        record.options(unique=f"receipt:{number}", unique_for=60).send(app.engine)
-    assert len(app.keys()) == 3
+    record.options(unique="first", unique_for=60).send(app.engine)
+    (expired,) = app.keys()
     app.clock.advance(61)
-    with app.running():
-        wait_until(lambda: not app.keys())
+    for number in range(3000):  # each write has a small chance to sweep
+        record.options(unique=f"receipt:{number}", unique_for=60).send(app.engine)
+        if expired not in app.keys():
+            return
+    pytest.fail("the expired key is still stored")
+
+
+def test_a_period_goes_on_after_its_task_has_moved_to_another_queue(app: Application) -> None:
+    first = app.recorder().options(unique="key", unique_for=60).send(app.engine)
+    moved = app.next_release().recorder(queue="reports")
+    assert moved.options(unique="key", unique_for=60).send(app.engine) == qstore.Sent("default", first.id, is_new=False)
+
+
+def test_tasks_of_the_same_name_in_two_registries_do_not_share_keys(app: Application) -> None:
+    other = qstore.Tasks(app.base, queues=["mails"], clock=app.clock)
+    app.base.metadata.create_all(app.engine)
+    record = app.recorder()
+    for task in (record, other.task(record.function)):
+        assert task.options(unique="key", unique_for=60).send(app.engine).is_new
+
+
+def test_an_error_in_freeing_the_key_is_no_attempt(app: Application, caplog: pytest.LogCaptureFixture) -> None:
+    app.recorder(max_attempts=1).options(unique="key").send(app.engine, "called")
+    table = app.tasks.stores.KvEntry.__table__
+    with app.engine.begin() as connection:
+        connection.execute(text(f"CREATE TRIGGER broken BEFORE DELETE ON {table} BEGIN SELECT raise(ABORT, 'no'); END"))
+    assert app.drain() == 0
+    assert "record" in caplog.text
+    with app.engine.begin() as connection:
+        connection.execute(text("DROP TRIGGER broken"))
+    app.clock.advance(60)
+    app.drain()
+    assert app.calls == ["called"]

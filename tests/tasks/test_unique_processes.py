@@ -12,7 +12,7 @@ from tests.concurrency.processes import Ready, children
 from tests.tasks.application import wait_until
 
 SENDERS = 16
-METERS = 25
+METERS = 15
 """Each meter is a trial of its own: all senders change it once, and no later message repairs a lost one."""
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -158,6 +159,23 @@ def test_an_async_worker_awaits_async_tasks_and_runs_sync_ones_in_threads(app: A
     asyncio.run(run())
     assert threads["async"] is threading.current_thread() is not threads["sync"]
     assert app.notes() == ["a"]
+
+
+def test_sync_tasks_of_an_async_worker_do_not_wait_for_the_threads_of_the_event_loop(app: Application) -> None:
+    together = threading.Barrier(3)
+
+    @app.task(max_attempts=1)
+    def meet() -> None:
+        together.wait(10)
+
+    async def drain() -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        async with app.async_engine() as engine:
+            await app.tasks.worker(async_sessionmaker(engine), concurrency=3).drain()
+
+    meet.options().send_many(app.engine, [{}] * 3)
+    asyncio.run(drain())
+    assert (app.waiting(), app.reasons()) == ([], [])
 
 
 SHOP = """
