@@ -11,6 +11,7 @@ from typing_extensions import override
 from qstore.errors import BackendUnsupported, InvalidType
 from qstore.tasks import CurrentMessage, Sent, Tasks
 from qstore.tasks.tracer import Tracer
+from qstore.worker import Retry
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
@@ -62,12 +63,16 @@ class _Spans(Tracer):
             context = trace.set_span_in_context(trace.INVALID_SPAN, context)
         token = self._context.attach(context)  # with the baggage
         try:
-            with self._span("process", message.queue, message.kind, kind=trace.SpanKind.CONSUMER, links=links) as span:
+            options = {"links": links, "record_exception": False, "set_status_on_exception": False}
+            with self._span("process", message.queue, message.kind, kind=trace.SpanKind.CONSUMER, **options) as span:
                 span.set_attributes({"messaging.message.id": str(message.id), "qstore.attempt": message.attempt})
                 try:
                     yield
-                except Exception as error:
-                    span.set_attribute("error.type", type(error).__qualname__)
+                except BaseException as error:  # a timeout cancels an async task
+                    if not isinstance(error, Retry) or error.count:  # a postponement is no failure
+                        span.record_exception(error)
+                        span.set_status(trace.StatusCode.ERROR, f"{type(error).__name__}: {error}")
+                        span.set_attribute("error.type", type(error).__qualname__)
                     raise
         finally:
             self._context.detach(token)

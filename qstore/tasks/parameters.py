@@ -12,12 +12,18 @@ from typing import Any, get_origin, get_type_hints
 
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
 from sqlalchemy import inspect as inspect_orm
-from sqlalchemy.orm import InstanceState, Session, scoped_session
+from sqlalchemy.orm import InstanceState
 
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.serialization import dump_typed
 from qstore.serialization.comparison import equal
 from qstore.serialization.decoding import problems, read
+
+UNRESOLVED = (NameError, AttributeError, TypeError, SyntaxError)
+"""What the evaluation of an annotation can raise."""
+
+SESSIONS = {False: ("Session", "scoped_session"), True: ("AsyncSession", "async_scoped_session")}
+"""SQLAlchemy's classes for a sync and an async function. The async ones can be imported only with the extra."""
 
 
 class Parameters:
@@ -25,21 +31,20 @@ class Parameters:
 
     def __init__(self, function: Callable[..., Any]) -> None:
         inner = inspect.unwrap(function)
-        if not inspect.isfunction(inner) or inner.__qualname__.rpartition(".")[0].split(".")[-1] not in (
-            "",
-            "<locals>",
-        ):
+        if not inspect.isfunction(inner) or inner.__qualname__.split(".")[-2:-1] not in ([], ["<locals>"]):
             raise InvalidType.of("function", function, "a function, and no method or class. Call it from a function")
         if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
             raise InvalidType(
                 "function", f"expected a function, found a generator: remove `yield` from {inner.__name__}"
             )
         self._name, self._globals = inner.__name__, inner.__globals__
+        self._is_async = inspect.iscoroutinefunction(inner)
         self.all = _signature(function).parameters
         for each in self.all.values():
             if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
                 raise InvalidInput("function", f"expected named parameters in {self._name}, found {each}")
         self._adapters: dict[str, TypeAdapter[Any]] = {}
+        self.begins_with_session()  # refuses a session of the wrong kind
 
     def begins_with_session(self) -> bool:
         """Whether the first parameter is for a session, as far as its annotation can be resolved by now."""
@@ -50,11 +55,16 @@ class Parameters:
             return first.name == "session"
         try:
             kind = self._annotation(first.name, include_extras=False)
-        except (NameError, AttributeError):  # it is imported only for type checkers
-            return str(getattr(first.annotation, "__forward_arg__", first.annotation)).strip("'\"").endswith("Session")
+        except UNRESOLVED:  # it is imported only for type checkers
+            text = str(getattr(first.annotation, "__forward_arg__", first.annotation)).strip("'\"]")
+            return first.name == "session" or text.endswith("Session")
         kind = get_origin(kind) or kind
         names = {each.__name__ for each in getattr(kind, "__mro__", ()) if each.__module__.startswith("sqlalchemy.")}
-        return not names.isdisjoint((Session.__name__, scoped_session.__name__, "AsyncSession", "async_scoped_session"))
+        if not names.isdisjoint(SESSIONS[not self._is_async]):
+            expected, advice = ("an AsyncSession", "remove") if self._is_async else ("a Session", "add")
+            found = f"found {kind.__name__}. Change the annotation, or {advice} `async`"
+            raise InvalidType(first.name, f"expected {expected} in {self._name}, {found}")
+        return not names.isdisjoint(SESSIONS[self._is_async])
 
     @cached_property
     def takes_session(self) -> bool:
@@ -123,14 +133,14 @@ class Parameters:
         if name not in self._adapters:
             try:
                 self._adapters[name] = TypeAdapter(self._annotation(name, include_extras=True))
-            except (NameError, AttributeError) as error:
-                advice = "Import or define the type at the top level of its module, and not under TYPE_CHECKING"
-                raise InvalidInput(name, f"its type in {self._name} cannot be resolved: {error}. {advice}") from error
-            except PydanticUserError as error:
+            except PydanticUserError as error:  # it is a TypeError
                 found = short_repr(self.all[name].annotation)
                 raise InvalidType(
                     name, f"expected a type that pydantic knows in {self._name}, found {found}"
                 ) from error
+            except UNRESOLVED as error:
+                advice = "Import or define the type at the top level of its module, and not under TYPE_CHECKING"
+                raise InvalidInput(name, f"its type in {self._name} cannot be resolved: {error}. {advice}") from error
         return self._adapters[name]
 
     def _annotation(self, name: str, *, include_extras: bool) -> Any:

@@ -103,7 +103,8 @@ class Outgoing:
 
     def _send_unique(self, transaction: Any, given: str, queue: Any, delay: float, fields: dict[str, Any]) -> Sent:
         tasks, period = self.tasks, self.options.unique_for
-        key = unique.key_of(tasks.registered[self.name].queue, self.name, given, has_period=period is not None)
+        scope = tasks.all_queues[0]  # not the queue of the task, which a deployment can change within a period
+        key = unique.key_of(scope, self.name, given, has_period=period is not None)
 
         def send(**more: str) -> unique.Place:
             return self.options.queue, self._write(queue, delay, fields | more)[0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from hashlib import sha256
 from typing import Any
+from urllib.parse import quote
 
 from qstore.errors import InvalidInput, UndecodablePayload
 from qstore.localkv import LocalKvRepository
@@ -19,7 +20,8 @@ KEY_LIFETIME = 90 * 86400
 
 def key_of(scope: str, task: str, unique: str, *, has_period: bool) -> str:
     """Return the key in the localkv. `scope` tells apart the tasks of several `Tasks` on one base."""
-    kind, rest = "unique_for" if has_period else "unique", f"{scope}:{task}:{unique}"
+    kind = "unique_for" if has_period else "unique"
+    rest = f"{scope}:{quote(task, safe='')}:{unique}"  # a colon in the name would make two keys equal
     key = f"qstore:{kind}:{rest}"
     return key if len(key.encode()) <= LONGEST_KEY else f"qstore:{kind}:{sha256(rest.encode()).hexdigest()}"
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
+from contextvars import copy_context
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Never
 
@@ -27,6 +29,11 @@ POSTPONEMENT, LONGEST_POSTPONEMENT = 5, 3600
 """Seconds for which a message waits for a worker that can read it: each time, and in all."""
 
 POSTPONEMENT_KEY_LIFETIME = 30 * 86400
+
+STORE_ERRORS = (QstoreError, SQLAlchemyError)
+
+UNKNOWN_TASK = MessageOptions(max_attempts=None)
+"""Only a worker that has the task knows how many attempts it may take."""
 
 NO_KIND = 'expected a message such as {"kind": "name of a task", "data": {…}}, found one without a kind'
 
@@ -81,7 +88,7 @@ class _QueueOfTasks:
     def _options_of(self, message: Any) -> MessageOptions:
         fields = fields_of(message)
         task = None if fields is None else self._tasks.registered.get(fields["kind"])
-        own = MessageOptions() if task is None else task.message_options
+        own = UNKNOWN_TASK if task is None else task.message_options
         return own if self._options_for is None else {**self._options_for(message), **own}
 
     def _call_task(self, session: Any, _message: Any) -> Any:
@@ -89,7 +96,12 @@ class _QueueOfTasks:
 
     async def _await_task(self, session: Any, _message: Any) -> Any:
         call = current_call.get()
-        return await (call.run(session) if call.task.is_async else asyncio.to_thread(call.run, None))
+        if call.task.is_async:
+            return await call.run(session)
+        thread = ThreadPoolExecutor(1, "qstore-task")  # the few threads of the event loop would limit the concurrency
+        result = thread.submit(copy_context().run, call.run, None)
+        thread.shutdown(wait=False)
+        return await asyncio.wrap_future(result)
 
     @contextmanager
     def _surround(self, message: Any) -> Iterator[None]:
@@ -108,9 +120,10 @@ class _QueueOfTasks:
             async with AsyncExitStack() as stack:
                 stack.enter_context(call.as_current())
                 around: Any = nullcontext() if self._around is None else self._around(message)
-                await stack.enter_async_context(around) if hasattr(around, "__aenter__") else stack.enter_context(
-                    around
-                )
+                if hasattr(around, "__aenter__"):
+                    await stack.enter_async_context(around)
+                else:
+                    stack.enter_context(around)
                 yield
         except Exception:
             await greenlet_spawn(self._forget_postponement, message)
@@ -120,6 +133,7 @@ class _QueueOfTasks:
         """Read the call, and free its unique key. Raises Retry or Reject if the task must not run."""
         if (fields := fields_of(message)) is None:
             raise Reject(NO_KIND)
+        options = {} if self._options_for is None else self._options_for(message)
         try:
             call = read_call(
                 self._tasks,
@@ -127,7 +141,7 @@ class _QueueOfTasks:
                 message,
                 fields,
                 attempt=message.attempt,
-                max_attempts=self.worker.settings.max_attempts,
+                max_attempts=options.get("max_attempts", self.worker.settings.max_attempts),
                 is_async=self._is_async,
             )
         except InvalidInput as error:
@@ -137,27 +151,33 @@ class _QueueOfTasks:
                 _result(self._localkv.delete(key, if_value=b"%d" % id_of(message)))
             except StoreBusy as error:
                 raise Retry(1, count=False) from error
+            except STORE_ERRORS as error:  # the task has not run, so this must not use up its attempts
+                self._warn(message, call.task.name, error)
+                raise Retry(POSTPONEMENT, count=False) from error
         return call
 
     def _postpone(self, message: Any, kind: str, error: InvalidInput) -> Never:
         """Leave a message to a worker with newer code, for an hour."""
-        key, localkv, kind = self._postponement_key(message), self._localkv, short_repr(kind)
+        key, localkv = self._postponement_key(message), self._localkv
         try:
             now = _result(localkv.now())
             if (first := _result(localkv.get(key))) is None:
                 _result(localkv.put(key, repr(now).encode(), ttl=POSTPONEMENT_KEY_LIFETIME, if_not_exists=True))
             elif now >= float(first) + LONGEST_POSTPONEMENT:
                 _result(localkv.delete(key))
-                raise Reject(f"no worker could run the task {kind} for an hour: {error}") from error
-        except StoreBusy:
+                raise Reject(f"no worker could run the task {short_repr(kind)} for an hour: {error}") from error
+        except STORE_ERRORS:
             pass  # the next delivery notes the time
-        text = "message %d of the queue %s is postponed, because this worker cannot run its task %s: %s"
-        log(logging.WARNING, text, id_of(message), self._name, kind, error)
+        self._warn(message, kind, error)
         raise Retry(POSTPONEMENT, count=False) from error
+
+    def _warn(self, message: Any, kind: str, error: Exception) -> None:
+        text = "message %d of the queue %s is postponed, because this worker cannot run its task %s: %s"
+        log(logging.WARNING, text, id_of(message), self._name, short_repr(kind), error)
 
     def _forget_postponement(self, message: Any) -> None:
         """After a failure: if the message becomes a dead letter, its redrive begins a new hour."""
-        with suppress(QstoreError, SQLAlchemyError):
+        with suppress(*STORE_ERRORS):
             if _result(self._localkv.exists(key := self._postponement_key(message))):
                 _result(self._localkv.delete(key))
 

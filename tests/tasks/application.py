@@ -140,7 +140,7 @@ class Application:
         with self.sessions() as session:
             return notes_in(session)
 
-    def keys(self) -> list[str]:
+    def stored_keys(self) -> list[str]:
         """Return the keys that are stored in the localkv, also the expired ones."""
         with self.sessions() as session:
             return list(session.scalars(select(self.tasks.stores.KvEntry.key)))

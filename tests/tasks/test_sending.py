@@ -153,4 +153,4 @@ def test_wrong_options_are_refused(app: Application) -> None:
             record.options(**options).send(app.engine)
     with pytest.raises(InvalidInput, match="unique"):
         record.options(unique="key").send_many(app.engine, [{}])
-    assert (app.tasks.sent(app.engine), app.keys()) == ([], [])
+    assert (app.tasks.sent(app.engine), app.stored_keys()) == ([], [])

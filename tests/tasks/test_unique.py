@@ -25,7 +25,7 @@ def test_the_waiting_message_keeps_its_arguments_and_its_time(each_app: Applicat
     assert app.drain() == 0
     app.clock.advance(60)
     app.drain()
-    assert (app.calls, app.keys()) == (["first"], [])
+    assert (app.calls, app.stored_keys()) == (["first"], [])
 
 
 def test_a_key_belongs_to_one_task(app: Application) -> None:
@@ -187,7 +187,7 @@ def test_a_refused_send_takes_no_key(each_database: Application, period: int | N
         for refused in (object(), "x" * 70_000):
             with pytest.raises(qstore.InvalidInput):
                 once.send(session, refused)
-    assert app.keys() == []
+    assert app.stored_keys() == []
     assert once.send(app.engine).is_new
 
 
@@ -195,11 +195,11 @@ def test_later_sends_remove_expired_keys(each_database: Application) -> None:
     app = each_database
     record = app.recorder()
     record.options(unique="first", unique_for=60).send(app.engine)
-    (expired,) = app.keys()
+    (expired,) = app.stored_keys()
     app.clock.advance(61)
-    for number in range(3000):  # each write has a small chance to sweep
+    for number in range(3000):  # about one write in 64 deletes expired keys
         record.options(unique=f"receipt:{number}", unique_for=60).send(app.engine)
-        if expired not in app.keys():
+        if expired not in app.stored_keys():
             return
     pytest.fail("the expired key is still stored")
 
