@@ -31,12 +31,6 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path, store: str, awaited: bo
 
 
 @pytest.fixture
-def short_claims(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let idle threads notice a stop at once."""
-    monkeypatch.setattr("qstore.worker.claiming.CLAIM_WAIT", 0.02)
-
-
-@pytest.fixture
 def file_shop(tmp_path: Path, store: str, awaited: bool) -> Iterator[Shop]:
     """An application on SQLite. For tests of what does not depend on the database."""
     with shop_on("open_engine", tmp_path, store, awaited=awaited) as shop:

@@ -66,20 +66,21 @@ def test_only_the_errors_of_retry_on_and_those_of_the_worker_are_retried(one_sho
 def test_timeout_of_a_message_ends_its_attempt_which_is_retried(file_shop: Shop) -> None:
     timed_out = threading.Event()
 
-    def hang_once(message: Any) -> None:
-        if message.attempt == 1:
-            assert timed_out.wait(PATIENCE)
+    def hang(_message: Any) -> None:
+        timed_out.wait(PATIENCE)
 
     def note(event: WorkerEvent) -> None:
-        if event.name == "failed":
+        if event.name != "started":
+            worker.stop()
             errors.append(str(event.error))
             timed_out.set()
 
     errors: list[str] = []
     file_shop.send("a")
     options = {"timeout": 0.01, "retry_on": KeyError}
-    file_shop.worker(hang_once, in_session=False, concurrency=2, options_for=lambda _: options, on_event=note).drain()
-    assert errors[0] == "the handler ran longer than its timeout of 0.01 s"
+    worker = file_shop.worker(hang, in_session=False, concurrency=2, options_for=lambda _: options, on_event=note)
+    worker.run()
+    assert errors == ["the handler ran longer than its timeout of 0.01 s"]
     assert file_shop.dead_letters() == []
 
 

@@ -19,8 +19,6 @@ from qstore.worker.runtime import Threads
 from tests.worker.shop import STORES, AwaitedWorker, Effect, Shop, async_engine, shop_on
 from tests.worker.test_leases import PATIENCE, lock_ends, until
 
-pytestmark = pytest.mark.usefixtures("short_claims")
-
 
 class Both:
     """The transport and the localqueue of one database, and a worker for both."""
