@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from typing import TypeVar
 
 from sqlalchemy import URL, Connection, Engine, inspect
 
@@ -21,7 +22,15 @@ from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
 from qstore.mounting import mount
 from qstore.naming import NATIVE, Naming
-from qstore.queue_names import mounts_of, naming_of_queue, store_of_file, unique_names
+from qstore.queue_names import (
+    ListedStore,
+    mounts_of,
+    naming_of_queue,
+    store_of_file,
+    stores_in_files,
+    stores_in_tables,
+    unique_names,
+)
 from qstore.stores import QUEUES, STORES, Store
 
 
@@ -36,6 +45,8 @@ class StoreLocation:
     """The name with which a named queue is mounted or opened. None for all other stores."""
     name: str = ""
     """The name in output, and for `--queue`. It is unique in its place, and `queue or store` wherever possible."""
+    needs_name: bool = False
+    """Whether output names the queue: if the kinds of the stores in its place do not suffice as their names."""
 
     found = deprecated.place_found
     tables = deprecated.place_tables({name: store.mapped for name, store in STORES.items()}, mount)
@@ -52,6 +63,16 @@ class StoreLocation:
         if self.queue is None or self.naming.prefix is None:
             return self.naming
         return replace(self.naming, prefix=self.naming.prefix.removesuffix(f"{self.queue}_"))
+
+    @property
+    def option(self) -> str:
+        """The option with which a command chooses this queue."""
+        return f"--queue {self.name}" if self.needs_name else f"--store {self.store}"
+
+    @property
+    def label(self) -> dict[str, str]:
+        """The key that output adds for this queue: none in a place with only one unnamed store of each kind."""
+        return {"queue": self.name} if self.needs_name and self.kind.is_queue else {}
 
     @property
     def engine(self) -> Engine:
@@ -86,6 +107,9 @@ class StoreLocation:
             yield connection
 
 
+Found = TypeVar("Found", StoreLocation, ListedStore)
+
+
 def urls_at(target: Target) -> list[URL]:
     """Return the URLs of the databases of a target. Files that do not exist are left out."""
     urls = [of_file(target)]
@@ -104,12 +128,13 @@ def with_unique_names(places: Iterable[StoreLocation]) -> list[StoreLocation]:
     """Return the stores of one place with names that differ from each other."""
     places = list(places)
     names = unique_names([(place.mount, place.queue, place.store) for place in places])
-    return [replace(place, name=name) for place, name in zip(places, names, strict=True)]
+    needs_name = names != [place.store for place in places]
+    return [replace(place, name=name, needs_name=needs_name) for place, name in zip(places, names, strict=True)]
 
 
-def choose_queue(places: Iterable[StoreLocation], name: str, field: str = "queue") -> StoreLocation:
+def choose_queue(places: Iterable[Found], name: str, field: str = "queue") -> Found:
     """Return the queue with a name. InvalidInput, with the known names, if there is none."""
-    queues = {place.name: place for place in places if place.kind.is_queue}
+    queues = {place.name: place for place in places if place.store in QUEUES}
     if not isinstance(name, str):
         raise InvalidType.of(field, name, "str")
     if name not in queues:
@@ -219,14 +244,26 @@ def mounts_in(target: Target, naming: Naming | None = None) -> dict[Naming, list
 
     This reads only the names of the tables. A data directory and a native file have no mounts.
     """
+    return mounts_of(_table_names(target, naming), naming)
+
+
+def list_stores(target: Target, naming: Naming | None = None) -> list[ListedStore]:
+    """List the stores of a target by the names of its tables or files. A damaged store does not make this fail."""
+    mounted = stores_in_tables(_table_names(target, naming), naming)
+    if mounted or naming is not None:
+        return mounted
+    return stores_in_files(url.database or "" for url in urls_at(target) if url.get_backend_name() == "sqlite")
+
+
+def _table_names(target: Target, naming: Naming | None) -> list[str]:
     for url in () if is_directory(target) else urls_at(target):
         engine = open_engine(url, read_only=True)
         try:
             with translating_errors(engine), engine.connect() as connection:
-                return mounts_of(inspect(connection).get_table_names(schema=naming.schema if naming else None), naming)
+                return inspect(connection).get_table_names(schema=naming.schema if naming else None)
         finally:
             engine.dispose()
-    return mounts_of((), naming)
+    return []
 
 
 def mounted_in(target: Target) -> Naming | None:

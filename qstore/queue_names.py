@@ -5,16 +5,59 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Collection, Sequence
-from dataclasses import replace
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
 
 from qstore.backends.database.inspection import mounted_prefixes
-from qstore.naming import SERVER, Naming
+from qstore.naming import NATIVE, QUEUE_NAME, SERVER, Naming
 from qstore.stores import QUEUES, STORES
 
-_NAME = "[a-z][a-z0-9_]{0,19}"
+_NAME = QUEUE_NAME.pattern
 
 _FILE = re.compile(rf"(?:(?P<queue>{_NAME})\.(?={'|'.join(QUEUES)}))?(?P<store>{'|'.join(STORES)})\.sqlite")
+
+
+@dataclass(frozen=True, slots=True)
+class ListedStore:
+    """A store, as far as the names of its tables or its file tell. The fields are those of `StoreLocation`."""
+
+    mount: Naming
+    queue: str | None
+    store: str
+    name: str = ""
+
+    @property
+    def naming(self) -> Naming:
+        """The names of its tables."""
+        return naming_of_queue(self.mount, self.queue)
+
+
+def stores_in_files(paths: Iterable[str]) -> list[ListedStore]:
+    """Return the stores after which these files are named."""
+    found = filter(None, map(store_of_file, paths))
+    return _with_names([ListedStore(NATIVE, queue, store) for store, queue in found])
+
+
+def stores_in_tables(tables: Collection[str], given: Naming | None) -> list[ListedStore]:
+    """Return the mounted stores to which these tables belong: those of all mounts, or of the given one."""
+    possible = [
+        ListedStore(mount, queue, store)
+        for mount, queues in mounts_of(tables, given).items()
+        for queue in (None, *queues)
+        for store in (QUEUES if queue else STORES)
+    ]
+    lowered = {table.lower() for table in tables}
+
+    def exists(each: ListedStore) -> bool:
+        own = set(STORES[each.store].format.tables) - {"meta"}
+        return any(each.naming.name(each.store, table).lower() in lowered for table in own)
+
+    return _with_names(list(filter(exists, possible)))
+
+
+def _with_names(stores: Sequence[ListedStore]) -> list[ListedStore]:
+    names = unique_names([(each.mount, each.queue, each.store) for each in stores])
+    return [replace(each, name=name) for each, name in zip(stores, names, strict=True)]
 
 
 def store_of_file(path: str) -> tuple[str, str | None] | None:
@@ -51,7 +94,7 @@ def _is_of_a_queue(table: str) -> bool:
 
 def naming_of_queue(mount: Naming, queue: str | None) -> Naming:
     """Return the table names of a named queue of a mount, or for None those of the mount."""
-    return mount if queue is None or mount.native else replace(mount, prefix=f"{mount.prefix}{queue}_")
+    return mount if queue is None else mount.for_queue(queue)
 
 
 def unique_names(stores: Sequence[tuple[Naming, str | None, str]]) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from enum import StrEnum
@@ -21,6 +21,7 @@ from qstore.cli.output import (
     Json,
     Place,
     Prefix,
+    Queue,
     Schema,
     console,
     echo_lines,
@@ -30,11 +31,12 @@ from qstore.cli.output import (
     shell_commands,
     table,
 )
+from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput, QstoreError
 from qstore.explore.doctor import doctor as examine
 from qstore.explore.explanation import count_dead_letters
 from qstore.explore.summary import HEADINGS, Summary, cells
-from qstore.stores import LOCALKV, QUEUES
+from qstore.stores import LOCALKV, LOCALQUEUE, QUEUES, TRANSPORT
 
 LONGEST_PAUSE = 366 * 86_400
 """Seconds between two updates of `watch`."""
@@ -61,17 +63,17 @@ def add_to(app: typer.Typer) -> None:
 
 
 @contextmanager
-def _view(place: str, prefix: str | None, schema: str | None) -> Iterator[View]:
+def _view(place: str, queue: str | None, prefix: str | None, schema: str | None) -> Iterator[View]:
     """Open a view. If a statement fails, for example because a table is missing, the error names `doctor`."""
     try:
-        with open_view(place, naming=naming_of(prefix, schema)) as view:
+        with open_view(place, naming=naming_of(prefix, schema), queue=queue) as view:
             yield view
     except DBAPIError as error:
         command = shell_commands("doctor PLACE", place, prefix, schema)
         raise QstoreError(f"{in_one_line(error)}. To find the cause, run: {command}") from error
 
 
-def stats(place: Place, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
+def stats(place: Place, queue: Queue = None, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
     """Show the number of rows of each store by state, the age of the oldest one, and the file sizes.
 
     ready: can be claimed or received now. waiting: another message of the group comes first, or `qstore doctor` reports
@@ -80,14 +82,25 @@ def stats(place: Place, json: Json = False, prefix: Prefix = None, schema: Schem
 
     oldest: the age of the localqueue's oldest message. The other stores do not store this time (n/a).
     """
-    with _view(place, prefix, schema) as view:
+    with _view(place, queue, prefix, schema) as view:
         found = view.summary()
         if json:
-            print_json([asdict(each) for each in found])
+            print_json(_as_json(view, found))
         else:
             screen = console()
             screen.print(_summary_table(found, screen.width))
     _raise_errors(found, place, prefix, schema)
+
+
+def _as_json(view: View, found: list[Summary]) -> list[dict[str, Any]]:
+    """Convert summaries to dicts. They have the keys `name` and `queue` only in a place whose stores need names."""
+    rows = []
+    for place, summary in zip(view.places, found, strict=True):
+        row = asdict(summary)
+        if not place.needs_name:
+            del row["name"]
+        rows.append(row | place.label)
+    return rows
 
 
 def _raise_errors(found: list[Summary], place: str, prefix: str | None, schema: str | None) -> None:
@@ -101,6 +114,7 @@ def watch(
     place: Place,
     every: Annotated[float, typer.Option(help="Seconds between two updates.", min=0.05)] = 1.0,
     count: Annotated[int | None, typer.Option(help="Stop after this number of updates.", min=1)] = None,
+    queue: Queue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
@@ -109,11 +123,11 @@ def watch(
     if not every <= LONGEST_PAUSE:  # also NaN
         raise InvalidInput("--every", f"expected at most {LONGEST_PAUSE:,} seconds, found {every}")
     found: list[Summary] = []
-    with _view(place, prefix, schema) as view, suppress(KeyboardInterrupt):
+    with _view(place, queue, prefix, schema) as view, suppress(KeyboardInterrupt):
         updates = _updates(view, every, count)
         if json:
             for found, _ in updates:
-                print_json({"at": time.time(), "stores": [asdict(each) for each in found]})
+                print_json({"at": time.time(), "stores": _as_json(view, found)})
         else:
             screen = console()
             with Live(console=screen, auto_refresh=False) as live:
@@ -156,26 +170,39 @@ def _summary_table(found: list[Summary], width: int, before: list[Summary] | Non
 def peek(
     place: Place,
     what: Annotated[
-        RowKind | None, typer.Argument(help="The kind of rows. By default, the first kind that exists.")
+        RowKind | None,
+        typer.Argument(
+            help="The kind of rows. By default, the first kind that exists, or the messages of all named queues."
+        ),
     ] = None,
-    most: Annotated[int, typer.Option("-n", help="The maximum number of rows.", min=1, max=MOST_ROWS)] = 10,
+    most: Annotated[
+        int, typer.Option("-n", help="The maximum number of rows of each queue.", min=1, max=MOST_ROWS)
+    ] = 10,
     prefix_of_keys: Annotated[str, typer.Option("--starting-with", help="Show only keys with this prefix.")] = "",
+    queue: Queue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
     """Show the first rows of a store. This does not claim, receive or delete them."""
-    with _view(place, prefix, schema) as view:
-        kinds = {store.name: store.rows_kind for store in (*QUEUES.values(), LOCALKV)}
-        kind = what.value if what else next(kinds[store] for store in kinds if store in view.stores)
-        rows = view.peek(kind, most, prefix=prefix_of_keys)
+    with _view(place, queue, prefix, schema) as view:
+        kinds = [what.value] if what else _default_kinds(view.places)
+        found = [view.peek(kind, most, prefix=prefix_of_keys) for kind in kinds]
+    for rows in filter(None, found):
         if json:
             for row in rows:
                 print_json(row)
-        elif rows:
-            console().print(rows_table(rows))
         else:
-            typer.echo("no rows")
+            console().print(rows_table(rows))
+    if not (json or any(found)):
+        typer.echo("no rows")
+
+
+def _default_kinds(places: Sequence[StoreLocation]) -> list[str]:
+    """Return the kinds of rows that `peek` shows by default."""
+    stores = [each for each in (*QUEUES.values(), LOCALKV) if any(place.kind is each for place in places)]
+    shown = [each for each in stores if each.is_queue] if any(place.label for place in places) else stores[:1]
+    return [each.rows_kind for each in shown]
 
 
 def explain(
@@ -185,20 +212,21 @@ def explain(
     id: Annotated[int | None, typer.Option(help="A message of the queue, by its id.")] = None,
     key: Annotated[str | None, typer.Option(help="A key.")] = None,
     min_priority: Annotated[int, typer.Option(help="The min_priority that your workers pass to claim.")] = 0,
+    queue: Queue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
     """Explain why no worker gets a message, and print the command that would help. Exit code 1 if it does not exist.
 
-    Without a message, group or key, explain the group that has been blocked longest, and the first message of the
-    localqueue.
+    Without a message, group or key, explain the group that has been blocked longest, or the first message, of each
+    queue.
     """
-    with _view(place, prefix, schema) as view:
+    with _view(place, queue, prefix, schema) as view:
         asked = {"group_id": group, "seq": seq, "id": id, "key": key}
         is_asked = any(each is not None for each in asked.values())
         summaries = [] if is_asked else view.summary()
-        questions = [("", asked)] if is_asked else list(_first_of_each_queue(view, summaries))
+        questions = _where_to_ask(view, asked) if is_asked else list(_first_of_each_queue(view, summaries))
         states = []
         for subject, question in questions:
             found = view.explain(**question, min_priority=min_priority)
@@ -209,49 +237,57 @@ def explain(
             else:
                 echo_lines(sentence, command)
         if not is_asked:
-            has_dead_letters = _explain_dead_letters(summaries, place, prefix, schema, json=json)
+            has_dead_letters = _explain_dead_letters(view, summaries, place, prefix, schema, json=json)
             if not (questions or has_dead_letters or json):
                 typer.echo("no messages")
             _raise_errors(summaries, place, prefix, schema)
     raise typer.Exit(1 if "absent" in states else 0)
 
 
+def _where_to_ask(view: View, asked: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
+    """Return the name of each queue that has a message or group, with the arguments of `View.explain` for it."""
+    store = TRANSPORT.name if asked["id"] is None else LOCALQUEUE.name
+    names = [each.name for each in view.places if each.store == store and each.label and asked["key"] is None]
+    having = [name for name in names if view.explain(**asked, queue=name).state != "absent"]
+    return [(f"{name}: ", {**asked, "queue": name}) for name in having] or [("", asked)]
+
+
 def _first_of_each_queue(view: View, summaries: list[Summary]) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the name of each queue, and the arguments with which `View.explain` explains its first message."""
-    for store in (each.store for each in summaries if each.store in QUEUES and each.error is None):
-        queue = QUEUES[store]
-        kind, key = ("groups", "group_id") if queue.has_groups else (queue.rows_kind, queue.key)
-        if (rows := view.peek(kind, 1)) and rows[0].get("state") != "empty":
-            yield f"{store}: ", {key: rows[0][key]}
+    for each in summaries:
+        if (queue := QUEUES.get(each.store)) and each.error is None:
+            kind, key = ("groups", "group_id") if queue.has_groups else (queue.rows_kind, queue.key)
+            if (rows := view.peek(kind, 1, queue=each.name)) and rows[0].get("state") != "empty":
+                yield f"{each.name}: ", {key: rows[0][key], "queue": each.name}
 
 
 def _explain_dead_letters(
-    summaries: list[Summary], place: str, prefix: str | None, schema: str | None, *, json: bool
+    view: View, summaries: list[Summary], place: str, prefix: str | None, schema: str | None, *, json: bool
 ) -> bool:
     """Print how many dead letters each queue has, and the commands that show and return them.
 
     Returns True if there are any.
     """
-    counts = {each.store: each.count("dead") for each in summaries if each.count("dead")}
-    for store, count in counts.items():
-        sentence = f"{store}: {count_dead_letters(count)}"
-        show = f"dead-letters PLACE --store {store}"
+    counts = {each.name: each.count("dead") for each in summaries if each.count("dead")}
+    for name, count in counts.items():
+        queue = view.place(name)
+        sentence = f"{name}: {count_dead_letters(count)}"
+        show = f"dead-letters PLACE {queue.option}"
         command = shell_commands(f"{show}\n{show} --redrive", place, prefix, schema)
         if json:
-            print_json(
-                {"state": "dead", "sentence": sentence, "command": command, "store": store, "dead_letters": count}
-            )
+            about = {"store": queue.store, **queue.label, "dead_letters": count}
+            print_json({"state": "dead", "sentence": sentence, "command": command, **about})
         else:
             echo_lines(sentence, command)
     return bool(counts)
 
 
-def doctor(place: Place, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
+def doctor(place: Place, queue: Queue = None, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
     """List problems of the stores and their database, and how to fix them. Exit code 1 if there are any.
 
     Hints come last, and do not change the exit code.
     """
-    findings = examine(place, naming=naming_of(prefix, schema))
+    findings = examine(place, naming=naming_of(prefix, schema), queue=queue)
     has_problems = any(each.severity == "problem" for each in findings)
     commands = [shell_commands(each.command, place, prefix, schema) for each in findings]
     if json:

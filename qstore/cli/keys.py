@@ -13,7 +13,9 @@ from qstore import LocalKvRepository, open_view
 from qstore.backends.urls import of_store
 from qstore.cli.input import read_bytes
 from qstore.cli.messages import Create
-from qstore.cli.output import Json, Place, Prefix, Schema, echo, naming_of, open_repository, print_json, stdout
+from qstore.cli.output import Json, Place, Prefix, Schema, echo, naming_of, print_json, stdout
+from qstore.cli.repositories import open_repository
+from qstore.discovery import mounted_in
 from qstore.localkv.repository import LARGEST_VALUE
 from qstore.stores import LOCALKV
 
@@ -108,6 +110,8 @@ def delete(place: Place, key: Key, json: Json = False, prefix: Prefix = None, sc
 def _reading(place: str, prefix: str | None, schema: str | None) -> Iterator[LocalKvRepository]:
     """Open the keys read-only. Otherwise, reading an expired key would delete it."""
     with open_view(of_store(place, LOCALKV.name), naming=naming_of(prefix, schema)) as view:
+        if sum(each.store == LOCALKV.name for each in view.places) > 1:
+            mounted_in(place)  # raises the error that asks for a prefix
         found = view.place(LOCALKV.name)
         yield LocalKvRepository(found.engine, naming=found.naming)
 

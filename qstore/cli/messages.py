@@ -8,10 +8,12 @@ import typer
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository
 from qstore.cli.input import confirm, parse_json, read_text
-from qstore.cli.output import Json, Place, Prefix, Schema, echo, json_line, open_repository, print_json, stdout
+from qstore.cli.output import Json, Place, Prefix, Queue, Schema, echo, json_line, print_json, stdout
+from qstore.cli.repositories import open_repository
 from qstore.discovery import display_target
 from qstore.errors import InvalidInput, UndecodablePayload
 from qstore.localqueue.repository import LARGEST_PAYLOAD
+from qstore.stores import LOCALQUEUE
 
 LARGEST_SENT = 4 * 1024 * 1024
 """Bytes that `send` reads. With indentation or in UTF-16, the input can be much larger than the stored payload."""
@@ -19,7 +21,7 @@ LARGEST_SENT = 4 * 1024 * 1024
 LARGEST_PUBLISHED = 64 * 1024 * 1024
 """Bytes that `publish` reads."""
 
-Create = Annotated[bool, typer.Option("--create", help="Create the store if it does not exist.")]
+Create = Annotated[bool, typer.Option("--create", help="Create the store or queue if it does not exist.")]
 
 
 def add_to(app: typer.Typer) -> None:
@@ -36,6 +38,7 @@ def send(
     ] = False,
     delay: Annotated[float, typer.Option(help="Seconds after which the message can be received.")] = 0,
     create: Create = False,
+    queue: Queue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
@@ -44,8 +47,8 @@ def send(
     if payload == "-":
         payload = read_text("PAYLOAD", LARGEST_PAYLOAD, most=LARGEST_SENT, is_json=as_json)
     value = parse_json("PAYLOAD", payload) if as_json else payload
-    with open_repository(LocalQueueRepository, place, prefix, schema, create=create) as queue:
-        sent = queue.send(value, delay=delay)
+    with open_repository(LocalQueueRepository, place, prefix, schema, queue=queue, create=create) as repository:
+        sent = repository.send(value, delay=delay)
         print_json({"id": sent}) if json else typer.echo(sent)
 
 
@@ -55,13 +58,14 @@ def publish(
     event: Annotated[str, typer.Argument(help='A JSON object with a "kind". Pass - to read it from stdin.')],
     priority: Annotated[int, typer.Option(help="0 to 4. Only used if this call creates the group.")] = 0,
     create: Create = False,
+    queue: Queue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
     """Publish a message to a group of the transport, and print its seq."""
     given = read_text("EVENT", LARGEST_PUBLISHED, is_json=True) if event == "-" else event
-    with open_repository(TransportRepository[Event], place, prefix, schema, create=create) as transport:
+    with open_repository(TransportRepository[Event], place, prefix, schema, queue=queue, create=create) as transport:
         fields = parse_json("EVENT", given)
         if not isinstance(fields, dict) or not isinstance(fields.get("kind"), str):
             raise InvalidInput("EVENT", 'expected a JSON object with a "kind", such as \'{"kind": "placed"}\'')
@@ -81,14 +85,15 @@ def receive(
     ] = 30.0,
     wait: Annotated[float, typer.Option(help="Seconds to wait for a message if there is none.")] = 0.0,
     and_ack: Annotated[bool, typer.Option("--ack", help="Ack each message after it is printed.")] = False,
+    queue: Queue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
     """Receive messages from the queue, and print their receipt handles and payloads. Exit code 1 if there are none."""
     output = stdout()
-    with open_repository(LocalQueueRepository, place, prefix, schema) as queue:
-        found = queue.receive(most, visibility_timeout=visibility, wait=wait)
+    with open_repository(LocalQueueRepository, place, prefix, schema, queue=queue) as repository:
+        found = repository.receive(most, visibility_timeout=visibility, wait=wait)
         for message in found:
             try:
                 payload: Any = message.payload
@@ -102,21 +107,22 @@ def receive(
                 echo(message.receipt_handle, text if isinstance(text, str) else json_line(text))
             if and_ack:
                 output.flush()
-                queue.ack(message.receipt_handle)
+                repository.ack(message.receipt_handle)
     raise typer.Exit(0 if found else 1)
 
 
 def ack(
     place: Place,
     receipts: Annotated[list[str], typer.Argument(help="Receipt handles, as receive prints them.", metavar="RECEIPT…")],
+    queue: Queue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
     """Acknowledge messages of the queue, which deletes them. Messages that no longer exist are ignored."""
-    with open_repository(LocalQueueRepository, place, prefix, schema) as queue:
+    with open_repository(LocalQueueRepository, place, prefix, schema, queue=queue) as repository:
         for receipt in receipts:
-            queue.ack(receipt.lstrip("\ufeff").strip())  # a list in a file can have a byte order mark, and CRLF
+            repository.ack(receipt.lstrip("\ufeff").strip())  # a list in a file can have a byte order mark, and CRLF
     if json:
         print_json({"acked": receipts})
 
@@ -125,14 +131,18 @@ def purge(
     place: Place,
     expired: Annotated[bool, typer.Option("--expired", help="Delete expired keys instead, without asking.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    queue: Queue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
     """Delete all messages of the queue, or all expired keys."""
+    if expired and queue is not None:
+        raise InvalidInput("--queue", "expected --queue or --expired, which deletes keys, found both")
     kind: Any = LocalKvRepository if expired else LocalQueueRepository
-    with open_repository(kind, place, prefix, schema) as repository:
+    with open_repository(kind, place, prefix, schema, queue=queue) as repository:
         if not (expired or yes):
-            confirm(f"Remove all messages of the queue in {display_target(place)}?", "Nothing was removed.")
+            name = "" if repository.name == LOCALQUEUE.name else f" {repository.name}"
+            confirm(f"Remove all messages of the queue{name} in {display_target(place)}?", "Nothing was removed.")
         removed = repository.purge_expired() if expired else repository.purge()
         print_json({"removed": removed}) if json else typer.echo(f"{removed:,} removed")

@@ -7,35 +7,29 @@ import json
 import os
 import shlex
 import sys
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Mapping
 from datetime import datetime, timedelta
-from typing import IO, Annotated, Any, TypeVar, get_origin
+from typing import IO, Annotated, Any
 
 import typer
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
-from sqlalchemy import URL
 
-from qstore import migrate
-from qstore.backends.engines import open_application
 from qstore.backends.targets import read_target
-from qstore.backends.urls import Target, of_file
-from qstore.discovery import StoreLocation, display_target, mounted_in
-from qstore.errors import FormatError, QstoreError, StoreBusy
+from qstore.discovery import display_target
+from qstore.errors import QstoreError
 from qstore.escaping import escape
 from qstore.explore.durations import format_duration
-from qstore.formats import FORMATS
 from qstore.naming import Naming
-from qstore.stores import STORES
-
-R = TypeVar("R")
 
 Place = Annotated[str, typer.Argument(help="A file, a data directory or a database URL.", metavar="PLACE")]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Prefix = Annotated[str | None, typer.Option(help="The prefix of qstore's tables in an application's database.")]
 Schema = Annotated[str | None, typer.Option(help="The schema of qstore's tables on PostgreSQL.")]
+Queue = Annotated[
+    str | None, typer.Option(help="Only the queue with this name, as `qstore stats` shows it.", metavar="NAME")
+]
 
 MOST_ROWS = sys.maxsize
 """The highest value of the option -n."""
@@ -90,58 +84,10 @@ def naming_of(prefix: str | None, schema: str | None) -> Naming | None:
     return None if prefix is None and schema is None else Naming(prefix or "qstore_", schema)
 
 
-@contextmanager
-def open_repository(
-    kind: Callable[..., R], place: str, prefix: str | None, schema: str | None, *, create: bool | None = None
-) -> Iterator[R]:
-    """Open a repository. `create`: the value of --create, or None if the command has no such option."""
-    with _explaining_locks(place, prefix, schema), ExitStack() as closing:
-        naming = naming_of(prefix, schema) or mounted_in(place)
-        if naming is not None:
-            engine = open_application(place)
-            closing.callback(engine.dispose)
-            if create is not None:
-                [store] = [name for name, each in STORES.items() if each.repository is (get_origin(kind) or kind)]
-                _require_mounted(StoreLocation(engine, naming, store), place, create=create)
-            repository: Any = kind(engine, naming=naming)
-        else:
-            try:
-                repository = kind.open(_target(place), create=bool(create))  # type: ignore[attr-defined]  # all repositories have it
-            except FormatError as error:
-                if create or not error.found.startswith("no "):
-                    raise
-                raise FormatError(
-                    "the store does not exist" + ("; pass --create to create it" if create is False else ""),
-                    found=error.found,
-                    supported=error.supported,
-                    target=error.target,
-                ) from error
-        closing.callback(repository.close)
-        yield repository
-
-
-def _require_mounted(location: StoreLocation, place: str, *, create: bool) -> None:
-    """Create a missing store beside the other tables of a database, or raise a FormatError that names --create."""
-    if location.state().exists:
-        return
-    if not create:
-        raise FormatError(
-            "the store does not exist. Run your migrations, or pass --create to create it",
-            found=f"no {location.store} with the prefix {location.naming.prefix!r}",
-            supported=FORMATS[location.store].marker,
-            target=display_target(place),
-        )
-    migrate.upgrade(location.bind, naming=location.naming, stores=[location.store])
-
-
-@contextmanager
-def _explaining_locks(place: str, prefix: str | None, schema: str | None) -> Iterator[None]:
-    """If a store is locked, let the error name the command that finds the process."""
-    try:
-        yield
-    except StoreBusy as error:
-        command = shell_commands("doctor PLACE", place, prefix, schema)
-        raise StoreBusy(f"{error}. To find the process that holds the lock, run: {command}") from error
+def with_name(sentence: str, naming: Naming, names: dict[str, str]) -> str:
+    """Let a sentence of `migrate` begin with the name of its store. `names`: those of a naming, by their kind."""
+    store, colon, rest = sentence.removeprefix(f"queue {naming.queue}, ").partition(": ")
+    return f"{names[store]}{colon}{rest}" if store in names else sentence
 
 
 def shell_commands(command: str, place: str, prefix: str | None, schema: str | None) -> str:
@@ -157,15 +103,6 @@ def _shell_target(place: str) -> str:
         return shlex.quote(place)
     variables = (name for name, value in os.environ.items() if value == place and name.isidentifier())
     return next((f'"${name}"' for name in variables), shlex.quote(display_target(place)))
-
-
-def _target(place: str) -> Target:
-    """Return the URL of a file, because a repository opens a URL under any file name. Others are returned unchanged."""
-    path = read_target(place)
-    if (isinstance(path, str) and os.path.isfile(path)) or place.endswith((".sqlite", ".db", ".sqlite3")):
-        url: URL = of_file(place)
-        return url
-    return place
 
 
 def table(headings: tuple[str, ...], rows: list[tuple[str, ...]], *, left: tuple[str, ...]) -> Table:

@@ -14,8 +14,8 @@ from rich.progress import track
 
 from qstore import migrate, transfer
 from qstore.cli.input import stdin
-from qstore.cli.output import Json, Place, Prefix, Schema, echo, naming_of, print_json, stdout
-from qstore.discovery import open_stores
+from qstore.cli.output import Json, Place, Prefix, Queue, Schema, echo, naming_of, print_json, stdout, with_name
+from qstore.discovery import choose_queue, open_stores
 from qstore.errors import InvalidInput, QstoreError
 
 T = TypeVar("T")
@@ -30,9 +30,6 @@ def _not_a_pipe(target: str) -> str:
 
 
 Target = Annotated[str, typer.Argument(help=_EMPTY, metavar="TARGET", callback=_not_a_pipe)]
-
-
-Queue = Annotated[str | None, typer.Option(help="Only the queue with this name, as `stats` shows it.", metavar="NAME")]
 
 
 def add_to(app: typer.Typer) -> None:
@@ -60,17 +57,18 @@ def copy(
     _print(rows, json, "copied and compared")
 
 
-def repair(place: Place, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
+def repair(place: Place, queue: Queue = None, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
     """Rebuild the side tables with which the stores find the next message. Print what was repaired."""
     naming = naming_of(prefix, schema)
     with ExitStack() as closing:
-        for found in open_stores(place, closing, read_only=False, field="target", naming=naming):
+        stores = open_stores(place, closing, read_only=False, field="target", naming=naming)
+        for found in stores if queue is None else [choose_queue(stores, queue, "--queue")]:
             done = migrate.repair(found.engine, naming=found.naming, stores=(found.store,))
             if json:
-                print_json({"store": found.store, "repaired": list(done)})
+                print_json({"store": found.store, **found.label, "repaired": list(done)})
                 continue
             for line in done or (f"{found.store}: nothing to repair",):
-                echo(line)
+                echo(with_name(line, found.naming, {found.store: found.name}))
 
 
 def export(

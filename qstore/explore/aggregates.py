@@ -42,8 +42,18 @@ def blockage(reader: Reader, long: timedelta) -> Blockage:
     return Blockage(orphaned, blocked, found[0] if found else None)
 
 
-def largest_groups(reader: Reader, most: int) -> tuple[list[tuple[str, str, int]], int]:
-    """Return the id, state and number of messages of the largest groups, and the number of all groups."""
+def largest_groups(readers: Sequence[Reader], most: int) -> tuple[list[tuple[str, str, int]], int]:
+    """Return the label, state and number of messages of the largest groups, and the number of all groups."""
+    largest, total = [], 0
+    for reader in readers:
+        rows, count = _largest_groups(reader, most)
+        queue = f"{reader.place.name}: " if len(readers) > 1 else ""
+        largest += [(f"{queue}{group}", state, messages) for group, state, messages in rows]
+        total += count
+    return sorted(largest, key=lambda row: -row[2])[:most], total
+
+
+def _largest_groups(reader: Reader, most: int) -> tuple[list[tuple[str, str, int]], int]:
     groups = select("groups", reader, None)
     query = f"SELECT group_id, state, messages FROM ({groups}) AS g ORDER BY messages DESC, group_id LIMIT :most"
     rows = [(as_text(group), state, messages) for group, state, messages in fetch(reader, query, most=most)[1]]

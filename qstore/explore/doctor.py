@@ -36,7 +36,7 @@ from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
 from qstore.formats.postgresql import ids_behind
 from qstore.naming import NATIVE, Naming
-from qstore.stores import LOCALKV, QUEUES, TRANSPORT
+from qstore.stores import LOCALKV, QUEUES
 
 LONG = timedelta(hours=1)
 """The time for which a group can be blocked before `doctor` reports it."""
@@ -70,8 +70,10 @@ class Finding:
         return escape(f"{'hint: ' if self.severity == 'hint' else ''}{self.subject}: {self.sentence}")
 
 
-def doctor(target: Target | Bind, *, naming: Naming | None = None) -> list[Finding]:
+def doctor(target: Target | Bind, *, naming: Naming | None = None, queue: str | None = None) -> list[Finding]:
     """List the problems of stores, or of your own engine, and then hints. The list is empty if there are none.
+
+    `queue`: check only the queue with this name, and its database.
 
     This writes nothing, but it reads all messages. If SQLite's write-ahead log is large, it also watches for half a
     second which processes read from the file.
@@ -81,7 +83,7 @@ def doctor(target: Target | Bind, *, naming: Naming | None = None) -> list[Findi
     if isinstance(target, Engine) and in_memory(target):
         return [Finding(display_name(target), "memory", sqlite.IN_MEMORY)]
     try:
-        view = open_view(target, naming=naming)
+        view = open_view(target, naming=naming, queue=queue)
     except (QstoreError, SQLAlchemyError) as error:
         if isinstance(error, InvalidInput):
             raise
@@ -94,6 +96,8 @@ def doctor(target: Target | Bind, *, naming: Naming | None = None) -> list[Findi
         ]
     with view:
         found = dict.fromkeys(_findings(view, own=isinstance(target, Engine)))
+        if queue is None:
+            found |= dict.fromkeys(_find_lost_stores(view))
         return sorted(found, key=lambda each: each.severity == "hint")
 
 
@@ -118,8 +122,8 @@ def _describe_lock_holders(engine: Engine) -> list[str]:
 
 def _findings(view: View, *, own: bool) -> Iterator[Finding]:
     checked: set[Engine] = set()
-    for store, engine in view.engines.items():
-        place = view.place(store)
+    for place in view.places:
+        engine = place.engine
         try:
             place.state()  # FormatError if this is the file of another program, to which the checks do not apply
             if engine not in checked:
@@ -127,11 +131,10 @@ def _findings(view: View, *, own: bool) -> Iterator[Finding]:
                 one_writer = has_one_writer(engine.dialect)
                 checks = sqlite.checks(engine, own=own) if one_writer else server.checks()
                 yield from _run_checks(display_name(engine), resolve(place.bind, place.naming), checks)
-            yield from _check_store(view, store)
+            yield from _check_store(place)
         except (QstoreError, SQLAlchemyError) as error:
             reason = str(error) if isinstance(error, QstoreError) else in_one_line(error)
             yield Finding(str(place), "cannot be read", reason.removeprefix(f"{display_name(engine)}: "))
-    yield from _find_lost_stores(view)
 
 
 def _run_checks(
@@ -146,25 +149,27 @@ def _run_checks(
 
 def _find_lost_stores(view: View) -> Iterator[Finding]:
     """Find stores without tables in an application's database, although its version table has their revisions."""
-    place = view.place(view.stores[0])
-    for revision in () if place.naming.native else migrate.current(place.bind, naming=place.naming):
-        store = revision.partition(".")[0]
-        if store not in view.stores:
-            for sentence in migrate.check(place.bind, naming=place.naming, stores=(store,)):
-                yield Finding(display_name(place.engine), "not whole", sentence, "migrate upgrade PLACE")
+    for naming, place in {each.mount: each for each in view.places if not each.naming.native}.items():
+        present = {each.store for each in view.places if each.naming == naming}
+        for revision in migrate.current(place.bind, naming=naming):
+            store = revision.partition(".")[0]
+            if store not in present:
+                for sentence in migrate.check(place.bind, naming=naming, stores=(store,)):
+                    yield Finding(display_name(place.engine), "not whole", sentence, "migrate upgrade PLACE")
 
 
-def _check_store(view: View, store: str) -> Iterator[Finding]:
-    place = view.place(store)
+def _check_store(place: StoreLocation) -> Iterator[Finding]:
+    store, which = place.store, _which(place)
     if _is_new_to_qstore(place):
         sentence = "the file is fine; qstore adds its side tables when it first opens it"
         yield Finding(str(place), "new to qstore", sentence, severity="hint")
     else:
         for sentence in migrate.check(place.bind, naming=place.naming, stores=(store,)):
-            command = "repair PLACE" if "migrate." in sentence else ""
+            command = f"repair PLACE{which}" if "migrate." in sentence else ""
             if "of an earlier release" in sentence:
-                command = "migrate upgrade PLACE"
-            yield Finding(str(place), "not whole", sentence.removeprefix(f"{store}: "), command)
+                command = f"migrate upgrade PLACE{which}"
+            about = sentence.removeprefix(f"queue {place.queue}, ").removeprefix(f"{store}: ")
+            yield Finding(str(place), "not whole", about, command)
     if (state := place.state()).missing:
         return  # the following checks need all tables
     if state.is_complete and state.lacking:
@@ -172,7 +177,7 @@ def _check_store(view: View, store: str) -> Iterator[Finding]:
             f"the store works, but without the features of {', '.join(each.id for each in state.lacking)}; upgrade it,"
             " or let your application's Alembic generate a revision"
         )
-        yield Finding(str(place), "older revision", sentence, "migrate upgrade PLACE", "hint")
+        yield Finding(str(place), "older revision", sentence, f"migrate upgrade PLACE{which}", "hint")
     if _has_hidden_store(place):
         sentence = (
             "tables without a prefix contain an older store, which the default naming does not use; read it with"
@@ -180,11 +185,16 @@ def _check_store(view: View, store: str) -> Iterator[Finding]:
         )
         yield Finding(str(place), "older store", sentence, severity="hint")
     found = [
-        *_check_rows(summarise(Reader(place))),
-        *(_check_groups(view) if place.kind.has_groups else ()),
+        *_check_rows(place, summarise(Reader(place))),
+        *(_check_groups(place) if place.kind.has_groups else ()),
         *(_check_ids(place) if store in _IDS_BEHIND else ()),
     ]
     yield from (Finding(str(place), kind, sentence, command) for kind, sentence, command in found)
+
+
+def _which(place: StoreLocation) -> str:
+    """Return the option that limits a command for all stores to this queue, if the queue needs its name."""
+    return f" {place.option}" if place.label else ""
 
 
 def _has_hidden_store(place: StoreLocation) -> bool:
@@ -211,11 +221,10 @@ def _check_ids(place: StoreLocation) -> Iterator[tuple[str, str, str]]:
             f"PostgreSQL generates ids again that are in use, up to {highest:,}, so new messages are refused: a restore"
             " or replication has not copied the sequence; repair the store"
         )
-        yield "used ids", sentence, "repair PLACE"
+        yield "used ids", sentence, f"repair PLACE{_which(place)}"
 
 
-def _check_groups(view: View) -> Iterator[tuple[str, str, str]]:
-    place = view.place(TRANSPORT.name)
+def _check_groups(place: StoreLocation) -> Iterator[tuple[str, str, str]]:
     with place.reading() as connection:
         stuck, seq = connection.execute(_STUCK.clause(place.naming.of(place.store))).one()
     if stuck and has_one_writer(place.engine.dialect):  # on PostgreSQL, workers get such a message
@@ -223,19 +232,19 @@ def _check_groups(view: View) -> Iterator[tuple[str, str, str]]:
             f"{stuck:,} message{' is' if stuck == 1 else 's are'} locked without an expiry by another program, so no"
             f" worker can claim {'it' if stuck == 1 else 'them'}; release {'it' if stuck == 1 else 'each of them'}"
         )
-        yield "stuck", sentence, f"release PLACE {seq} --store transport"
+        yield "stuck", sentence, f"release PLACE {seq} {place.option}"
     found = blockage(Reader(place), LONG)
     if orphaned := found.orphaned:
         sentence = (
             f"{orphaned:,} group{' has' if orphaned == 1 else 's have'} messages but no row in the groups table, so no"
             " worker can claim them; repair the store, which creates the row"
         )
-        yield "orphaned", sentence, "repair PLACE"
+        yield "orphaned", sentence, f"repair PLACE{_which(place)}"
     if found.longest is not None:
         sentence = _describe_blocked(found.longest)
         if others := found.blocked - 1:
             sentence += f". {others:,} other group{' is' if others == 1 else 's are'} blocked, too"
-        yield "blocked", sentence, f"release PLACE {found.longest['head']} --store transport"
+        yield "blocked", sentence, f"release PLACE {found.longest['head']} {place.option}"
 
 
 def _describe_blocked(group: dict[str, Any]) -> str:
@@ -248,7 +257,7 @@ def _describe_blocked(group: dict[str, Any]) -> str:
     return f"group {group['group_id']!r} is blocked: {reason}"
 
 
-def _check_rows(summary: Summary) -> Iterator[tuple[str, str, str]]:
+def _check_rows(place: StoreLocation, summary: Summary) -> Iterator[tuple[str, str, str]]:
     if dead := summary.count("dead"):
         one = dead == 1
         sentence = (
@@ -256,7 +265,7 @@ def _check_rows(summary: Summary) -> Iterator[tuple[str, str, str]]:
             f" {'it' if one else 'them'}; look at the reason, correct the cause, and then return"
             f" {'it' if one else 'them'} to the queue with --redrive"
         )
-        yield "dead letters", sentence, f"dead-letters PLACE --store {summary.store}"
+        yield "dead letters", sentence, f"dead-letters PLACE {place.option}"
     if summary.store == LOCALKV.name and summary.count("expired") > max(MANY_EXPIRED, summary.count("live")):
         sentence = (
             f"{summary.count('expired'):,} of {summary.rows:,} keys have expired and still use disk space; delete them"

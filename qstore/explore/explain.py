@@ -92,19 +92,19 @@ def _explain_group(reader: Reader, group_id: str, min_priority: int) -> Explanat
         state = "empty"
     sentence = f"Group {group_id!r} {_describe_group(state, data, min_priority)}"
     held = data["stuck"] if state == "stuck" else data["held"]
-    commands = ["repair PLACE"] if state == "orphaned" else [] if held is None else [_release(held)]
+    commands = ["repair PLACE"] if state == "orphaned" else [] if held is None else [_release(reader, held)]
     if dead:
         sentence += f" {count_dead_letters(dead, ' of this group')}"
         if dead > MANY_IDS:
             sentence += f" The commands are for the first {MANY_IDS}."
         ids = " ".join(map(str, first_dead))
-        show = f"dead-letters PLACE {ids} --store transport"
+        show = f"dead-letters PLACE {ids} {reader.place.option}"
         commands += [show, f"{show} --redrive"]
     return Explanation(state, sentence, data, "\n".join(commands))
 
 
-def _release(seq: int) -> str:
-    return f"release PLACE {seq} --store transport"
+def _release(reader: Reader, seq: int) -> str:
+    return f"release PLACE {seq} {reader.place.option}"
 
 
 def _dead_letters(reader: Reader, group_id: object) -> tuple[int, list[int]]:
@@ -201,7 +201,7 @@ def explain_message(reader: Reader, seq: int, min_priority: int = 0) -> Explanat
             f"Message {seq} is locked without an expiry, so no worker can claim it. Another program locked it:"
             " release it.",
             data,
-            _release(seq),
+            _release(reader, seq),
         )
     if head is not None and seq != head:
         sentence = f"Message {seq} is behind message {head}, the head of its group. {group.sentence}"

@@ -42,7 +42,7 @@ def explain_queued(reader: Reader, id: int) -> Explanation:
         "visible_at": visible,
         "ahead": int(row.ahead) if row.state == "ready" else None,
     }
-    command = "" if row.state == "ready" else f"release PLACE {id} --store localqueue"
+    command = "" if row.state == "ready" else f"release PLACE {id} {reader.place.option}"
     match row.state:
         case "in flight":
             sentence = (
@@ -67,7 +67,7 @@ def explain_queued(reader: Reader, id: int) -> Explanation:
                 sentence += f" It was received {attempt:,} {'time' if attempt == 1 else 'times'} and not acked."
             if attempt >= MANY_ATTEMPTS:
                 sentence += " Its handler seems to fail: see the log of your workers. To remove it for good, delete it."
-                command = f"delete PLACE {id} --store localqueue"
+                command = f"delete PLACE {id} {reader.place.option}"
             elif now - visible > LONG:
                 sentence += " Check that your workers run."
     return Explanation(row.state, f"Message {id} {sentence}", data, command)

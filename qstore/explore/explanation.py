@@ -76,7 +76,7 @@ def explain_dead_letter(reader: Reader, key: str, id: int, now: float) -> Explan
         f" {row.attempts!r} attempt{'' if row.attempts == 1 else 's'}{reason}."
         " Correct the cause, then return it to the queue."
     )
-    return Explanation("dead", sentence, data, f"dead-letters PLACE {id} --store {reader.place.store} --redrive")
+    return Explanation("dead", sentence, data, f"dead-letters PLACE {id} {reader.place.option} --redrive")
 
 
 def fetch_row(reader: Reader, statement: Statement, **binds: object) -> tuple[float, Any]:

@@ -9,9 +9,9 @@ from importlib.util import find_spec
 from typing import Any, Literal, Protocol
 
 from qstore.errors import BackendUnsupported, InvalidInput, short_repr
-from qstore.explore.columns import Column, to_dicts, transposed
+from qstore.explore.columns import Column, Rows, to_dicts, transposed
 from qstore.explore.fields import expanded
-from qstore.explore.kinds import Payload, columns_of
+from qstore.explore.kinds import Payload, columns_of, name_column
 from qstore.explore.pages import PAGE, first_rows, pages_of
 from qstore.explore.reading import Reader
 from qstore.validation import check_int
@@ -34,10 +34,12 @@ class Writer(Protocol):
         ...
 
 
-def frame(kind: str, reader: Reader, *, library: Library | None, payload: Payload | None, prefix: str = "") -> Any:
+def frame(
+    kind: str, readers: Sequence[Reader], *, library: Library | None, payload: Payload | None, prefix: str = ""
+) -> Any:
     """Return all rows in one data frame."""
     writer = _writer(library)
-    columns, pages = columns_of(kind, payload), pages_of(kind, reader, payload, prefix, PAGE)
+    columns, pages = _columns(kind, readers, payload), _pages(kind, readers, payload, prefix, PAGE)
     if payload == "json":
         rows = [row for page in pages for row in page]
         return writer.frame(*expanded(columns, rows))
@@ -45,19 +47,49 @@ def frame(kind: str, reader: Reader, *, library: Library | None, payload: Payloa
 
 
 def frames(
-    kind: str, reader: Reader, *, library: Library | None, payload: Payload | None, chunk: int, prefix: str = ""
+    kind: str,
+    readers: Sequence[Reader],
+    *,
+    library: Library | None,
+    payload: Payload | None,
+    chunk: int,
+    prefix: str = "",
 ) -> Iterator[Any]:
     """Yield data frames of at most `chunk` rows each. If there are no rows, yield one empty data frame."""
     writer = _writer(library)
-    columns = columns_of(kind, payload)
-    for rows in pages_of(kind, reader, payload, prefix, min(chunk, sys.maxsize)):
+    columns = _columns(kind, readers, payload)
+    for rows in _pages(kind, readers, payload, prefix, min(chunk, sys.maxsize)):
         parts = expanded(columns, rows) if payload == "json" else (columns, transposed(columns, rows))
         yield writer.frame(*parts)
 
 
-def records(kind: str, reader: Reader, most: int, prefix: str, after: int | None) -> list[dict[str, Any]]:
-    """Return the first rows, or those after a key, as dicts with UTC datetimes, timedeltas, and payloads as text."""
-    return to_dicts(columns_of(kind, "text"), first_rows(kind, reader, min(most, sys.maxsize), prefix, after))
+def records(kind: str, readers: Sequence[Reader], most: int, prefix: str, after: int | None) -> list[dict[str, Any]]:
+    """Return the first rows of each store, or those after a key, as dicts with UTC datetimes and payloads as text."""
+    most = min(most, sys.maxsize)
+    pages = (_named(first_rows(kind, reader, most, prefix, after), reader, readers) for reader in readers)
+    return to_dicts(_columns(kind, readers, "text"), [row for page in pages for row in page])
+
+
+def _columns(kind: str, readers: Sequence[Reader], payload: Payload | None) -> list[Column]:
+    name = name_column([reader.place for reader in readers])
+    return [*([Column(name, "word")] if name else []), *columns_of(kind, payload)]
+
+
+def _named(rows: Rows, reader: Reader, readers: Sequence[Reader]) -> Rows:
+    """Put the name of their store before the rows of one of the readers, if `_columns` has a column for it."""
+    has_column = name_column([each.place for each in readers])
+    return [(reader.place.name, *row) for row in rows] if has_column else rows
+
+
+def _pages(kind: str, readers: Sequence[Reader], payload: Payload | None, prefix: str, size: int) -> Iterator[Rows]:
+    """Yield the pages of one store after the other. If there are no rows, yield one empty page."""
+    is_empty = True
+    for reader in readers:
+        for rows in filter(None, pages_of(kind, reader, payload, prefix, size)):
+            is_empty = False
+            yield _named(rows, reader, readers)
+    if is_empty:
+        yield []
 
 
 def check(payload: Payload | None, chunk: int | None, *, of_bytes: bool = False) -> None:

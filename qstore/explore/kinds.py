@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from qstore.discovery import StoreLocation
 from qstore.explore import states
 from qstore.explore.columns import Column, Kind
 from qstore.explore.engine import TemporaryView
 from qstore.explore.states import between, microseconds
-from qstore.naming import Names
-from qstore.stores import LOCALKV, LOCALQUEUE, STORES, TRANSPORT
+from qstore.stores import LOCALKV, LOCALQUEUE, TRANSPORT
 
 Payload = Literal["bytes", "text", "json"]
 
@@ -158,23 +159,41 @@ KINDS = {
 }
 
 
-def temporary_views(store: str, names: Names) -> tuple[TemporaryView, ...]:
-    """Return the views `qstore_<kind>_view` of a store. Only SQLite has them.
+def name_column(places: Sequence[StoreLocation]) -> str | None:
+    """Return the column with the name of each row's store, for stores of one kind. None if the rows need none."""
+    if places[0].label:
+        return "queue"
+    return "store" if len(places) > 1 else None
+
+
+def temporary_views(places: Sequence[StoreLocation]) -> tuple[TemporaryView, ...]:
+    """Return the views `qstore_<kind>_view` of the stores of a database. Only SQLite has them.
 
     Times are UTC texts, and durations are seconds.
     """
-    now = "((julianday('now') - 2440587.5) * 86400.0)"
-    stored_now = now if STORES[store].in_seconds else f"CAST({now} * 1000 AS INTEGER)"
     views = []
     for kind, wanted in KINDS.items():
-        if wanted.store == store:
-            columns = ", ".join(f"{_in_view(each)} AS {each.name}" for each in wanted.columns)
-            text = f"CREATE TEMP VIEW qstore_{kind}_view AS SELECT {columns} FROM {wanted.source}"
-            text = text.replace(":now_microseconds", f"CAST({now} * 1000000 AS INTEGER)").replace(":now", stored_now)
-            exact, plain = (names.render(states.knowing(text, each)) for each in (states.GIVEN_BACK["sqlite"], None))
-            needs = names.naming.name(store, states.GIVEN_BACK["sqlite"].stored_in) if exact != plain else None
-            views.append(TemporaryView(exact, needs, plain))
+        name = f"qstore_{kind}_view"
+        of_kind = [place for place in places if place.store == wanted.store]
+        if of_kind and (column := name_column(of_kind)):
+            views += [_view_of(place, wanted, f'"{name}:{place.name}"') for place in of_kind]
+            parts = (f"SELECT '{place.name}' AS {column}, * FROM \"{name}:{place.name}\"" for place in of_kind)
+            union = f"CREATE TEMP VIEW {name} AS {' UNION ALL '.join(parts)}"
+            views.append(TemporaryView(union, None, union))
+        else:
+            views += [_view_of(place, wanted, name) for place in of_kind]
     return tuple(views)
+
+
+def _view_of(place: StoreLocation, wanted: _Kind, name: str) -> TemporaryView:
+    now = "((julianday('now') - 2440587.5) * 86400.0)"
+    stored_now = now if place.kind.in_seconds else f"CAST({now} * 1000 AS INTEGER)"
+    columns = ", ".join(f"{_in_view(each)} AS {each.name}" for each in wanted.columns)
+    text = f"SELECT {columns} FROM {wanted.source}"
+    text = text.replace(":now_microseconds", f"CAST({now} * 1000000 AS INTEGER)").replace(":now", stored_now)
+    names, given_back = place.naming.of(place.store), states.GIVEN_BACK["sqlite"]
+    exact, plain = (f"CREATE TEMP VIEW {name} AS {names.render(states.knowing(text, it))}" for it in (given_back, None))
+    return TemporaryView(exact, place.naming.name(place.store, given_back.stored_in) if exact != plain else None, plain)
 
 
 def _in_view(column: Column) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import ExitStack
 
 from sqlalchemy import Connection, Engine
@@ -13,24 +12,30 @@ from qstore.backends.aio.binds import is_async
 from qstore.backends.binds import Bind, resolve
 from qstore.backends.urls import Target
 from qstore.clock import Clock
-from qstore.discovery import StoreLocation, display_target, find_stores, urls_at
+from qstore.discovery import StoreLocation, choose_queue, display_target, find_stores, urls_at, with_unique_names
 from qstore.errors import FormatError, InvalidType, QstoreError
 from qstore.explore import engine as viewing
 from qstore.explore.kinds import temporary_views
 from qstore.explore.view import View
 from qstore.formats import FORMATS
 from qstore.naming import NATIVE, Naming
+from qstore.queue_names import store_of_file
 
 
 def open_view(
-    target: Target | Bind, *, naming: Naming | None = None, clock: Clock | None = None, immutable: bool = False
+    target: Target | Bind,
+    *,
+    naming: Naming | None = None,
+    queue: str | None = None,
+    clock: Clock | None = None,
+    immutable: bool = False,
 ) -> View:
     """Open a read-only view of stores. Other processes can write to the stores at the same time.
 
     `target`: a file, a data directory, a URL, or your own Engine, Connection or Session. With a Connection or Session,
     the view reads in your transaction. `naming`: the table names of mounted stores (`stores.naming`). By default, the
-    view finds them in the database. `immutable`: open a file in a directory where SQLite cannot create files. No
-    process may write to the file then.
+    view finds those of all prefixes. `queue`: show only the queue with this name. `immutable`: open a file in a
+    directory where SQLite cannot create files. No process may write to the file then.
 
     FormatError if there is no store. If some files of a directory cannot be read, the view shows the others.
     The view has no async twin: use it in the same way in an event loop.
@@ -46,11 +51,15 @@ def open_view(
     if isinstance(target, sessionmaker):
         target = resolve(target, naming)
     if isinstance(target, (Engine, Connection, Session, scoped_session)):
-        return View(find_stores(target, naming), clock=clock)
-    return _opened(target, naming, clock, immutable=immutable)
+        return View(_chosen(find_stores(target, naming), queue), clock=clock)
+    return _opened(target, naming, queue, clock, immutable=immutable)
 
 
-def _opened(target: Target, naming: Naming | None, clock: Clock | None, *, immutable: bool) -> View:
+def _chosen(places: list[StoreLocation], queue: str | None) -> list[StoreLocation]:
+    return places if queue is None else [choose_queue(places, queue)]
+
+
+def _opened(target: Target, naming: Naming | None, queue: str | None, clock: Clock | None, *, immutable: bool) -> View:
     urls = urls_at(target)
     if not urls:
         raise FormatError(
@@ -71,11 +80,12 @@ def _opened(target: Target, naming: Naming | None, clock: Clock | None, *, immut
             except (QstoreError, SQLAlchemyError) as error:
                 errors.append(error)
                 # In a directory, each file has the name of its store. The view's calls for this store will fail.
-                store, _ = os.path.splitext(os.path.basename(url.database or ""))
-                places.append(StoreLocation(engine, naming or NATIVE, store))
+                if named_after := store_of_file(url.database or ""):
+                    places.append(StoreLocation(engine, naming or NATIVE, *named_after))
         if len(errors) == len(engines):
             raise errors[0]
+        places = _chosen(with_unique_names(places), queue)
         closing.pop_all()
-    for place in places:
-        viewing.define(place.engine, temporary_views(place.store, place.naming.of(place.store)))
+    for engine in engines:
+        viewing.define(engine, temporary_views([place for place in places if place.bind is engine]))
     return View(places, clock=clock, owned=engines)

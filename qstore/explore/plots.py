@@ -30,7 +30,7 @@ COLOURS = {
 def depth(summaries: Sequence[Summary], ax: Axes | None) -> Axes:
     """Draw a bar for each store with its number of rows, split by state."""
     ax = _axes(ax, 2 * len(summaries))
-    _stacked(ax, [each.store for each in summaries], [each.states for each in summaries], height=0.45)
+    _stacked(ax, [each.name for each in summaries], [each.states for each in summaries], height=0.45)
     for place, summary in enumerate(summaries):
         ax.annotate(_bar_label(summary), (0, place - 0.28), va="bottom")
     ax.set_ylim(len(summaries) - 0.6, -0.7)
@@ -57,7 +57,7 @@ def _states_in_group(state: str, messages: int) -> dict[str, int]:
     return {state: messages}
 
 
-def age(kind: str, counted: Sequence[Sequence[Any]], ax: Axes | None) -> Axes:
+def age(kind: str, names: Sequence[str], counted: Sequence[Sequence[Any]], ax: Axes | None) -> Axes:
     """Draw a bar for each range of age, split by state."""
     ranges = zip(EDGES, (*EDGES[1:], None), strict=True)
     bars = [f"under {_format_edge(EDGES[1])}" if low == 0 else _bar_name(low, high) for low, high in ranges]
@@ -67,15 +67,14 @@ def age(kind: str, counted: Sequence[Sequence[Any]], ax: Axes | None) -> Axes:
         if place is None:
             unknown += count
         else:
-            counts[place][state] = count
+            counts[place][state] = counts[place].get(state, 0) + count
     filled = [place for place, each in enumerate(counts) if each]
     shown = slice(filled[0], filled[-1] + 1) if filled else slice(0)
     ax = _axes(ax, len(bars[shown]))
     _stacked(ax, bars[shown], counts[shown], with_totals=True)
     ax.set_xlabel("messages" if kind == "queue" else "groups")
-    title = (
-        "localqueue: time since sending" if kind == "queue" else "transport: time since the last claim of each group"
-    )
+    subject = names[0] if len(names) == 1 else f"{len(names)} queues"
+    title = f"{subject}: time since {'sending' if kind == 'queue' else 'the last claim of each group'}"
     never = f" ({unknown:,} never)" if unknown else ""
     ax.set_title(f"{title}{never}, by state", loc="left")
     return ax

@@ -72,6 +72,7 @@ class Summary:
     `revision`: the newest revision that the version table contains.
     `file`, `log`: sizes in bytes. `log` is the write-ahead log of SQLite.
     `error`: why the store cannot be read. Then the figures are missing.
+    `name`: the name of the queue, as in `View.queues`, or of the other store. `store` is its kind.
     """
 
     store: str
@@ -85,6 +86,10 @@ class Summary:
     file: int = 0
     log: int | None = None
     error: str | None = None
+    name: str = ""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "name", self.name or self.store)
 
     def count(self, *names: str) -> int:
         """Return the number of rows in any of these states."""
@@ -102,7 +107,7 @@ def summarise_each(readers: Iterable[Reader]) -> list[Summary]:
             errors.append(error)
             store, target = reader.place.store, display_name(reader.place.engine)
             reason = str(error) if isinstance(error, QstoreError) else f"{target}: {in_one_line(error)}"
-            found.append(Summary(store, target, FORMATS[store].marker, error=reason))
+            found.append(Summary(store, target, FORMATS[store].marker, error=reason, name=reader.place.name))
     if errors and len(errors) == len(found):
         raise errors[0]
     return found
@@ -138,6 +143,7 @@ def summarise(reader: Reader) -> Summary:
         oldest=max(now - min(starts), 0.0) if starts else None,
         file=file,
         log=log,
+        name=place.name,
     )
 
 
@@ -160,12 +166,12 @@ def _sizes(connection: Connection, reader: Reader) -> tuple[int, int | None]:
 def cells(summary: Summary) -> tuple[str, ...]:
     """Format a summary as table cells, one for each of HEADINGS."""
     if summary.error is not None:
-        return summary.store, "cannot be read", *[""] * (len(HEADINGS) - 2)
+        return summary.name, "cannot be read", *[""] * (len(HEADINGS) - 2)
     kind = STORES[summary.store]
     kv = not kind.is_queue
     no_age = "" if kind.has_ages else "n/a"
     return (
-        summary.store,
+        summary.name,
         escape(summary.revision or summary.format),
         f"{summary.rows:,}",
         "" if kv else f"{summary.count('ready'):,}",

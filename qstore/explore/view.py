@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
+from dataclasses import replace
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self
 
@@ -11,7 +13,7 @@ from sqlalchemy import Engine, MetaData
 from qstore import models
 from qstore.backends.database.errors import display_name
 from qstore.clock import Clock
-from qstore.discovery import StoreLocation
+from qstore.discovery import StoreLocation, choose_queue
 from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, short_repr
 from qstore.escaping import escape
 from qstore.explore import aggregates, frames
@@ -42,19 +44,31 @@ class View:
 
     Each call sees the data that is committed when it reads. A large data frame is read in several pages, and each page
     sees the data that is committed at that time.
+
+    A call covers all queues of its kind. `queue=` chooses one of `queues`.
     """
 
     def __init__(
         self, places: list[StoreLocation], *, clock: Clock | None = None, owned: tuple[Engine, ...] = ()
     ) -> None:
-        self._readers = {place.store: Reader(place, clock) for place in places}
+        self._readers = [Reader(place, clock) for place in places]
         self._owned = owned
         self._is_closed = False
 
     @property
     def stores(self) -> tuple[str, ...]:
-        """The names of the stores in this view."""
-        return tuple(self._readers)
+        """The kinds of stores in this view."""
+        return tuple(dict.fromkeys(place.store for place in self.places))
+
+    @property
+    def queues(self) -> tuple[str, ...]:
+        """The names of the queues of both kinds, for `queue=`. A queue without a name has that of its kind."""
+        return tuple(place.name for place in self.places if place.kind.is_queue)
+
+    @property
+    def places(self) -> tuple[StoreLocation, ...]:
+        """The name, kind, bind and table names of each store."""
+        return tuple(reader.place for reader in self._readers)
 
     @property
     def engine(self) -> Engine:
@@ -73,26 +87,50 @@ class View:
 
     @property
     def engines(self) -> dict[str, Engine]:
-        """The engine of each store."""
-        return {store: reader.place.engine for store, reader in self._readers.items()}
+        """The engine of each store by its name, and also by its kind if it is the only one of that kind."""
+        kinds = [place.store for place in self.places]
+        by_kind = {place.store: place.engine for place in self.places if kinds.count(place.store) == 1}
+        return by_kind | {place.name: place.engine for place in self.places}
 
     @property
     def models(self) -> Any:
-        """The mapped classes for `select()`, such as `view.models.QueueMessage`, with the table names of this view."""
-        naming = next(iter(self._readers.values())).place.naming
+        """The mapped classes for `select()`, such as `view.models.QueueMessage`, with the table names of this view.
+
+        Those of a named queue in an application's database are in `view.models.queue(name)`.
+        """
+        places = self.places
+        naming = places[0].naming
         if naming.native:
             return models
-        return mount(MetaData(), prefix=naming.prefix or "", schema=naming.schema, stores=self.stores)
+        if all(place.naming == naming for place in places):
+            return mount(MetaData(), prefix=naming.prefix or "", schema=naming.schema, stores=self.stores)
+        if len(prefixes := dict.fromkeys(repr(place.mount.prefix) for place in places)) > 1:
+            raise InvalidInput(
+                "naming", f"expected one prefix, found {', '.join(prefixes)}: pass naming= or queue= to open_view"
+            )
+        return mount(
+            MetaData(),
+            prefix=places[0].mount.prefix or "",
+            schema=naming.schema,
+            stores=[place.store for place in places if place.queue is None],
+            queues=[place.queue for place in places if place.queue and not place.kind.has_groups],
+            ordered_queues=[place.queue for place in places if place.queue and place.kind.has_groups],
+        )
 
-    def summary(self) -> list[Summary]:
+    def summary(self, *, queue: str | None = None) -> list[Summary]:
         """Return the number of rows by state, the ages and the sizes of each store.
 
         If a store cannot be read, its summary has only the `error`. If none can be read, the error is raised.
         """
-        return summarise_each([self._reader(store) for store in self._readers])
+        return summarise_each(self._choose(None, queue))
 
     def messages(
-        self, *, library: Library | None = None, payload: Text | None = "text", chunk: int | None = None
+        self,
+        *,
+        queue: str | None = None,
+        library: Library | None = None,
+        payload: Text | None = "text",
+        chunk: int | None = None,
     ) -> Any:
         """Return the messages of the transport in order of `seq`, as a data frame of pandas or polars.
 
@@ -103,22 +141,29 @@ class View:
         The column `state` is ready (it can be claimed now), waiting (another message of its group comes first), in
         flight, delayed, stuck (locked without an expiry), or orphaned (its group has no row in the groups table).
         """
-        return self._frame("messages", library, payload, chunk)
+        return self._frame("messages", queue, library, payload, chunk)
 
-    def groups(self, *, library: Library | None = None, chunk: int | None = None) -> Any:
+    def groups(self, *, queue: str | None = None, library: Library | None = None, chunk: int | None = None) -> Any:
         """Return the groups of the transport, with their number of messages, next message, worker and last claim.
 
         The groups that have been blocked longest come first.
         """
-        return self._frame("groups", library, None, chunk)
+        return self._frame("groups", queue, library, None, chunk)
 
-    def queue(self, *, library: Library | None = None, payload: Text | None = "text", chunk: int | None = None) -> Any:
+    def queue(
+        self,
+        *,
+        queue: str | None = None,
+        library: Library | None = None,
+        payload: Text | None = "text",
+        chunk: int | None = None,
+    ) -> Any:
         """Return the messages of the queue in order of `id`. The arguments are those of `messages`.
 
         The column `state` is ready (it can be received now), in flight (a worker has it), or delayed (it was sent with
         a delay, or waits for its next attempt).
         """
-        return self._frame("queue", library, payload, chunk)
+        return self._frame("queue", queue, library, payload, chunk)
 
     def keys(
         self,
@@ -133,22 +178,34 @@ class View:
         To include the values, pass `payload="bytes"`, `"text"` or `"json"`. The last one adds a column for each field,
         and converts the values to numbers if all of them are numbers.
         """
-        return self._frame("keys", library, payload, chunk, prefix)
+        return self._frame("keys", None, library, payload, chunk, prefix)
 
     def dead_messages(
-        self, *, library: Library | None = None, payload: Text | None = "text", chunk: int | None = None
+        self,
+        *,
+        queue: str | None = None,
+        library: Library | None = None,
+        payload: Text | None = "text",
+        chunk: int | None = None,
     ) -> Any:
         """Return the dead letters of the transport in order of `seq`. The arguments are those of `messages`."""
-        return self._frame("dead_messages", library, payload, chunk)
+        return self._frame("dead_messages", queue, library, payload, chunk)
 
     def dead_queue(
-        self, *, library: Library | None = None, payload: Text | None = "text", chunk: int | None = None
+        self,
+        *,
+        queue: str | None = None,
+        library: Library | None = None,
+        payload: Text | None = "text",
+        chunk: int | None = None,
     ) -> Any:
         """Return the dead letters of the queue in order of `id`. The arguments are those of `messages`."""
-        return self._frame("dead_queue", library, payload, chunk)
+        return self._frame("dead_queue", queue, library, payload, chunk)
 
-    def peek(self, kind: str, most: int = 10, *, prefix: str = "", after: int | None = None) -> list[dict[str, Any]]:
-        """Return the first rows as dicts. This needs no library.
+    def peek(
+        self, kind: str, most: int = 10, *, queue: str | None = None, prefix: str = "", after: int | None = None
+    ) -> list[dict[str, Any]]:
+        """Return the first `most` rows of each store as dicts. This needs no library.
 
         `kind`: `messages`, `groups`, `queue`, `keys`, `dead_messages` (of the transport) or `dead_queue`. `after`:
         leave out the messages or dead letters up to this `seq` or `id`. `prefix`: only for keys.
@@ -163,11 +220,18 @@ class View:
                     "after", f"expected None for {kind}, which have no numbers, found {short_repr(after)}"
                 )
             after = check_int("after", after, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
-        return frames.records(kind, self._reader(_STORE_OF[kind]), check_int("most", most, at_least=1), prefix, after)
+        readers = self._choose(_STORE_OF[kind], queue)
+        if after is not None and len(readers) > 1:
+            raise _ambiguous(readers, "each has its own ids")
+        return frames.records(kind, readers, check_int("most", most, at_least=1), prefix, after)
 
     def place(self, store: str) -> StoreLocation:
-        """Return the bind and the table names of a store. FormatError if this view does not contain the store."""
-        return self._reader(store).place
+        """Return a store by its name, or the only one of a kind. FormatError if this view has none of that kind."""
+        named = [reader for reader in self._choose(None, None) if reader.place.name == store]
+        readers = named or (self._choose(store, None) if store in FORMATS else self._choose(None, store))
+        if len(readers) > 1:
+            raise _ambiguous(readers, f"each is a {store}")
+        return readers[0].place
 
     def explain(
         self,
@@ -176,11 +240,13 @@ class View:
         seq: int | None = None,
         id: int | None = None,
         key: str | None = None,
+        queue: str | None = None,
         min_priority: int = 0,
     ) -> Explanation:
         """Explain what a group or message is waiting for, or when a key expires. `seq`: transport, `id`: localqueue.
 
-        `min_priority`: the value that your workers pass to `claim`.
+        `queue`: needed if several queues have this group or message. `min_priority`: the value that your workers pass
+        to `claim`.
         """
         asked = [each for each in (group_id, seq, id, key) if each is not None]
         if len(asked) != 1:
@@ -189,31 +255,33 @@ class View:
                 f"expected one of group_id, seq, id and key, found {len(asked) or 'none. See view.groups()'}",
             )
         if group_id is not None:
-            return explain_group(self._reader(TRANSPORT.name), group_id, min_priority)
+            return _explain(self._choose(TRANSPORT.name, queue), lambda it: explain_group(it, group_id, min_priority))
         if seq is not None:
-            return explain_message(self._reader(TRANSPORT.name), seq, min_priority)
+            return _explain(self._choose(TRANSPORT.name, queue), lambda it: explain_message(it, seq, min_priority))
         if id is not None:
-            return explain_queued(self._reader(LOCALQUEUE.name), id)
-        return explain_key(self._reader(LOCALKV.name), key or "")
+            return _explain(self._choose(LOCALQUEUE.name, queue), lambda it: explain_queued(it, id))
+        return _explain(self._choose(LOCALKV.name, queue), lambda it: explain_key(it, key or ""))
 
-    def plot_depth(self, *, ax: Axes | None = None) -> Axes:
+    def plot_depth(self, *, queue: str | None = None, ax: Axes | None = None) -> Axes:
         """Draw a bar for each store with its number of rows in each state."""
-        drawn: Axes = _plots().depth(self.summary(), ax)
+        drawn: Axes = _plots().depth(self.summary(queue=queue), ax)
         return drawn
 
-    def plot_age(self, *, ax: Axes | None = None) -> Axes:
-        """Draw the ages of the localqueue's messages. Without one, draw the time since the last claim of each group.
+    def plot_age(self, *, queue: str | None = None, ax: Axes | None = None) -> Axes:
+        """Draw the ages of the messages in localqueues. Without one, the time since the last claim of each group.
 
         The transport does not store when a message was published.
         """
-        kind = "queue" if LOCALQUEUE.name in self._readers else "groups"
-        drawn: Axes = _plots().age(kind, aggregates.ages(kind, self._reader(_STORE_OF[kind])), ax)
+        kind = "queue" if any(each.place.kind.has_ages for each in self._choose(None, queue)) else "groups"
+        readers = self._choose(_STORE_OF[kind], queue)
+        counted = [row for reader in readers for row in aggregates.ages(kind, reader)]
+        drawn: Axes = _plots().age(kind, [reader.place.name for reader in readers], counted, ax)
         return drawn
 
-    def plot_groups(self, *, most: int | None = 20, ax: Axes | None = None) -> Axes:
+    def plot_groups(self, *, queue: str | None = None, most: int | None = 20, ax: Axes | None = None) -> Axes:
         """Draw the groups with the most messages (`most`: how many groups), split by the state of their messages."""
         limit = HIGHEST_INTEGER if most is None else min(check_int("most", most, at_least=0), HIGHEST_INTEGER)
-        drawn: Axes = _plots().groups(*aggregates.largest_groups(self._reader(TRANSPORT.name), limit), ax)
+        drawn: Axes = _plots().groups(*aggregates.largest_groups(self._choose(TRANSPORT.name, queue), limit), ax)
         return drawn
 
     def close(self) -> None:
@@ -251,25 +319,52 @@ class View:
         targets = {display_name(engine) for engine in self.engines.values()}
         return targets.pop() if len(targets) == 1 else os.path.commonpath(targets)
 
-    def _reader(self, store: str) -> Reader:
+    def _choose(self, store: str | None, queue: str | None) -> list[Reader]:
+        """Return the readers of a kind of store (None: of all kinds), or that of one queue. There is at least one."""
         if self._is_closed:
             raise QstoreError("this view is closed. Open a new one")
-        try:
-            return self._readers[store]
-        except KeyError:
+        chosen = None if queue is None else choose_queue(self.places, queue)
+        if chosen is not None and store not in (None, chosen.store):
+            raise InvalidInput("queue", f"expected a {store}, found the {chosen.store} {chosen.name!r}")
+        readers = [each for each in self._readers if chosen is None or each.place is chosen]
+        if store is None:
+            return readers
+        if store not in self.stores:
             raise FormatError(
                 f"there is no {store} in this view",
-                found=", ".join(self._readers),
+                found=", ".join(place.name for place in self.places),
                 supported=FORMATS[store].marker,
                 target=self._target,
-            ) from None
+            )
+        return [each for each in readers if each.place.store == store]
 
-    def _frame(self, kind: str, library: Any, payload: Any, chunk: int | None, prefix: str = "") -> Any:
-        reader = self._reader(_STORE_OF[kind])
+    def _frame(
+        self, kind: str, queue: str | None, library: Any, payload: Any, chunk: int | None, prefix: str = ""
+    ) -> Any:
+        readers = self._choose(_STORE_OF[kind], queue)
         frames.check(payload, chunk, of_bytes=kind == "keys")
         if chunk is None:
-            return frames.frame(kind, reader, library=library, payload=payload, prefix=prefix)
-        return frames.frames(kind, reader, library=library, payload=payload, prefix=prefix, chunk=chunk)
+            return frames.frame(kind, readers, library=library, payload=payload, prefix=prefix)
+        return frames.frames(kind, readers, library=library, payload=payload, prefix=prefix, chunk=chunk)
+
+
+def _ambiguous(readers: list[Reader], reason: str) -> InvalidInput:
+    names = ", ".join(reader.place.name for reader in readers)
+    if not readers[0].place.kind.is_queue:
+        return InvalidInput("naming", f"expected the prefix of one of {names}, because {reason}, found none")
+    return InvalidInput("queue", f"expected one of {names}, because {reason}, found none")
+
+
+def _explain(readers: list[Reader], explain: Callable[[Reader], Explanation]) -> Explanation:
+    """Explain a message, group or key in the one store that has it."""
+    found = [(reader, explain(reader)) for reader in readers]
+    present = [(reader, each) for reader, each in found if each.state != "absent"]
+    if len(present) > 1:
+        raise _ambiguous([reader for reader, _ in present], "each of them has it")
+    reader, explanation = (present or found)[0]
+    if not present and len(found) > 1:
+        return explanation
+    return replace(explanation, data={**explanation.data, **reader.place.label})
 
 
 def _plots() -> Any:

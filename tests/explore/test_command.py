@@ -158,10 +158,9 @@ def test_commands_find_mounted_stores_without_a_prefix(tmp_path: Path) -> None:
     migrate.upgrade(engine, naming=Naming("blog_"))
     with engine.connect() as connection:
         tables = connection.exec_driver_sql("SELECT count(*) FROM sqlite_schema WHERE type = 'table'").scalar()
-    for command in (
-        *(("migrate", "check", place), ("migrate", "upgrade", place), ("send", place, "x"), ("kv", "get", place, "k")),
-        *(("publish", place, "g", "{}"), ("receive", place), ("stats", place), ("peek", place)),
-    ):
+    assert "one of blog_localqueue, shop_localqueue" in refused("send", place, "x", cwd=tmp_path)
+    assert qstore("migrate", "upgrade", place, cwd=tmp_path).returncode == 0
+    for command in (("kv", "get", place, "k"), ("kv", "put", place, "k", "w")):
         said = refused(*command, cwd=tmp_path)
         assert "found stores with the prefixes" in said
         assert "'shop_'" in said

@@ -98,8 +98,10 @@ def test_an_application_database_is_recognized_with_any_prefix(tmp_path: Path) -
         assert view.stores == STORES
         assert view.models.TransportMessage.__table__.name == "mine_transport_messages"
     migrate.upgrade(engine, naming=Naming("other_"))
-    with pytest.raises(InvalidInput, match=r"'mine_', 'other_'"):
-        open_view(tmp_path / "shop.sqlite")
+    with open_view(tmp_path / "shop.sqlite") as view:
+        assert view.queues == ("mine_transport", "mine_localqueue", "other_transport", "other_localqueue")
+        with pytest.raises(InvalidInput, match=r"'mine_', 'other_'"):
+            _ = view.models
     with open_view(engine, naming=Naming("other_")) as view:
         assert view.engine is engine
     engine.dispose()

@@ -23,6 +23,6 @@ def test_few_lines_outside_the_stores_have_the_name_of_a_store() -> None:
 
 def test_the_records_agree_with_the_formats_the_mapped_classes_and_the_commands() -> None:
     assert list(STORES) == list(FORMATS) == list(migrate.Store)
-    assert list(QUEUES) == list(operators.Queue)
+    assert list(QUEUES) == list(operators.QueueKind)
     for store in STORES.values():
         assert [column.name for column in store.mapped[-1].__mapper__.primary_key] == [store.key]

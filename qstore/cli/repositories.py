@@ -1,0 +1,128 @@
+"""Find the store that a command changes, and open its repository."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, TypeVar, get_origin
+
+from sqlalchemy import URL
+
+from qstore import migrate
+from qstore.backends.engines import open_application
+from qstore.backends.targets import read_target
+from qstore.backends.urls import Target, of_file
+from qstore.cli.output import naming_of, shell_commands
+from qstore.discovery import Found, StoreLocation, choose_queue, display_target, list_stores, mounted_in
+from qstore.errors import FormatError, InvalidInput, StoreBusy
+from qstore.formats import FORMATS
+from qstore.naming import NATIVE, Naming, check_queue_name
+from qstore.queue_names import ListedStore
+from qstore.stores import QUEUES, STORES
+
+R = TypeVar("R")
+
+
+def meant_by_prefix(stores: Sequence[Found], naming: Naming | None) -> Sequence[Found]:
+    """Return the stores that a change without --queue means. --prefix leaves out named queues, if there are others."""
+    return [each for each in stores if naming is not None and each.queue is None] or stores
+
+
+def ask_for_queue(queues: Sequence[Found]) -> InvalidInput:
+    """Return the error for a command that changes one queue, if several are possible."""
+    names = ", ".join(each.name for each in queues)
+    return InvalidInput("--queue", f"expected one of {names}, because there are several queues, found none")
+
+
+def locate(store: str, place: str, naming: Naming | None, queue: str | None, *, create: bool = False) -> ListedStore:
+    """Return the store of a kind that the options choose, or where it would be created."""
+    listed = list_stores(place, naming)
+    found: Sequence[ListedStore] = [each for each in listed if each.store == store]
+    if queue is None:
+        found = [] if naming is not None and create else meant_by_prefix(found, naming)
+        if len(found) > 1 and store in QUEUES:
+            raise ask_for_queue(found)
+    else:
+        found = [each for each in found if queue in (each.name, each.queue)]
+        found = [each for each in found if each.name == queue] or found
+        if len(found) > 1:
+            raise ask_for_queue(found)
+        if not found and queue != store and (not create or any(each.name == queue for each in listed)):
+            other = choose_queue(listed, queue, "--queue")
+            raise InvalidInput("--queue", f"expected a {store}, found the {other.store} {queue!r}")
+    if len(found) == 1:
+        return found[0]
+    name = None if queue is None or queue == store else check_queue_name("--queue", queue)
+    return ListedStore(naming or mounted_in(place) or NATIVE, name, store)
+
+
+@contextmanager
+def open_repository(
+    kind: Callable[..., R],
+    place: str,
+    prefix: str | None,
+    schema: str | None,
+    *,
+    queue: str | None = None,
+    create: bool | None = None,
+) -> Iterator[R]:
+    """Open a repository. `create`: the value of --create, or None if the command has no such option."""
+    with _explaining_locks(place, prefix, schema), ExitStack() as closing:
+        [store] = [name for name, each in STORES.items() if each.repository is (get_origin(kind) or kind)]
+        found = locate(store, place, naming_of(prefix, schema), queue, create=bool(create))
+        naming = found.naming
+        if not naming.native:
+            engine = open_application(place)
+            closing.callback(engine.dispose)
+            if create is not None:
+                _require_mounted(StoreLocation(engine, naming, store), place, create=create)
+            repository: Any = kind(engine, naming=naming)
+        else:
+            named = {} if found.queue is None else {"name": found.queue}
+            try:
+                repository = kind.open(_target(place), create=bool(create), **named)  # type: ignore[attr-defined]  # all repositories have it
+            except FormatError as error:
+                if create or not error.found.startswith("no "):
+                    raise
+                raise FormatError(
+                    "the store does not exist" + ("; pass --create to create it" if create is False else ""),
+                    found=error.found,
+                    supported=error.supported,
+                    target=error.target,
+                ) from error
+        closing.callback(repository.close)
+        yield repository
+
+
+def _require_mounted(location: StoreLocation, place: str, *, create: bool) -> None:
+    """Create a missing store beside the other tables of a database, or raise a FormatError that names --create."""
+    if location.state().exists:
+        return
+    if not create:
+        raise FormatError(
+            "the store does not exist. Run your migrations, or pass --create to create it",
+            found=f"no {location.store} with the prefix {location.naming.prefix!r}",
+            supported=FORMATS[location.store].marker,
+            target=display_target(place),
+        )
+    migrate.upgrade(location.bind, naming=location.naming, stores=[location.store])
+
+
+@contextmanager
+def _explaining_locks(place: str, prefix: str | None, schema: str | None) -> Iterator[None]:
+    """If a store is locked, let the error name the command that finds the process."""
+    try:
+        yield
+    except StoreBusy as error:
+        command = shell_commands("doctor PLACE", place, prefix, schema)
+        raise StoreBusy(f"{error}. To find the process that holds the lock, run: {command}") from error
+
+
+def _target(place: str) -> Target:
+    """Return the URL of a file, because a repository opens a URL under any file name. Others are returned unchanged."""
+    path = read_target(place)
+    if (isinstance(path, str) and os.path.isfile(path)) or place.endswith((".sqlite", ".db", ".sqlite3")):
+        url: URL = of_file(place)
+        return url
+    return place
