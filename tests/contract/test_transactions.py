@@ -156,7 +156,7 @@ def test_a_read_does_not_need_the_write_lock(impatient_backend: Backend, clock: 
 def test_a_read_of_live_keys_never_takes_the_write_lock(file_backend: Backend, clock: ManualClock, read: str) -> None:
     store, call = READS[read]
     filled = fill(file_backend, clock)
-    file_backend.sql(store, "DELETE FROM {kv} WHERE key = 'expired'")
+    file_backend.sql("localkv", "DELETE FROM {kv} WHERE key = 'expired'")
     free: list[bool] = []
 
     def watching() -> float:
