@@ -1,0 +1,431 @@
+"""Schedules: which ticks are sent, by whom, and what is stored about them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+from sqlalchemy import URL, Column, Engine, MetaData, String, Table, create_engine, event, insert, select
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, sessionmaker
+
+from qstore import InvalidInput, Tasks, current_message
+from tests import command
+from tests.concurrency.processes import Child, Ready
+from tests.databases import empty_database
+
+BOTH_DATABASES = pytest.mark.parametrize("dialect", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
+
+HANDLED = Table("handled", MetaData(), Column("tick", String))
+
+
+class SetClock:
+    def __init__(self) -> None:
+        self.set("2027-01-04 00:00:30")
+
+    def set(self, utc: str) -> None:
+        self.now = datetime.fromisoformat(utc).replace(tzinfo=UTC).timestamp()
+
+    def __call__(self) -> float:
+        return self.now
+
+
+class Version:
+    """A version of an application with the task `report`, and one of its workers, which looks when the test says so."""
+
+    def __init__(self, engine: Engine, clock: SetClock | None, **options: Any) -> None:
+        self.engine, self.clock, metadata = engine, clock, MetaData()
+        self.tasks = Tasks(metadata, ordered_queues=["ordered"], clock=clock)
+        self.handled: list[str] = []
+
+        @self.tasks.task(**options)
+        def report(customer: UUID | None = None) -> None:
+            message = current_message()
+            assert message is not None
+            assert message.scheduled_for is not None
+            self.handled.append(f"{message.scheduled_for.astimezone(UTC):%d %H:%M}")
+
+        self.report = report
+        [self._look] = self.tasks.schedules.periodic(report.queue)
+        metadata.create_all(engine)
+
+    def look(self, at: str | None = None) -> float:
+        if at is not None and self.clock is not None:
+            self.clock.set(at)
+        return self._look(self.engine)
+
+    def handle(self) -> list[str]:
+        """Handle the messages. Returns the day and time of their ticks, in UTC."""
+        self.handled.clear()
+        with Session(self.engine) as session:
+            self.tasks.drain(session)
+            session.commit()
+        return self.handled.copy()
+
+    def ticks(self, at: str) -> list[str]:
+        self.look(at)
+        return self.handle()
+
+    def stored(self) -> Any:
+        return json.loads(self.tasks.localkv(self.engine).get("qstore:schedule:report"))
+
+
+Deploy = Callable[..., Version]
+
+
+@pytest.fixture
+def clock() -> SetClock:
+    return SetClock()
+
+
+@pytest.fixture
+def deploy(clock: SetClock, tmp_path: Path) -> Iterator[Deploy]:
+    """Start versions of an application on one database."""
+    engine = create_engine(f"sqlite:///{tmp_path / 'app.db'}")
+    event.listen(engine, "connect", lambda connection, _: connection.execute("PRAGMA synchronous = OFF"))
+
+    def start(**options: Any) -> Version:
+        version = Version(engine, clock, **options)
+        version.look()
+        return version
+
+    yield start
+    engine.dispose()
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 50  # less than the pause of a worker that has no set clock
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"cron": "0 0 4 * * *"}, "five fields.*For seconds, use every"),
+        ({"cron": "@daily"}, "five fields"),
+        ({"cron": "0 24 * * *"}, "Bad hour"),
+        ({"cron": "0 0 * * MON#1/2"}, "Bad"),
+        ({"cron": "0 0 */30 2 MON#5"}, "a day that exists"),
+        ({"cron": 4}, "expected str"),
+        ({"cron": "0 4 * * *", "every": 60}, "found both"),
+        ({"cron": "0 4 * * *", "timezone": "Europe"}, "name of a time zone"),
+        ({"cron": "0 4 * * *", "timezone": "Mars/Olympus"}, "name of a time zone"),
+        ({"timezone": "UTC"}, "found neither"),
+        ({"every": 60, "timezone": "Europe/Berlin"}, "Use cron"),
+        ({"every": 0}, "more than 0"),
+        ({"every": 1e-9}, "at least 0.01"),
+    ],
+)
+def test_wrong_definition_is_refused_at_the_decorator(options: Any, error: str) -> None:
+    tasks = Tasks(MetaData())
+    with pytest.raises(InvalidInput, match=error):
+        tasks.task(name="report", **options)(lambda: None)
+    assert not tasks.registered
+
+
+def test_schedule_needs_the_arguments_of_its_task() -> None:
+    tasks = Tasks(MetaData())
+
+    def report(session: Session, customer: int) -> None: ...
+
+    with pytest.raises(InvalidInput, match="customer is missing"):
+        tasks.task(every=60)(report)
+    task = tasks.task(report)
+    with pytest.raises(InvalidInput, match="customer"):
+        tasks.schedule(task, every=60, arguments={"customer": "seven"})
+    tasks.schedule(task, every=60, arguments={"customer": 7})
+
+
+def test_name_is_unique_among_all_tasks_that_share_a_localkv() -> None:
+    metadata = MetaData()
+    tasks = Tasks(metadata)
+    task = tasks.task(name="report", every=60)(lambda: None)
+    with pytest.raises(InvalidInput, match="already a schedule 'report'"):
+        tasks.schedule(task, every=5)
+    with pytest.raises(InvalidInput, match="in another Tasks"):
+        Tasks(metadata, queues=["other"]).task(name="report", every=60)(lambda: None)
+    Tasks(metadata, prefix="other_").task(name="report", every=60)(lambda: None)
+
+
+def test_further_schedule_has_its_own_arguments_and_ticks(deploy: Deploy) -> None:
+    app = deploy(every=timedelta(minutes=1))
+    app.tasks.schedule(app.report, name="seven", cron="* * * * *", arguments={"customer": UUID(int=7)})
+    app.look()
+    app.look("2027-01-04 00:01")
+    assert [each.arguments for each in app.tasks.sent(app.engine)] == [{}, {"customer": UUID(int=7)}]
+
+
+@pytest.mark.parametrize("options", [{"every": 300}, {"cron": "*/5 * * * *"}])
+def test_tick_is_sent_once_from_its_exact_instant_on(options: Any, deploy: Deploy) -> None:
+    app, other = deploy(**options), deploy(**options)
+    assert app.ticks("2027-01-04 00:04:59.999") == []
+    assert app.ticks("2027-01-04 00:05") == ["04 00:05"]
+    assert other.ticks("2027-01-04 00:05") == app.ticks("2027-01-04 00:09") == []
+    assert other.ticks("2027-01-04 00:10:01") == ["04 00:10"]
+    assert app.ticks("2027-01-04 00:05") == app.ticks("2027-01-04 00:10:01") == []  # the clock was set back
+
+
+def test_only_the_latest_tick_is_sent_after_a_downtime(deploy: Deploy, clock: SetClock) -> None:
+    deploy(cron="0 4 * * *")
+    clock.set("2027-01-09 03:00")
+    restarted = deploy(cron="0 4 * * *")
+    assert restarted.handle() == ["08 04:00"]
+    assert restarted.ticks("2027-01-09 03:59") == []
+
+
+def test_deployment_that_changes_the_schedule_sends_no_tick_twice(deploy: Deploy, clock: SetClock) -> None:
+    old = deploy(cron="0 * * * *")
+    assert old.ticks("2027-01-04 01:00") == ["04 01:00"]
+    clock.set("2027-01-04 01:40")
+    new = deploy(every=1800)
+    assert new.handle() == []  # 01:30 was before this definition
+    assert old.ticks("2027-01-04 01:45") == []
+    assert new.stored()["definition"] == "every 1800 s"
+    assert (old.ticks("2027-01-04 02:00"), new.ticks("2027-01-04 02:00")) == (["04 02:00"], [])
+    assert (new.ticks("2027-01-04 03:30"), old.ticks("2027-01-04 03:30")) == (["04 03:30"], [])
+    stored = new.stored()
+    assert stored == {
+        "task": "report",
+        "queue": "default",
+        "definition": "every 1800 s",
+        "last_tick": "2027-01-04T03:30:00Z",
+        "first_seen": {"0 * * * * in UTC": "2027-01-04T00:00:30Z", "every 1800 s": "2027-01-04T01:40:00Z"},
+        "last_sent": {"queue": "default", "id": 3, "tick": "2027-01-04T03:30:00Z"},
+    }
+    without_schedule = deploy()
+    assert without_schedule.ticks("2027-01-05 00:00") == []
+    assert without_schedule.stored() == stored
+
+
+@pytest.mark.parametrize("queue", ["default", "ordered"])
+def test_tick_is_skipped_while_the_previous_message_is_in_the_queue(queue: str, deploy: Deploy) -> None:
+    app = deploy(every=60, queue=queue)
+    repository = app.tasks.repository(app.engine, queue)
+    app.look("2027-01-04 00:01")
+    app.look("2027-01-04 00:02")
+    [held] = repository.receive(5, visibility_timeout=600) if queue == "default" else [repository.claim("w", 600)]
+    app.look("2027-01-04 00:03")
+    assert len(repository.peek()) == 1
+    repository.dead_letter(held, "failed")
+    assert app.ticks("2027-01-04 00:03:30") == []
+    assert app.ticks("2027-01-04 00:04") == ["04 00:04"]
+
+
+def test_message_in_the_earlier_queue_of_a_task_holds_back_ticks(deploy: Deploy) -> None:
+    deploy(every=60).look("2027-01-04 00:01")
+    assert deploy(every=60, queue="ordered").ticks("2027-01-04 00:02") == ["04 00:01"]
+
+
+@pytest.mark.parametrize(
+    ("cron", "day", "expected"),
+    [
+        ("30 2 * * *", "2027-03-28", ["28 01:00"]),  # 03:00 in Berlin
+        ("30 2 * * *", "2027-10-31", ["31 00:30"]),
+        ("30 * * * *", "2027-10-31", ["31 00:30", "31 01:30", "31 02:30"]),
+    ],
+)
+def test_changes_of_daylight_saving_time(cron: str, day: str, expected: Any, deploy: Deploy, clock: SetClock) -> None:
+    clock.set(f"{day} 00:00")
+    app = deploy(cron=cron, timezone="Europe/Berlin")
+    times = [f"0{hour}:{rest}" for hour in range(3) for rest in ("00", "29:59", "30", "59:59.5")]
+    sent = [(tick, at) for at in times for tick in app.ticks(f"{day} {at}")]
+    assert sent == [(tick, tick[3:]) for tick in expected]
+
+
+def test_worker_that_starts_in_the_repeated_hour_sends_the_tick_of_this_night(deploy: Deploy) -> None:
+    app = deploy(cron="30 2 * * *", timezone="Europe/Berlin")
+    assert app.ticks("2027-10-31 01:10") == ["31 00:30"]
+    assert app.ticks("2027-10-31 01:40") == []
+
+
+def test_damaged_state_is_logged_and_stops_no_other_schedule(deploy: Deploy, caplog: pytest.LogCaptureFixture) -> None:
+    app = deploy(every=60)
+    app.tasks.schedule(app.report, name="other", every=60)
+    app.look()
+    app.tasks.localkv(app.engine).put("qstore:schedule:report", b"damaged")
+    assert app.ticks("2027-01-04 00:01") == ["04 00:01"]
+    assert "Delete the key" in caplog.text
+
+
+def test_tick_is_not_lost_if_its_message_cannot_be_sent(deploy: Deploy) -> None:
+    app = deploy(every=60)
+    with app.engine.begin() as connection:
+        table = app.tasks.stores.queue("default").Message.__table__
+        connection.exec_driver_sql(f"CREATE TRIGGER refuse BEFORE INSERT ON {table} BEGIN SELECT RAISE(ABORT, ''); END")
+    assert app.ticks("2027-01-04 00:01") == []
+    with app.engine.begin() as connection:
+        connection.exec_driver_sql("DROP TRIGGER refuse")
+    assert app.ticks("2027-01-04 00:01:10") == ["04 00:01"]
+
+
+def test_idle_worker_looks_rarely_and_only_reads(tmp_path: Path) -> None:
+    with empty_database("sqlite", tmp_path / "app.db") as engine:
+        options = {"every": timedelta(days=36_500)}
+        Version(engine, None, **options).look()
+        restarted, without_schedule = Version(engine, None, **options), Version(engine, None)
+        engine.dispose()
+        statements: list[str] = []
+        event.listen(engine, "connect", lambda connection, _: connection.set_trace_callback(statements.append))
+        without_schedule.look()
+        assert statements == []
+        assert 10 < restarted.look() <= 60
+        assert any("SELECT" in each for each in statements)
+        assert not [each for each in statements if any(word in each for word in ("IMMEDIATE", "INSERT", "UPDATE"))]
+
+
+@BOTH_DATABASES
+def test_one_of_several_workers_that_look_at_once_sends_the_tick(dialect: str, tmp_path: Path) -> None:
+    with empty_database(dialect, tmp_path / "app.db") as engine, ThreadPoolExecutor(4) as threads:
+        workers = [Version(engine, None, cron="0 0 29 2 *") for _ in range(4)]
+        seen = {"first_seen": {"0 0 29 2 * in UTC": "2000-01-01T00:00:00Z"}}
+        workers[0].tasks.localkv(engine).put("qstore:schedule:report", json.dumps(seen).encode())
+        barrier = threading.Barrier(4)
+        list(threads.map(lambda worker: (barrier.wait(), worker.look()), workers))
+        assert workers[0].handle() == ["29 00:00"]
+
+
+@contextmanager
+def running(worker: Any) -> Iterator[None]:
+    thread = threading.Thread(target=worker.run)
+    thread.start()
+    try:
+        yield
+    finally:
+        worker.stop()
+        thread.join()
+
+
+def test_worker_sends_ticks_while_its_handlers_are_busy_and_not_in_drain(tmp_path: Path, clock: SetClock) -> None:
+    with empty_database("sqlite", tmp_path / "app.db") as engine:
+        app, is_busy, may_end = Version(engine, clock, every=60), threading.Event(), threading.Event()
+        worker = app.tasks.worker(sessionmaker(engine), visibility=3600, handle_signals=False)
+
+        @app.tasks.task
+        def block() -> None:
+            is_busy.set()
+            may_end.wait(60)
+
+        app.look()
+        clock.set("2027-01-04 00:01")
+        assert (worker.drain(), app.handle()) == (0, [])
+        with running(worker):
+            try:
+                wait_until(lambda: app.handled == ["04 00:01"])
+                block.send(engine)
+                wait_until(is_busy.is_set)
+                clock.set("2027-01-04 00:02")
+                wait_until(lambda: app.stored()["last_sent"]["tick"] == "2027-01-04T00:02:00Z")
+            finally:
+                may_end.set()
+            wait_until(lambda: app.handled == ["04 00:01", "04 00:02"])
+
+
+@BOTH_DATABASES
+def test_async_worker_sends_ticks(dialect: str, tmp_path: Path) -> None:
+    async def run(app: Version) -> None:
+        url = app.engine.url
+        engine = create_async_engine(url.set(drivername="sqlite+aiosqlite") if dialect == "sqlite" else url)
+        async with app.tasks.worker(async_sessionmaker(engine)):
+            await asyncio.to_thread(wait_until, lambda: len(app.handled) >= 2)
+        await engine.dispose()
+
+    with empty_database(dialect, tmp_path / "app.db") as engine:
+        asyncio.run(run(Version(engine, None, every=0.05)))
+
+
+def work(ready: Ready, url: URL) -> None:
+    """Run a worker that records each tick in the transaction of its message."""
+    tasks = Tasks(MetaData())
+
+    @tasks.task(every=1, max_attempts=None)
+    def record(session: Session) -> None:
+        message = current_message()
+        assert message is not None
+        session.execute(insert(HANDLED).values(tick=str(message.scheduled_for)))
+        time.sleep(0.1)  # so that some kills hit a handler
+
+    tasks.worker(sessionmaker(create_engine(url)), visibility=0.5).run()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dialect", ["sqlite", "postgresql"])
+def test_no_tick_is_handled_twice_although_workers_are_killed(dialect: str, tmp_path: Path) -> None:
+    with empty_database(dialect, tmp_path / "app.db") as engine:
+        app = Version(engine, None)
+        HANDLED.create(engine)
+
+        def handled() -> list[str]:
+            with engine.connect() as connection:
+                return list(connection.scalars(select(HANDLED.c.tick)))
+
+        workers = [Child(work, engine.url) for _ in range(4)]
+        try:
+            for count in range(1, 6):
+                # A new tick was handled since the last kills. These hit the moments at which the next one is sent.
+                wait_until(lambda: len(handled()) >= count)  # noqa: B023  it is called at once
+                time.sleep(1 - time.time() % 1)
+                for index in random.sample(range(4), 2):
+                    time.sleep(random.uniform(0, 0.03))
+                    workers[index].close()
+                    workers[index] = Child(work, engine.url)
+        finally:
+            for worker in workers:
+                worker.close()
+        waiting = app.tasks.repository(engine, "default").peek()
+        ticks = [*handled(), *(each.payload["scheduled_for"] for each in waiting)]
+        assert len({datetime.fromisoformat(tick) for tick in ticks}) == len(ticks)
+        assert len(waiting) <= 1
+
+
+APPLICATION = """
+from sqlalchemy import MetaData, create_engine
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import sessionmaker
+import qstore
+
+tasks = qstore.Tasks(MetaData(), ordered_queues=["ordered"], clock=lambda: {now})
+report = tasks.task(name="report", every=60)(lambda: None)
+tasks.schedule(report, name="nightly", cron="0 4 * * *", timezone="Europe/Berlin")
+worker = tasks.worker(sessionmaker(create_engine("sqlite:///app.db")))
+async_worker = tasks.worker(async_sessionmaker(create_async_engine("sqlite+aiosqlite:///app.db")))
+other = worker.only(["ordered"])
+"""
+
+
+@pytest.mark.slow
+def test_command_lists_the_last_and_the_next_tick(tmp_path: Path, clock: SetClock) -> None:
+    with empty_database("sqlite", tmp_path / "app.db") as engine:
+        app = Version(engine, clock, every=60)
+        for minute in range(3):
+            app.look(f"2027-01-04 00:0{minute}:30")
+        (tmp_path / "shop.py").write_text(APPLICATION.format(now=clock.now + 120))
+        stored = app.stored()
+        nightly, report = command.lines("schedules", "shop:async_worker", cwd=tmp_path)
+        assert nightly == {
+            "name": "nightly",
+            "task": "report",
+            "queue": "default",
+            "definition": "0 4 * * * in Europe/Berlin",
+            "last_tick": None,
+            "last_sent": None,
+            "next_tick": "2027-01-04T03:00:00+00:00",
+        }
+        assert [report[key][11:16] for key in ("last_sent", "last_tick", "next_tick")] == ["00:01", "00:02", "00:04"]
+        shown = command.qstore("schedules", "shop:worker", cwd=tmp_path).stdout.splitlines()
+        assert "never" in shown[1]
+        assert "2027-01-04 00:02:00 (skipped)" in shown[2]
+        assert command.qstore("schedules", "shop:other", cwd=tmp_path).stdout == "shop:other has no schedules\n"
+        assert app.stored() == stored
