@@ -52,7 +52,7 @@ class Interval:
         return latest, latest + self.every
 
 
-def timetable(cron: str | None, every: Seconds | None, timezone: str | ZoneInfo | None) -> Cron | Interval:
+def timetable(cron: str | None, every: Seconds | None, timezone: str | tzinfo | None) -> Cron | Interval:
     """Check the definition of a schedule."""
     if cron is not None:
         if every is not None:
@@ -87,8 +87,8 @@ def _cron(expression: str, zone: tzinfo) -> Cron:
     return cron
 
 
-def _zone(timezone: str | ZoneInfo | None) -> tzinfo:
-    name = str(timezone) if isinstance(timezone, ZoneInfo) or timezone is UTC else timezone
+def _zone(timezone: str | tzinfo | None) -> tzinfo:
+    name = str(timezone) if isinstance(timezone, tzinfo) else timezone
     if name is None or check_text("timezone", name) == "UTC":
         return UTC
     try:

@@ -71,7 +71,7 @@ def test_named_queues_move_between_all_kinds_of_place(way: str, tmp_path: Path) 
     source = application(tmp_path / "shop.db", "shop_")
     expected = found_at(source)
     assert expected["shop_", "mails"] == [(2, 1, "shop_mails")]
-    route = [(tmp_path / "data", None), (new_server(), "qstore_"), (tmp_path / "new.db", "qstore_")]
+    route: list[Any] = [(tmp_path / "data", None), (new_server(), "qstore_"), (tmp_path / "new.db", "qstore_")]
     for target, prefix in [*route, (tmp_path / "back", None)]:
         if way == "copy":
             assert copy(source, target) == ONE_MOUNT
