@@ -46,6 +46,9 @@ nav:
       - coming-from.md
   - In your application:
       - sqlalchemy.md
+      - tasks.md
+      - schedules.md
+      - testing.md
       - alembic.md
       - postgresql.md
   - In production:

@@ -59,7 +59,7 @@ def test_the_same_tests_pass_with_and_without_qstore(
     after = project.passed(database(dialect), mounted=True)
     assert len(before) == 4
     assert {test for test in after if "test_worker" not in test} == before
-    assert len(after) == 5
+    assert len(after) == 7
 
 
 @pytest.mark.parametrize("dialect", DIALECTS)

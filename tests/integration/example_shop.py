@@ -67,7 +67,7 @@ class Shop:
         return int(counted)
 
     def drained(self) -> bool:
-        return self.count("qstore_transport_messages") == 0
+        return self.count("qstore_orders_transport_messages") == 0
 
     def client(self) -> HTTPConnection:
         host, port = self.listener.getsockname()

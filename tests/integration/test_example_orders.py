@@ -18,9 +18,9 @@ from threading import Event
 from typing import Any
 
 import pytest
-from pydantic import BaseModel
 from sqlalchemy import Engine, MetaData, create_engine, select, text
 
+import qstore
 from qstore import Lease, TransportRepository
 from qstore.mounting import mount
 from qstore.write_session import write_session
@@ -39,9 +39,7 @@ ORDERS = 20
 """Minimum number of orders between two kills of the server."""
 
 
-class OrderPlaced(BaseModel):
-    order_id: str
-    cents: int
+STORES = mount(MetaData(), queues=["reports"], ordered_queues=["orders"])
 
 
 @pytest.fixture
@@ -69,6 +67,10 @@ def _ask(client: HTTPConnection, method: str, path: str, body: object = None, ke
     client.request(method, path, json.dumps(body), headers)
     with client.getresponse() as response:
         return response.status, json.load(response)
+
+
+def _call(task: str, **arguments: Any) -> qstore.Event:
+    return qstore.Event(kind=task, data=arguments)
 
 
 class Customer:
@@ -146,9 +148,9 @@ def _kill_server(shop: Shop, server: subprocess.Popen[bytes], customers: dict[Cu
     _kill_in_mid_work(shop, server, at_work)
 
 
-def _kill_worker(shop: Shop, worker: subprocess.Popen[bytes], transport: TransportRepository[OrderPlaced]) -> None:
+def _kill_worker(shop: Shop, worker: subprocess.Popen[bytes], transport: TransportRepository[qstore.Event]) -> None:
     """Kill the worker while it has a message. Then release the message, as an operator can do."""
-    held = f"SELECT seq FROM qstore_transport_messages WHERE locked_by LIKE '%-{worker.pid}-%'"
+    held = f"SELECT seq FROM qstore_orders_transport_messages WHERE locked_by LIKE '%-{worker.pid}-%'"
     _kill_in_mid_work(shop, worker, lambda: bool(shop.rows(held, wait=0)))
     for (seq,) in shop.rows(held):
         transport.release(seq)
@@ -158,7 +160,7 @@ def _kill_worker(shop: Shop, worker: subprocess.Popen[bytes], transport: Transpo
 @pytest.mark.timeout(400)
 def test_orders_are_charged_exactly_once_although_server_and_worker_are_killed(shop: Shop, engine: Engine) -> None:
     enough, servers = Event(), cycle(SERVERS)
-    transport = mount(MetaData()).transport(engine, event_type=OrderPlaced)
+    transport = STORES.transport(engine, name="orders")
     with ThreadPoolExecutor(CLIENTS) as threads:
         server, worker = shop.start_server(next(servers)), shop.start_worker()
         new = [Customer(shop, f"customer-{n}") for n in range(CLIENTS)]
@@ -179,8 +181,8 @@ def test_orders_are_charged_exactly_once_although_server_and_worker_are_killed(s
     orders = shop.rows("SELECT id, cents FROM orders ORDER BY id")
     assert [order_id for order_id, _ in orders] == sorted(each for customer in customers for each in customer.placed)
     assert shop.rows("SELECT order_id, cents FROM charges ORDER BY order_id") == orders
-    assert shop.rows("SELECT seq FROM sqlite_sequence WHERE name = 'qstore_transport_messages'") == [(len(orders),)]
-    assert shop.count("qstore_transport_groups") == 0
+    assert shop.rows("SELECT seq FROM sqlite_sequence WHERE name = 'qstore_orders_transport_messages'") == [(len(orders),)]
+    assert shop.count("qstore_orders_transport_groups") == 0
     assert shop.rows("PRAGMA integrity_check") == [("ok",)]
     assert shop.rows("PRAGMA foreign_key_check") == []
     in_order = "SELECT customer, orders.rowid FROM charges JOIN orders ON orders.id = order_id ORDER BY customer, "
@@ -188,25 +190,25 @@ def test_orders_are_charged_exactly_once_although_server_and_worker_are_killed(s
 
 
 def test_a_worker_that_has_lost_its_lease_charges_nothing(shop: Shop, engine: Engine) -> None:
-    stores = mount(MetaData())
+    message = STORES.queue("orders").Message
     placed = count()
-    taken: list[tuple[Lease[OrderPlaced], str]] = []
+    taken: list[tuple[Lease[qstore.Event], str]] = []
 
     def took_one() -> bool:
         """Claim a message that the worker has claimed but not charged yet. If the worker has none, publish more."""
         with write_session(engine) as session:
-            transport = stores.transport(session, event_type=OrderPlaced, clock=lambda: time.time() + 3600)
-            held = select(stores.TransportMessage.seq).where(stores.TransportMessage.locked_by.is_not(None))
+            transport = STORES.transport(session, name="orders", clock=lambda: time.time() + 3600)
+            held = select(message.seq).where(message.locked_by.is_not(None))
             if session.scalar(held) is not None:
                 lease = transport.claim("another", 1)
                 assert lease is not None
-                taken.append((lease, lease.event.order_id))
+                taken.append((lease, str(lease.event.data["order_id"])))
                 return True
-            if session.scalar(select(stores.TransportMessage.seq).limit(1)) is not None:
+            if session.scalar(select(message.seq).limit(1)) is not None:
                 return False  # the worker claims one of them soon
             for order_id, _ in zip(map("order-{}".format, placed), range(20), strict=False):
                 session.execute(text("INSERT INTO orders VALUES (:id, 'ada', 1)"), {"id": order_id})
-                transport.publish("ada", OrderPlaced(order_id=order_id, cents=1))
+                transport.publish("ada", _call("charge", customer="ada", order_id=order_id, cents=1))
         return False
 
     shop.start_worker()
@@ -214,9 +216,19 @@ def test_a_worker_that_has_lost_its_lease_charges_nothing(shop: Shop, engine: En
     [(lease, order_id)] = taken
     _until(lambda: "was lost" in shop.log.read_text())
     assert shop.rows(f"SELECT * FROM charges WHERE order_id = '{order_id}'") == []
-    stores.transport(engine, event_type=OrderPlaced).nack(lease)
+    STORES.transport(engine, name="orders").nack(lease)
     _until(shop.drained)
     assert shop.rows("SELECT order_id FROM charges ORDER BY 1") == shop.rows("SELECT id FROM orders ORDER BY 1")
+
+
+def test_the_balance_is_the_sum_of_the_charges(shop: Shop, engine: Engine) -> None:
+    with engine.begin() as connection:
+        connection.execute(text("INSERT INTO orders VALUES ('a', 'ada', 30), ('b', 'ada', 12)"))
+        connection.execute(text("INSERT INTO charges (order_id, cents) SELECT id, cents FROM orders"))
+        STORES.localqueue(connection, name="reports").send({"kind": "record_balance", "data": {}})
+    shop.start_worker()
+    _until(lambda: shop.count("balances") > 0)
+    assert shop.rows("SELECT DISTINCT cents FROM balances") == [(42,)]
 
 
 @pytest.mark.parametrize("server", SERVERS)
@@ -235,13 +247,13 @@ def test_an_order_and_its_event_are_committed_together_or_not_at_all(shop: Shop,
         assert _ask(client, "GET", f"/orders/{second['id']}") == (200, second)
         assert _ask(client, "GET", "/orders/order-18")[0] == 404
     assert shop.rows("SELECT id FROM orders ORDER BY rowid") == [("order-17",), (second["id"],)]
-    published = "SELECT group_id, json_extract(event, '$.order_id') FROM qstore_transport_messages ORDER BY seq"
+    published = "SELECT group_id, json_extract(event, '$.data.order_id') FROM qstore_orders_transport_messages ORDER BY seq"
     assert shop.rows(published) == [("ada", "order-17"), ("ada", second["id"])]
 
 
 def test_the_revision_of_the_application_creates_and_drops_the_stores(shop: Shop) -> None:
     there = shop.rows("SELECT name, sql FROM sqlite_master ORDER BY name")
-    assert ("qstore_transport_messages",) in shop.rows("SELECT name FROM sqlite_master")
+    assert ("qstore_orders_transport_messages",) in shop.rows("SELECT name FROM sqlite_master")
     shop.run("alembic", "check")
     shop.run("alembic", "downgrade", "base")
     remaining = "SELECT name FROM sqlite_master WHERE name NOT LIKE 'sqlite%'"

@@ -1,14 +1,13 @@
-"""The shop's tables, with qstore's beside them, and the event that an order causes."""
+"""The shop's tables, with qstore's beside them."""
 
 from __future__ import annotations
 
-from pydantic import BaseModel
 from sqlalchemy import ForeignKey
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
-from qstore import mount
+from qstore import Tasks
 
-__all__ = ["Base", "Charge", "Order", "OrderPlaced", "stores"]
+__all__ = ["Balance", "Base", "Charge", "Order", "tasks"]
 
 
 class Base(DeclarativeBase):
@@ -36,11 +35,13 @@ class Charge(Base):
     cents: Mapped[int]
 
 
-class OrderPlaced(BaseModel):
-    """The event. Its group is the customer, whose orders are charged one after the other."""
+class Balance(Base):
+    """The sum of all charges, as it was in one night."""
 
-    order_id: str
-    cents: int
+    __tablename__ = "balances"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    cents: Mapped[int]
 
 
-stores = mount(Base)
+tasks = Tasks(Base, queues=["reports"], ordered_queues=["orders"])

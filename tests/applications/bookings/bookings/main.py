@@ -7,10 +7,15 @@ from fastapi import Depends, FastAPI, HTTPException
 from sqlmodel import Session, select
 
 from bookings.database import get_session
-from bookings.models import Booked, Booking, BookingBase, events
+from bookings.models import Booked, Booking, BookingBase, events, tasks
 
 app = FastAPI()
 SessionDep = Annotated[Session, Depends(get_session)]
+
+if tasks is not None:
+    from bookings.releases import router
+
+    app.include_router(router)
 
 
 @app.post("/bookings", status_code=201)

@@ -31,7 +31,8 @@ class Booked(BaseModel):
 
 # The tests also run the application as it was before it used qstore.
 if os.environ.get("WITHOUT_QSTORE"):
-    events = None
+    events = tasks = None
 else:
     stores = qstore.mount(SQLModel, stores="transport")
     events = stores.transport(engine, event_type=Booked)
+    tasks = qstore.Tasks(SQLModel)

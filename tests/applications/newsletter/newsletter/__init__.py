@@ -6,7 +6,7 @@ from flask import Flask
 from flask_migrate import Migrate
 
 from newsletter import views, worker
-from newsletter.models import db
+from newsletter.models import db, tasks
 
 migrate = Migrate()
 
@@ -19,4 +19,9 @@ def create_app() -> Flask:
     migrate.init_app(app, db)
     app.register_blueprint(views.blueprint)
     app.cli.add_command(worker.send_mails)
+    if tasks is not None:
+        from newsletter import issues
+
+        app.register_blueprint(issues.blueprint)
+        app.cli.add_command(issues.send_issues)
     return app

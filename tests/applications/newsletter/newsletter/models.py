@@ -24,7 +24,8 @@ class Subscriber(db.Model):
 
 # The tests also run the application as it was before it used qstore.
 if os.environ.get("WITHOUT_QSTORE"):
-    stores = mails = None
+    stores = mails = tasks = None
 else:
     stores = qstore.mount(db.Model, stores="localqueue")
     mails = stores.localqueue(db.session)
+    tasks = qstore.Tasks(db.Model)

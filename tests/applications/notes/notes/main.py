@@ -11,7 +11,7 @@ from pydantic import BaseModel, ConfigDict
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from notes.database import config
-from notes.models import Note, NoteWritten, stores
+from notes.models import Note, NoteWritten, stores, tasks
 
 app = FastAPI()
 alchemy = AdvancedAlchemy(config, app)
@@ -63,3 +63,12 @@ async def note(note_id: UUID, session: SessionDep) -> NoteShown:
         return NoteShown.model_validate(await NotesRepository(session=session).get(note_id))
     except NotFoundError:
         raise HTTPException(404) from None
+
+
+if tasks is not None:
+    from notes.edits import append_text
+
+    @app.post("/notes/{note_id}/text", status_code=202)
+    async def append(note_id: UUID, text: str, session: SessionDep) -> None:
+        """Append text to a note later."""
+        await append_text.send(session, note_id, text)

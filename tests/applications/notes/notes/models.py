@@ -25,6 +25,7 @@ class NoteWritten(BaseModel):
 
 # The tests also run the application as it was before it used qstore.
 if os.environ.get("WITHOUT_QSTORE"):
-    stores = None
+    stores = tasks = None
 else:
     stores = qstore.mount(UUIDAuditBase)
+    tasks = qstore.Tasks(UUIDAuditBase, queues=["default"], ordered_queues=["edits"])

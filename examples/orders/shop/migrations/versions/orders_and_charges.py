@@ -1,4 +1,4 @@
-"""Orders, charges and the stores of qstore."""
+"""Orders, charges, balances and the stores of qstore."""
 
 from __future__ import annotations
 
@@ -32,10 +32,17 @@ def upgrade() -> None:
         sa.PrimaryKeyConstraint("id"),
     )
     op.create_index(op.f("ix_charges_order_id"), "charges", ["order_id"])
+    op.create_table(
+        "balances",
+        sa.Column("id", sa.Integer(), nullable=False),
+        sa.Column("cents", sa.Integer(), nullable=False),
+        sa.PrimaryKeyConstraint("id"),
+    )
 
 
 def downgrade() -> None:
     """Go back to the one before."""
+    op.drop_table("balances")
     op.drop_index(op.f("ix_charges_order_id"), table_name="charges")
     op.drop_table("charges")
     op.drop_table("orders")
