@@ -31,26 +31,28 @@ class Application:
     name: str
     drivers: dict[str, str]
     stores: tuple[str, ...]
+    """The stores without a name. Each application also has the queue `default`."""
     migrations: str
     """The command line, after `python -m`."""
     generate: str
     """The subcommand that generates a revision."""
     option: str = ""
     """An option of all subcommands that change something."""
+    ordered_queues: tuple[str, ...] = ()
 
 
 APPLICATIONS = [
     Application(
         "newsletter",
         {"sqlite": "sqlite", "postgresql": "postgresql+psycopg2"},
-        ("localqueue",),
+        ("localqueue", "localkv"),
         "flask --app newsletter db",
         "migrate",
     ),
     Application(
         "bookings",
         {"sqlite": "sqlite", "postgresql": "postgresql+psycopg"},
-        ("transport",),
+        ("transport", "localkv"),
         "alembic",
         "revision --autogenerate",
     ),
@@ -61,6 +63,7 @@ APPLICATIONS = [
         "advanced_alchemy --config notes.database.config",
         "make-migrations",
         "--no-prompt",
+        ("edits",),
     ),
 ]
 

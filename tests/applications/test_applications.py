@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from sqlalchemy import create_engine, inspect
+from sqlalchemy import MetaData, create_engine, inspect
 
-from qstore import Naming, migrate
+from qstore import Naming, migrate, mount
 from tests.applications.project import APPLICATIONS, Database, Project
 
 NAMING = Naming("qstore_")
@@ -40,13 +40,16 @@ def operations(revision: Path) -> list[str]:
 
 
 def stores(database: Database) -> set[str]:
-    """Return the stores in a database. They must be complete."""
+    """Return the stores and the named queues in a database. They must be complete."""
     engine = create_engine(database.url)
     try:
         tables = inspect(engine).get_table_names()
         found = {name.split("_")[1] for name in tables if re.match("qstore_(transport|localkv|localqueue)_", name)}
         assert migrate.check(engine, naming=NAMING, stores=found) == ()
-        return found
+        named = {each[1]: each[2] for name in tables if (each := re.fullmatch(r"qstore_(\w+)_(\w+)_messages", name))}
+        for name, store in named.items():
+            assert migrate.check(engine, naming=NAMING.for_queue(name), stores=[store]) == ()
+        return found | set(named)
     finally:
         engine.dispose()
 
@@ -67,16 +70,21 @@ def test_both_ways_of_migrating_go_up_and_down_on_both_databases(
     project: Project, dialect: str, database: Callable[[str], Database]
 ) -> None:
     first, second = database(dialect), database(DIALECTS[dialect == "sqlite"])
+    application = project.application
+    everything = {*application.stores, "default", *application.ordered_queues}
+    mounted = mount(
+        MetaData(), stores=application.stores, queues=["default"], ordered_queues=application.ordered_queues
+    )
     committed = project.revision("0002")
     expected = operations(committed)
     committed.unlink()  # the application as it was before it used qstore
     project.migrate("upgrade 0001", first)
 
     engine = create_engine(first.url)
-    migrate.upgrade(engine, naming=NAMING, stores=project.application.stores)
+    migrate.upgrade(engine, naming=mounted.naming)
     project.migrate("check", first)
-    assert stores(first) == set(project.application.stores)
-    migrate.downgrade(engine, naming=NAMING)
+    assert stores(first) == everything
+    migrate.downgrade(engine, naming=mounted.naming)
     engine.dispose()
     assert stores(first) == set()
 
@@ -84,12 +92,12 @@ def test_both_ways_of_migrating_go_up_and_down_on_both_databases(
     assert operations(project.revision("0002")) == expected
     project.migrate("upgrade head", second)
     project.migrate("check", second)
-    assert stores(second) == set(project.application.stores)
+    assert stores(second) == everything
     project.migrate("downgrade 0001", second)
     assert stores(second) == set()
 
     first.run_script(project.script("upgrade 0001:0002", first))
     project.migrate("check", first)
-    assert stores(first) == set(project.application.stores)
+    assert stores(first) == everything
     first.run_script(project.script("downgrade 0002:0001", first))
     assert stores(first) == set()

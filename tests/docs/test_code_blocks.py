@@ -65,6 +65,13 @@ def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleTy
 QUICK = ("README", "getting-started", "sqlalchemy", "stores")
 """Pages that the default tests run. CI runs all."""
 
+LIBRARIES = {
+    "coming-from": ["celery"],
+    "monitoring": ["prometheus_client", "opentelemetry.sdk"],
+    "tasks": ["opentelemetry.trace"],
+}
+"""What the code of a page needs besides the extra `test`."""
+
 
 @pytest.mark.parametrize(
     "page",
@@ -73,9 +80,8 @@ QUICK = ("README", "getting-started", "sqlalchemy", "stores")
 def test_code_blocks_run_in_the_order_of_their_page(
     page: Path, reader: ModuleType, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    if page.stem == "monitoring":
-        pytest.importorskip("prometheus_client", reason="the extra test contains it")
-        pytest.importorskip("opentelemetry.sdk", reason="the extra test contains it")
+    for library in LIBRARIES.get(page.stem, ()):
+        pytest.importorskip(library, reason="the extra test-all contains it")
     preparation = Path(__file__).parent / "preparations" / f"{page.stem}.py"
     if preparation.exists():  # for example, it sets an environment variable that the page reads
         exec(compile(preparation.read_text(encoding="utf-8"), preparation, "exec"), vars(reader))
