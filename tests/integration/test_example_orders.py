@@ -181,7 +181,9 @@ def test_orders_are_charged_exactly_once_although_server_and_worker_are_killed(s
     orders = shop.rows("SELECT id, cents FROM orders ORDER BY id")
     assert [order_id for order_id, _ in orders] == sorted(each for customer in customers for each in customer.placed)
     assert shop.rows("SELECT order_id, cents FROM charges ORDER BY order_id") == orders
-    assert shop.rows("SELECT seq FROM sqlite_sequence WHERE name = 'qstore_orders_transport_messages'") == [(len(orders),)]
+    assert shop.rows("SELECT seq FROM sqlite_sequence WHERE name = 'qstore_orders_transport_messages'") == [
+        (len(orders),)
+    ]
     assert shop.count("qstore_orders_transport_groups") == 0
     assert shop.rows("PRAGMA integrity_check") == [("ok",)]
     assert shop.rows("PRAGMA foreign_key_check") == []
@@ -247,7 +249,9 @@ def test_an_order_and_its_event_are_committed_together_or_not_at_all(shop: Shop,
         assert _ask(client, "GET", f"/orders/{second['id']}") == (200, second)
         assert _ask(client, "GET", "/orders/order-18")[0] == 404
     assert shop.rows("SELECT id FROM orders ORDER BY rowid") == [("order-17",), (second["id"],)]
-    published = "SELECT group_id, json_extract(event, '$.data.order_id') FROM qstore_orders_transport_messages ORDER BY seq"
+    published = (
+        "SELECT group_id, json_extract(event, '$.data.order_id') FROM qstore_orders_transport_messages ORDER BY seq"
+    )
     assert shop.rows(published) == [("ada", "order-17"), ("ada", second["id"])]
 
 

@@ -15,7 +15,9 @@ depends_on = None
 
 def upgrade() -> None:
     """Go to this revision."""
-    op.create_qstore("transport.v1", "localkv.v1", "localqueue.v1", prefix="qstore_")  # type: ignore[attr-defined]  # registered by qstore
+    op.create_qstore("localkv.v1", prefix="qstore_")  # type: ignore[attr-defined]  # registered by qstore
+    op.create_qstore("transport.v1.2", prefix="qstore_orders_")  # type: ignore[attr-defined]  # registered by qstore
+    op.create_qstore("localqueue.v1.2", prefix="qstore_reports_")  # type: ignore[attr-defined]  # registered by qstore
     op.create_table(
         "orders",
         sa.Column("id", sa.String(), nullable=False),
@@ -46,4 +48,6 @@ def downgrade() -> None:
     op.drop_index(op.f("ix_charges_order_id"), table_name="charges")
     op.drop_table("charges")
     op.drop_table("orders")
-    op.drop_qstore("transport.v1", "localkv.v1", "localqueue.v1", prefix="qstore_")  # type: ignore[attr-defined]  # registered by qstore
+    op.drop_qstore("localqueue.v1.2", prefix="qstore_reports_")  # type: ignore[attr-defined]  # registered by qstore
+    op.drop_qstore("transport.v1.2", prefix="qstore_orders_")  # type: ignore[attr-defined]  # registered by qstore
+    op.drop_qstore("localkv.v1", prefix="qstore_")  # type: ignore[attr-defined]  # registered by qstore
