@@ -25,7 +25,7 @@ def publish() -> ResponseReturnValue:
     """Send an issue to all subscribers."""
     subject = request.get_json()["subject"]
     readers = db.session.scalars(select(Subscriber.id).order_by(Subscriber.id))
-    send_issue.options().send_many(db.session, [{"subscriber_id": each, "subject": subject} for each in readers])
+    send_issue.send_many(db.session, [{"subscriber_id": each, "subject": subject} for each in readers])
     db.session.commit()
     return "", 202
 
