@@ -223,6 +223,7 @@ def test_a_worker_that_has_lost_its_lease_charges_nothing(shop: Shop, engine: En
     assert shop.rows("SELECT order_id FROM charges ORDER BY 1") == shop.rows("SELECT id FROM orders ORDER BY 1")
 
 
+@pytest.mark.slow  # starts a worker
 def test_the_balance_is_the_sum_of_the_charges(shop: Shop, engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO orders VALUES ('a', 'ada', 30), ('b', 'ada', 12)"))
