@@ -1,6 +1,7 @@
 """Many processes change a row and send with `unique=`, while workers run."""
 
 import time
+from multiprocessing.synchronize import Barrier
 from typing import Any
 
 import pytest
@@ -8,11 +9,11 @@ from sqlalchemy import URL, Engine, create_engine, select, update
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 import qstore
-from tests.concurrency.processes import Ready, children
+from tests.concurrency.processes import CONTEXT, Ready, children
 from tests.tasks.application import wait_until
 
 SENDERS = 16
-METERS = 15
+METERS = 5
 """Each meter is a trial of its own: all senders change it once, and no later message repairs a lost one."""
 
 
@@ -47,16 +48,26 @@ def engine_of(url: URL) -> Engine:
     return create_engine(url, connect_args={"timeout": 60} if url.get_backend_name() == "sqlite" else {})
 
 
-def send(ready: Ready, url: URL) -> int:
+def send(ready: Ready, url: URL, together: Barrier) -> int:
     """Returns the number of new messages."""
     sessions, new = sessionmaker(engine_of(url)), 0
     ready()
     for meter in range(METERS):
+        together.wait(60)
         with sessions.begin() as session:
-            session.execute(update(Meter).where(Meter.id == meter).values(reading=Meter.reading + 1))
-            new += bill.options(unique=f"meter:{meter}").send(session, meter).is_new
-            time.sleep(0.002)  # in this time, a worker can claim the message that made this one superfluous
+            change = update(Meter).where(Meter.id == meter).values(reading=Meter.reading + 1)
+            reading = session.scalar(change.returning(Meter.reading))
+            sent = bill.options(unique=f"meter:{meter}", delay=0.3).send(session, meter)
+            new += sent.is_new
+            if reading == SENDERS and not sent.is_new and url.get_backend_name() == "postgresql":
+                let_a_worker_overtake(session, sent.id)
     return new
+
+
+def let_a_worker_overtake(session: Session, id: int) -> None:
+    """Keep the transaction open until a worker has had the message for a while. SQLite's write lock prevents this."""
+    wait_until(lambda: all(message.attempts for message in tasks.repository(session, "default").peek([id])))
+    time.sleep(0.2)
 
 
 def work(ready: Ready, url: URL) -> None:
@@ -70,7 +81,8 @@ def test_the_last_change_is_always_handled(empty_engine: Engine) -> None:
     Base.metadata.create_all(empty_engine)
     with Session(empty_engine) as session, session.begin():
         session.add_all(Meter(id=meter) for meter in range(METERS))
-    calls: list[tuple[Any, ...]] = [(work, empty_engine.url)] * 2 + [(send, empty_engine.url)] * SENDERS
+    sender: tuple[Any, ...] = (send, empty_engine.url, CONTEXT.Barrier(SENDERS))
+    calls = [(work, empty_engine.url)] * 2 + [sender] * SENDERS
     with children(*calls) as started:
         for child in started:
             child.wait_until_ready()
