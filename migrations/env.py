@@ -27,7 +27,8 @@ from qstore.backends.sqlite.probe import on_turso
 from qstore.backends.targets import read_file_name
 from qstore.backends.urls import of_file
 from qstore.errors import QstoreError
-from qstore.formats import FORMATS
+from qstore.formats import ACTIVITY, ALL_FORMATS, FORMATS
+from qstore.migrate.activity import with_activity
 from qstore.migrate.lock import run_locked
 from qstore.migrate.renaming import add_prefix
 from qstore.migrate.runner import drop_empty_version_table
@@ -58,6 +59,7 @@ class Command:
         destinations = options.get("destination_rev", ())  # localkv@head or localkv.v1, for example
         destinations = (destinations,) if isinstance(destinations, str) else destinations
         self.named = [store for store in FORMATS if any(re.match(rf"{store}[.@]", each) for each in destinations)]
+        self.names_activity = any(re.match(rf"{ACTIVITY.store}[.@]", each) for each in destinations)
 
     def run(self) -> None:
         """Run the command on each database, or print its SQL."""
@@ -71,7 +73,7 @@ class Command:
                 self.naming = SERVER
             self.run_on(url, [self.store_of(url)] if self.naming.native else FORMATS)
         elif context.is_offline_mode():
-            self.migrate(FORMATS, dialect_name="sqlite")
+            self.migrate(self.meant(FORMATS), dialect_name="sqlite")
         else:
             raise CommandError(
                 "name the database before the command: -x data_dir=DIR (three files) or -x url=URL (one)"
@@ -88,12 +90,18 @@ class Command:
             )
         return store
 
+    def meant(self, stores: Iterable[str]) -> list[str]:
+        """The stores of a database, and the activity store if the command names it and one of them is a queue."""
+        stores = list(stores)
+        is_wanted = self.names_activity and any(ALL_FORMATS[store].is_queue for store in stores)
+        return [*stores, ACTIVITY.store] if is_wanted else stores
+
     def run_on(self, url: URL, stores: Iterable[str]) -> None:
         """Run the command on one database."""
         path = url.database or ""
         if context.is_offline_mode():
             context.config.print_stdout("-- %s", path)
-            self.migrate(stores, dialect_name=url.get_backend_name())
+            self.migrate(self.meant(stores), dialect_name=url.get_backend_name())
             return
         if url.get_backend_name() == "sqlite" and not os.path.exists(path):
             if self.checks:
@@ -124,6 +132,7 @@ class Command:
 
     def write(self, connection: Connection, stores: Iterable[str]) -> None:
         """Run an upgrade, a downgrade or a stamp. What the version table says afterwards is true."""
+        stores = with_activity(connection, self.naming, self.meant(stores), by_default=True, create=True)
         for store in stores:
             if "prefix" not in self.given and self.naming == SERVER:
                 add_prefix(connection, store)

@@ -12,7 +12,7 @@ from alembic.autogenerate import renderers
 from alembic.operations import MigrateOperation, Operations
 
 from qstore.errors import InvalidInput
-from qstore.formats import FORMATS, revisions_by_id, revisions_up_to
+from qstore.formats import ALL_FORMATS, revisions_by_id, revisions_up_to
 from qstore.migrate.runner import script_of
 from qstore.migrate.steps import in_application
 from qstore.naming import Naming
@@ -79,7 +79,7 @@ class StoresOperation(MigrateOperation):
 
 
 def _is_first(id: str) -> bool:
-    return any(id == fmt.marker for fmt in FORMATS.values())
+    return any(id == fmt.marker for fmt in ALL_FORMATS.values())
 
 
 @Operations.implementation_for(StoresOperation)

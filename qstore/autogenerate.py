@@ -20,7 +20,7 @@ from sqlalchemy import Connection, inspect
 from qstore.backends.database.inspection import inspect_store, mounted_prefixes
 from qstore.deprecated import include_name, include_object
 from qstore.errors import FormatError
-from qstore.formats import FORMATS, newest, table_names
+from qstore.formats import ACTIVITY, ALL_FORMATS, newest, table_names
 from qstore.formats.format import DEAD_LETTERS
 from qstore.naming import NATIVE, TURSO_INTERNAL, Naming
 
@@ -40,11 +40,14 @@ def compare(context: Any, upgrade_ops: Any, schemas: Iterable[str | None]) -> No
             mounted[naming].add(store)
     native = [store for store in mounted.pop(NATIVE, ()) if _exists(context.connection, NATIVE, store)]
     for naming, stores in mounted.items():
-        upgrade_ops.ops.extend(_operations(context.connection, naming, [store for store in FORMATS if store in stores]))
+        upgrade_ops.ops.extend(
+            _operations(context.connection, naming, [store for store in ALL_FORMATS if store in stores])
+        )
 
     existing = mounted_prefixes(name for schema in schemas for name in inspector.get_table_names(schema=schema))
-    found = [(naming, store) for naming in {*mounted, *map(Naming, existing)} for store in FORMATS]
+    found = [(naming, store) for naming in {*mounted, *map(Naming, existing)} for store in ALL_FORMATS]
     found += [(NATIVE, store) for store in native]
+    found += [(NATIVE, ACTIVITY.store) for store in native if ALL_FORMATS[store].is_queue]
     ours = {naming.name(store, table) for naming, store in found for table in table_names(store)}
     ours |= {naming.version_table for naming, _ in found}
     ours -= {table.name for table in context.sorted_tables if "qstore" not in table.info}
@@ -69,12 +72,12 @@ def _operations(connection: Connection, naming: Naming, stores: list[str]) -> It
 
 
 def _exists(connection: Connection, naming: Naming, store: str) -> bool:
-    return inspect(connection).has_table(naming.name(store, FORMATS[store].tables[-1]), schema=naming.schema)
+    return inspect(connection).has_table(naming.name(store, ALL_FORMATS[store].tables[-1]), schema=naming.schema)
 
 
 def _lacking(connection: Connection, naming: Naming, store: str) -> Iterator[str]:
     """The revisions that an existing store lacks. The application's version table does not say, so this looks."""
-    fmt, dialect = FORMATS[store], connection.dialect.name
+    fmt, dialect = ALL_FORMATS[store], connection.dialect.name
     if dialect not in fmt.schemas or (dialect == "sqlite" and naming.schema is not None):
         return
     with suppress(FormatError):  # no revision can correct this, and `migrate.check` reports it

@@ -13,7 +13,7 @@ from sqlalchemy import URL, Connection, Engine, inspect
 from qstore import deprecated
 from qstore.backends.binds import Bind, engine_of, reading
 from qstore.backends.database.errors import display_name, translating_errors, without_passwords
-from qstore.backends.database.inspection import StoreState, inspect_store
+from qstore.backends.database.inspection import StoreState, inspect_activity, inspect_store
 from qstore.backends.engines import open_application, open_engine
 from qstore.backends.targets import read_target
 from qstore.backends.urls import Target, is_directory, of_file, of_store
@@ -31,7 +31,7 @@ from qstore.queue_names import (
     stores_in_tables,
     unique_names,
 )
-from qstore.stores import QUEUES, STORES, Store
+from qstore.stores import ACTIVITY, ALL_STORES, QUEUES, Store
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class StoreLocation:
     """Whether output names the queue: if the kinds of the stores in its place do not suffice as their names."""
 
     found = deprecated.place_found
-    tables = deprecated.place_tables({name: store.mapped for name, store in STORES.items()}, mount)
+    tables = deprecated.place_tables({name: store.mapped for name, store in ALL_STORES.items()}, mount)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "name", self.name or self.queue or self.store)
@@ -82,12 +82,21 @@ class StoreLocation:
     @property
     def kind(self) -> Store:
         """The record of this kind of store."""
-        return STORES[self.store]
+        return ALL_STORES[self.store]
 
     def state(self) -> StoreState:
         """Return which tables and which revision of the store the database contains."""
         with self.reading() as connection:
             return inspect_store(connection, self.naming, self.store)
+
+    def activity(self) -> StoreLocation | None:
+        """Return the activity store of the same mount or native file. None if it has none, or only a part of it.
+
+        The functions that find stores leave it out: it holds no data of the application, and a directory has several.
+        """
+        with self.reading() as connection:
+            state = inspect_activity(connection, self.mount)
+        return None if state is None or state.missing else StoreLocation(self.bind, self.mount, ACTIVITY.name)
 
     def has_extra(self, name: str) -> bool:
         """Whether the store has a side table, or a column that qstore adds (`table.column`).

@@ -1,13 +1,18 @@
 """The mapped classes of all stores, for queries with `select()`."""
 
+from qstore.activity.models import ActivityAttempt, ActivityPause, ActivityTotal, ActivityWorker
 from qstore.localkv.models import KvEntry, KvMeta
 from qstore.localqueue.models import QueueDeadLetter, QueueMessage, QueueMeta
 from qstore.migrate.create_all import follow_metadata
 from qstore.naming import NATIVE
-from qstore.stores import STORES
+from qstore.stores import ALL_STORES
 from qstore.transport.models import TransportDeadLetter, TransportGroup, TransportMessage
 
 __all__ = [
+    "ActivityAttempt",
+    "ActivityPause",
+    "ActivityTotal",
+    "ActivityWorker",
     "KvEntry",
     "KvMeta",
     "QueueDeadLetter",
@@ -18,7 +23,7 @@ __all__ = [
     "TransportMessage",
 ]
 
-for _store in STORES.values():
+for _store in ALL_STORES.values():
     _metadata = _store.mapped[-1].metadata
     follow_metadata(_metadata, NATIVE, _store.name)
     for _table in _metadata.tables.values():

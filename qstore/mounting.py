@@ -19,12 +19,12 @@ from qstore.backends.binds import Bind
 from qstore.backends.database.transaction import StoreContext
 from qstore.clock import Clock
 from qstore.errors import InvalidInput, InvalidType, short_repr
-from qstore.formats import FORMATS, table_names
+from qstore.formats import ALL_FORMATS, table_names
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.migrate.create_all import follow_metadata
 from qstore.naming import Naming, check_queue_name
-from qstore.stores import LOCALKV, LOCALQUEUE, QUEUES, STORES, TRANSPORT, Store
+from qstore.stores import ACTIVITY, ALL_STORES, LOCALKV, LOCALQUEUE, QUEUES, STORES, TRANSPORT, Store
 from qstore.transport import AsyncTransportRepository, Event, TransportRepository
 from qstore.transport.records import EventT
 from qstore.validation import check_int, check_list
@@ -80,6 +80,10 @@ class MountedStores:
         QueueMeta: type[models.QueueMeta]
         QueueMessage: type[models.QueueMessage]
         QueueDeadLetter: type[models.QueueDeadLetter]
+        ActivityAttempt: type[models.ActivityAttempt]
+        ActivityTotal: type[models.ActivityTotal]
+        ActivityWorker: type[models.ActivityWorker]
+        ActivityPause: type[models.ActivityPause]
 
     def __init__(self, naming: Naming) -> None:
         self.naming = naming
@@ -197,7 +201,7 @@ class MountedStores:
         return self._contexts[store, None]
 
     def _add(self, naming: Naming, store: str, metadata: MetaData, base: type | None) -> None:
-        kind, name, classes = STORES[store], naming.queue, registry(metadata=metadata)
+        kind, name, classes = ALL_STORES[store], naming.queue, registry(metadata=metadata)
         mapped = []
         for native in kind.mapped:
             table = _copy_table(native.__table__, store, naming, metadata)  # type: ignore[arg-type]  # it is a Table
@@ -218,7 +222,7 @@ class MountedStores:
             _, dead_letter, message = mapped
             self._queues[name or store] = MountedQueue(name or store, store, naming, message, dead_letter)
         if name is None:
-            self.stores = tuple(each for each in FORMATS if each in (*self.stores, store))
+            self.stores = tuple(each for each in ALL_FORMATS if each in (*self.stores, store))
         elif kind is TRANSPORT:
             self.ordered_queues += (name,)
         else:
@@ -243,7 +247,8 @@ def mount(
     cannot conflict with your classes of the same name.
 
     `queues` and `ordered_queues`: the names of queues with tables of their own, in the format of the localqueue and of
-    the transport. `stores`: by default all three, or only the localkv if you pass one of these two arguments.
+    the transport. `stores`: by default the transport, the localkv and the localqueue. If you pass one of these two
+    arguments, the default is the localkv and the activity store.
     `max_payload`: the bytes that a payload can have in the localqueues of this call, in place of 65,536.
     """
     declarative = isinstance(base, type) and not hasattr(base, "__table__")
@@ -283,11 +288,11 @@ def _wanted(
                 raise InvalidInput(field, f"expected a different name for each queue, found {name!r} twice")
             named[name] = naming.for_queue(name), kind.name
     if stores is None:
-        stores = tuple(FORMATS) if queues is None and ordered_queues is None else (LOCALKV.name,)
-    chosen = (stores,) if isinstance(stores, str) else check_list("stores", stores, f"{', '.join(FORMATS)}")
-    if not (chosen or named) or not all(isinstance(store, str) and store in FORMATS for store in chosen):
-        raise InvalidInput("stores", f"expected some of {', '.join(FORMATS)}, found {short_repr(stores)}")
-    return [*((naming, store) for store in FORMATS if store in chosen), *named.values()]
+        stores = tuple(STORES) if queues is None and ordered_queues is None else (LOCALKV.name, ACTIVITY.name)
+    chosen = (stores,) if isinstance(stores, str) else check_list("stores", stores, f"{', '.join(ALL_FORMATS)}")
+    if not (chosen or named) or not all(isinstance(store, str) and store in ALL_FORMATS for store in chosen):
+        raise InvalidInput("stores", f"expected some of {', '.join(ALL_FORMATS)}, found {short_repr(stores)}")
+    return [*((naming, store) for store in ALL_FORMATS if store in chosen), *named.values()]
 
 
 def _check_names(mounted: MountedStores, new: list[tuple[Naming, str]]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -18,20 +19,22 @@ from qstore.backends.database.errors import display_name, translating_errors
 from qstore.backends.database.inspection import inspect_store
 from qstore.backends.database.transaction import StoreContext
 from qstore.backends.engines import open_file
-from qstore.backends.files import inspect_file
+from qstore.backends.files import inspect_file, lacks_activity
 from qstore.backends.postgresql import engine as postgresql
 from qstore.backends.postgresql.engine import connected
 from qstore.backends.postgresql.event_loop import dispose
 from qstore.backends.sqlite.file import Durability
 from qstore.backends.sqlite.probe import on_turso
 from qstore.clock import Clock
-from qstore.errors import FormatError
-from qstore.formats import FORMATS
+from qstore.errors import FormatError, QstoreError
+from qstore.formats import ACTIVITY, FORMATS
 from qstore.migrate.lock import unless_forbidden
 from qstore.naming import NATIVE, Naming, default_naming
 from qstore.repository import AsyncRepository
 
 A = TypeVar("A", bound=AsyncRepository)
+
+_log = logging.getLogger("qstore.migrate")
 
 
 def open_store(
@@ -41,7 +44,7 @@ def open_store(
 
     If the store does not exist, it is created. If it lacks a revision, or tables, indexes or triggers, they are
     added, also with `create=False`. Otherwise it is only inspected, and Alembic is not imported.
-    `name`: that of a queue.
+    With `create`, the file of a queue also gets the activity store. `name`: that of a queue.
     """
     if url.get_backend_name() == "postgresql":
         return _open_on_server(store, url, default_naming("postgresql", name), create=create)
@@ -51,16 +54,27 @@ def open_store(
         if not create:
             raise _missing_store_error("no file" if state is None else "no complete store", store, path)
         _create_directory(os.path.dirname(path))
+    add_activity = create and FORMATS[store].is_queue and lacks_activity(path, turso=on_turso(url))
     engine = open_file(url, durability=durability, fair=fair, exists=state is not None)
     try:
         if on_turso(url):
             engine.connect().close()  # keeps the file open until `dispose`, and raises an error if SQLite has it open
         if state is None or not state.is_up_to_date or (create and state.revision is None):
             migrate.upgrade(engine, naming=NATIVE, stores=(store,))
+        elif add_activity:
+            _add_activity(engine)
     except BaseException:
         engine.dispose()
         raise
     return engine
+
+
+def _add_activity(engine: Engine) -> None:
+    """Add the activity store to the file of a complete queue, which also works without it."""
+    try:
+        migrate.upgrade(engine, naming=NATIVE, stores=(ACTIVITY.store,))
+    except QstoreError as error:  # the file can be read-only or locked, for example
+        _log.warning("%s: opened without the activity store: %s", display_name(engine), error)
 
 
 def _open_on_server(store: str, url: URL, naming: Naming, *, create: bool) -> Engine:

@@ -8,6 +8,7 @@ from typing import Any
 from sqlalchemy.orm import DeclarativeBase
 
 from qstore import formats
+from qstore.activity.models import ActivityAttempt, ActivityPause, ActivityTotal, ActivityWorker
 from qstore.formats import Format, Revision
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localkv.models import KvEntry, KvMeta
@@ -90,8 +91,21 @@ LOCALQUEUE = Store(
     dead_kind="dead_queue",
 )
 
+ACTIVITY = Store(
+    format=formats.ACTIVITY,
+    repository=None,
+    async_repository=None,
+    mapped=(ActivityTotal, ActivityWorker, ActivityPause, ActivityAttempt),
+    key="id",
+    in_seconds=True,
+    rows_kind="attempts",
+)
+
 STORES = {store.name: store for store in (TRANSPORT, LOCALKV, LOCALQUEUE)}
-"""All stores by name, in the order in which they are listed and exported."""
+"""The stores with the data of an application, by name, in the order in which they are listed and exported."""
+
+ALL_STORES = {**STORES, ACTIVITY.name: ACTIVITY}
+"""These and the activity store, which has no file of its own, and which a database need not have."""
 
 QUEUES = {name: store for name, store in STORES.items() if store.is_queue}
 """The stores that have messages."""

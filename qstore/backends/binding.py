@@ -42,7 +42,7 @@ from qstore.backends.sqlite.probe import TURSO, check_version, on_turso
 from qstore.backends.zope import announce_write
 from qstore.clock import Clock
 from qstore.errors import BackendUnsupported, InvalidInput, InvalidType
-from qstore.formats import FORMATS
+from qstore.formats import ALL_FORMATS
 from qstore.naming import Naming, default_naming
 
 Ts = TypeVarTuple("Ts")
@@ -180,7 +180,7 @@ class CallerTransactionDatabase(Database):
         announce_write(self._bind)
         if connection.dialect.name == "postgresql":
             # An operation with `undo` takes messages. All others can make some available.
-            notifies = undo is None and FORMATS[self.context.names.store].is_queue
+            notifies = undo is None and ALL_FORMATS[self.context.names.store].is_queue
             return self._run_on_server(connection, context, operation, args, notifies=notifies)
         try:
             with write_in_savepoint(connection):

@@ -6,7 +6,7 @@ import os
 
 from sqlalchemy import Connection
 
-from qstore.backends.database.inspection import StoreState, inspect_store
+from qstore.backends.database.inspection import StoreState, inspect_activity, inspect_store
 from qstore.backends.sqlite.probe import probe
 from qstore.backends.turso.engine import probe_shared
 from qstore.errors import FormatError
@@ -23,6 +23,12 @@ def inspect_file(path: str, naming: Naming, store: str, *, turso: bool = False) 
     return (probe_shared if turso else probe)(
         path, lambda connection: inspect_store(connection, naming, store, target=path)
     )
+
+
+def lacks_activity(path: str, *, turso: bool = False) -> bool:
+    """Whether the file of a queue can have an activity store, and has none or only a part of it."""
+    state = (probe_shared if turso else probe)(path, lambda connection: inspect_activity(connection, NATIVE))
+    return state is not None and not state.is_up_to_date
 
 
 def store_in_file(path: str, *, turso: bool = False) -> str | None:

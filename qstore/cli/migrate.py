@@ -18,7 +18,7 @@ from qstore.backends.urls import file_name, of_file, of_store
 from qstore.cli.output import Json, Place, Prefix, Queue, Schema, naming_of, print_json, with_name
 from qstore.discovery import choose_queue, display_target, list_stores, mounted_in, mounts_in
 from qstore.errors import FormatError, InvalidInput
-from qstore.formats import FORMATS, revisions_by_id
+from qstore.formats import ACTIVITY, ALL_FORMATS, FORMATS, revisions_by_id
 from qstore.naming import NATIVE, SERVER, Naming, default_naming
 from qstore.queue_names import ListedStore
 from qstore.stores import QUEUES
@@ -33,6 +33,7 @@ class Store(StrEnum):
     transport = auto()
     localkv = auto()
     localqueue = auto()
+    activity = auto()
 
 
 class Dialect(StrEnum):
@@ -63,7 +64,8 @@ def upgrade(
     """Upgrade the stores of a place to the newest revision.
 
     In a directory without named queues, and in a database without stores, this creates all three stores. To add a
-    store to others, name it with --store.
+    store to others, name it with --store. The file of a queue also gets the activity store; other databases get it
+    with --store activity.
     """
     store = _stores_for(to, store)
     for engine, naming, stores, _ in _open_databases(place, store, queue, prefix, schema, make=True, add=to is None):
@@ -233,13 +235,17 @@ def _open_databases(
         if wanted is None and all(each.queue is None for each in found):
             further = list(FORMATS)
         present = {each.store for each in found if each.queue is None}
-        found += [ListedStore(NATIVE, None, store, store) for store in further if store not in present]
+        found += [ListedStore(NATIVE, None, store, store) for store in further if store in FORMATS.keys() - present]
+    beside = [ACTIVITY.store] if ACTIVITY.store in (wanted or ()) else []  # it has no file of its own
+    meant = found
+    found = [*meant, *(each for each in listed if beside and each.store in QUEUES and each not in meant)]
     if not found:
-        supported = ", ".join(map(file_name, wanted or FORMATS))
+        supported = ", ".join(map(file_name, QUEUES if beside else wanted or FORMATS))
         raise FormatError("there is no store", found="no file", supported=supported, target=place)
     for each in found:
         with _engine(str(of_store(place, each.store, name=each.queue).database), write=write or make) as engine:
-            yield _Part(engine, NATIVE, [each.store], {each.store: each.name})
+            stores = [each.store] if each in meant else []
+            yield _Part(engine, NATIVE, stores + beside if each.store in QUEUES else stores, {each.store: each.name})
 
 
 def _in_database(
@@ -285,7 +291,7 @@ def _mounted_stores(engine: Engine, naming: Naming) -> list[str] | None:
     revisions = {revision.partition(".")[0] for revision in migrations.current(engine, naming=naming)}
     return [
         store
-        for store, fmt in FORMATS.items()
+        for store, fmt in ALL_FORMATS.items()
         if store in revisions or any(naming.name(store, table) in tables for table in fmt.tables)
     ] or None
 

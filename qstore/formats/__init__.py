@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from qstore.formats import localkv, localqueue, transport
+from qstore.formats import activity, localkv, localqueue, transport
+from qstore.formats.activity import ACTIVITY
 from qstore.formats.format import Format, Schema
 from qstore.formats.localkv import LOCALKV
 from qstore.formats.localqueue import LOCALQUEUE
@@ -12,6 +13,8 @@ from qstore.formats.revision import Revision
 from qstore.formats.transport import TRANSPORT
 
 __all__ = [
+    "ACTIVITY",
+    "ALL_FORMATS",
     "FORMATS",
     "LOCALKV",
     "LOCALQUEUE",
@@ -27,11 +30,16 @@ __all__ = [
     "table_names",
 ]
 
-REVISIONS = {each[0].store: each for each in (transport.REVISIONS, localkv.REVISIONS, localqueue.REVISIONS)}
+REVISIONS: dict[str, tuple[Revision, ...]] = {
+    each.REVISIONS[0].store: each.REVISIONS for each in (transport, localkv, localqueue, activity)
+}
 """The revisions of each store, from the first to the last."""
 
-FORMATS = {store: revisions[0].format for store, revisions in REVISIONS.items()}
+ALL_FORMATS = {store: revisions[0].format for store, revisions in REVISIONS.items()}
 """The format in which each store is created."""
+
+FORMATS = {store: fmt for store, fmt in ALL_FORMATS.items() if fmt is not ACTIVITY}
+"""The stores with the data of an application. Each can have a file of its own, and they are created by default."""
 
 
 def revisions_by_id() -> dict[str, Revision]:
@@ -41,7 +49,7 @@ def revisions_by_id() -> dict[str, Revision]:
 
 def newest(store: str) -> Revision:
     """The revision to which an upgrade leads. A revision with another format runs only if a user names it."""
-    return [revision for revision in REVISIONS[store] if revision.format.marker == FORMATS[store].marker][-1]
+    return [revision for revision in REVISIONS[store] if revision.format.marker == ALL_FORMATS[store].marker][-1]
 
 
 def revisions_up_to(last: Revision | None) -> tuple[Revision, ...]:
@@ -56,4 +64,4 @@ def later_tables(revisions: Iterable[Revision]) -> list[str]:
 
 def table_names(store: str) -> set[str]:
     """The tables that a store can have, on any dialect and at any revision."""
-    return FORMATS[store].all_tables().union(later_tables(REVISIONS[store]))
+    return ALL_FORMATS[store].all_tables().union(later_tables(REVISIONS[store]))

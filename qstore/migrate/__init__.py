@@ -25,7 +25,8 @@ from qstore.backends.files import store_in_file
 from qstore.backends.sqlite.probe import on_turso
 from qstore.deprecated import store_of, version_location
 from qstore.errors import FormatError, InvalidInput, InvalidType
-from qstore.formats import FORMATS, Revision, later_tables, newest, revisions_by_id
+from qstore.formats import ALL_FORMATS, FORMATS, Revision, later_tables, newest, revisions_by_id
+from qstore.migrate.activity import refuse_misplaced, with_activity
 from qstore.migrate.lock import run_locked
 from qstore.migrate.renaming import add_prefix
 from qstore.naming import NATIVE, SERVER, Naming, default_naming
@@ -70,10 +71,15 @@ def upgrade(
     native file contains one store, which qstore finds by its tables, or by the file's name (`localkv.sqlite`). `to`:
     upgrade one kind of store, and only to this revision. FormatError if the database belongs to another application.
     Then nothing is changed.
+
+    The file of a queue also gets the activity store. Other databases get it if it is mounted, or one of `stores`.
     """
     goal, may_rename = _check_revision(to), naming is None
 
     def work(connection: Connection, naming: Naming, chosen: Sequence[str]) -> None:
+        refuse_misplaced(connection, naming, chosen)
+        if goal is None:
+            chosen = with_activity(connection, naming, chosen, by_default=stores is None, create=True)
         _upgrade(connection, naming, [goal or newest(store) for store in chosen], may_rename=may_rename)
 
     _change(bind, _parts(bind, naming, stores, goal), work)
@@ -118,6 +124,8 @@ def downgrade(
                 f"{naming.version_table} has no revision of the {goal.store}. If your application's revisions have"
                 " created it, use `alembic downgrade`",
             )
+        if goal is None:
+            chosen = with_activity(connection, naming, chosen, by_default=stores is None)
         _runner().downgrade(connection, naming, chosen, goal, drop_data=drop_data)
 
     _change(bind, _parts(bind, naming, stores, goal), work)
@@ -128,7 +136,7 @@ def current(bind: Bind, *, naming: Naming | None = None) -> tuple[str, ...]:
     naming = _translated(bind, _naming(bind, naming))
 
     def look(connection: Connection) -> Iterator[str]:
-        for store in FORMATS:
+        for store in ALL_FORMATS:
             try:
                 revision = inspect_store(connection, naming, store).revision
             except FormatError:
@@ -148,7 +156,8 @@ def check(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | N
 
     def look(connection: Connection) -> Iterator[str]:
         for each, chosen in parts.items():
-            yield from (_about(each, wrong) for store in chosen for wrong in _faults(connection, each, store))
+            meant = with_activity(connection, each, chosen, by_default=stores is None)
+            yield from (_about(each, wrong) for store in meant for wrong in _faults(connection, each, store))
 
     return tuple(_read(bind, next(iter(parts)), look))
 
@@ -160,6 +169,7 @@ def repair(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | 
     """
 
     def work(connection: Connection, naming: Naming, chosen: Sequence[str]) -> list[str]:
+        chosen = with_activity(connection, naming, chosen, by_default=stores is None)
         return [_about(naming, done) for store in chosen for done in repair_store(connection, naming, store)]
 
     return tuple(done for part in _change(bind, _parts(bind, naming, stores), work) for done in part)
@@ -177,9 +187,10 @@ def stamp(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | N
                 raise FormatError(
                     "the store is not complete, so it cannot be stamped. migrate.upgrade creates what is missing",
                     found=f"no {', no '.join(sorted(missing))}",
-                    supported=FORMATS[store].marker,
+                    supported=ALL_FORMATS[store].marker,
                     target=display_name(connection.engine),
                 )
+        chosen = with_activity(connection, naming, chosen, by_default=stores is None, create=True)
         _upgrade(connection, naming, [newest(store) for store in chosen])
 
     _change(bind, _parts(bind, naming, stores), work)
@@ -197,7 +208,7 @@ def sql(dialect: str = "sqlite", *, naming: Naming | None = None, stores: Iterab
         naming = SERVER
     naming = _check_naming(naming, dialect)
     parts = _by_default(naming) if stores is None else {naming: stores}
-    if naming.native and len(parts[naming]) != 1:
+    if naming.native and (not parts[naming] or sum(store in FORMATS for store in parts[naming]) > 1):
         raise InvalidInput("stores", f"expected one of {', '.join(FORMATS)} (a native file contains one store)")
     if dialect == "sqlite" and naming.schema is not None:
         raise InvalidInput("naming", f"expected no schema on SQLite, found {naming.schema!r}")
@@ -343,8 +354,8 @@ def _check_naming(naming: Naming | None, dialect: str) -> Naming:
 
 def _check_stores(stores: Iterable[str]) -> list[str]:
     return [
-        check_choice("stores", store, FORMATS)
-        for store in check_list("stores", stores, f"some of {', '.join(FORMATS)}")
+        check_choice("stores", store, ALL_FORMATS)
+        for store in check_list("stores", stores, f"some of {', '.join(ALL_FORMATS)}")
     ]
 
 

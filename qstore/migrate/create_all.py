@@ -12,7 +12,7 @@ from sqlalchemy import Connection, MetaData, Table, event
 from qstore.backends.database.inspection import inspect_store
 from qstore.backends.database.schema import create_missing, create_tables, refuse_second_store
 from qstore.errors import FormatError
-from qstore.formats import FORMATS, REVISIONS, later_tables, newest, revisions_up_to
+from qstore.formats import ALL_FORMATS, REVISIONS, later_tables, newest, revisions_up_to
 from qstore.migrate.lock import atomic, unless_forbidden
 from qstore.naming import Naming
 
@@ -29,10 +29,10 @@ def _on_event(
     """Call a listener with those of the format's own tables that SQLAlchemy creates or drops."""
     dialect, naming = connection.dialect.name, naming.translated(connection.get_execution_options())
     is_attached = dialect == "sqlite" and naming.schema is not None  # the stores do not support this
-    if dialect in FORMATS[store].schemas and not is_attached:
+    if dialect in ALL_FORMATS[store].schemas and not is_attached:
         names = {table.name for table in tables}
         listener(
-            connection, naming, store, [each for each in FORMATS[store].tables if naming.name(store, each) in names]
+            connection, naming, store, [each for each in ALL_FORMATS[store].tables if naming.name(store, each) in names]
         )
 
 
@@ -43,7 +43,7 @@ def _refuse(connection: Connection, naming: Naming, store: str, created: list[st
 
 def _complete(connection: Connection, naming: Naming, store: str, created: list[str]) -> None:
     """Create what the metadata does not have: side tables, triggers, the format marker, the tables of revisions."""
-    fmt = FORMATS[store]
+    fmt = ALL_FORMATS[store]
     if len(created) == len(fmt.tables):
         with atomic(connection):
             for statement in fmt.schemas[connection.dialect.name].create(naming.of(store), existing=fmt.tables):
@@ -63,7 +63,7 @@ def _complete(connection: Connection, naming: Naming, store: str, created: list[
 def _drop(connection: Connection, naming: Naming, store: str, dropped: list[str]) -> None:
     """Drop the tables that the metadata does not have."""
     if dropped:
-        names, fmt, dialect = naming.of(store), FORMATS[store], connection.dialect.name
+        names, fmt, dialect = naming.of(store), ALL_FORMATS[store], connection.dialect.name
         for schemas in (fmt.v1_1, fmt.schemas):
             for statement in schemas[dialect].drop_extras(names, kinds=("TABLE",)) if schemas else ():
                 connection.exec_driver_sql(statement)

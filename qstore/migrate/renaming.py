@@ -5,7 +5,7 @@ from __future__ import annotations
 from sqlalchemy import Connection, inspect, text
 
 from qstore.backends.database.inspection import find_earlier_naming, inspect_store
-from qstore.formats import FORMATS, REVISIONS, later_tables
+from qstore.formats import ALL_FORMATS, REVISIONS, later_tables
 from qstore.naming import NATIVE, SERVER
 
 _INDEXES_AND_SEQUENCES = text("""
@@ -20,7 +20,7 @@ def add_prefix(connection: Connection, store: str) -> None:
     if find_earlier_naming(connection, SERVER, store) != NATIVE or inspect_store(connection, SERVER, store).exists:
         return
     quote = connection.dialect.identifier_preparer.quote
-    fmt = FORMATS[store]
+    fmt = ALL_FORMATS[store]
     tables = {*fmt.tables, *fmt.schemas["postgresql"].extra_columns, *later_tables(REVISIONS[store])}
     for table in sorted(tables.intersection(inspect(connection).get_table_names())):
         for name, full_name in (*connection.execute(_INDEXES_AND_SEQUENCES, {"name": table}), (table, table)):

@@ -23,7 +23,7 @@ from sqlalchemy import Connection, inspect
 from qstore.backends.database.inspection import inspect_store
 from qstore.backends.database.schema import create_missing, create_tables
 from qstore.errors import InvalidInput
-from qstore.formats import REVISIONS, Format, later_tables, revisions_by_id
+from qstore.formats import ACTIVITY, REVISIONS, Format, later_tables, revisions_by_id
 from qstore.formats.format import DEAD_LETTERS
 from qstore.migrate.lock import atomic
 from qstore.naming import Naming
@@ -117,7 +117,7 @@ class Migration:
         """Drop all tables of a store. InvalidInput if rows would be lost without `drop_data`.
 
         Without `drop_data`, a native file keeps the format's own tables, so that other programs can go on using it. It
-        also keeps dead letters, and later tables that have rows.
+        also keeps dead letters, and later tables that have rows. It keeps the activity store only if that has rows.
         """
         names, drops_rows = self.naming.of(fmt.store), self.drop_data or not self.naming.native
         if self.connection is not None:
@@ -127,6 +127,7 @@ class Migration:
         rows = self._count_rows(fmt.store, {*fmt.tables, DEAD_LETTERS, *later} - {"meta", "groups"})
         if drops_rows:
             self._refuse_loss(fmt.marker, rows)
+        drops_rows = drops_rows or (fmt is ACTIVITY and self.connection is not None and not rows)
         keep = () if drops_rows else rows.keys()
         if self.dialect == "sqlite" or drops_rows:  # on a server, indexes are dropped with their tables
             kinds = ("TRIGGER", "INDEX", "TABLE") if self.dialect == "sqlite" else ("TABLE",)

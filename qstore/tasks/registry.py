@@ -80,7 +80,7 @@ class Tasks:
             ordered_queues=self.ordered_queues,
             max_payload=max_payload,
         )
-        """The mounted stores: the queues and the localkv."""
+        """The mounted stores: the queues, the localkv and the activity store."""
         taken = _queues_with_tasks.setdefault(self.stores, set())
         if shared := taken.intersection(self.all_queues):
             advice = "Import that one, or use other queues or another prefix"

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import qstore
 from qstore.cli import migrate, operators
-from qstore.formats import FORMATS
-from qstore.stores import QUEUES, STORES
+from qstore.formats import ALL_FORMATS, FORMATS
+from qstore.stores import ALL_STORES, QUEUES, STORES
 
 
 def test_few_lines_outside_the_stores_have_the_name_of_a_store() -> None:
@@ -22,7 +22,8 @@ def test_few_lines_outside_the_stores_have_the_name_of_a_store() -> None:
 
 
 def test_the_records_agree_with_the_formats_the_mapped_classes_and_the_commands() -> None:
-    assert list(STORES) == list(FORMATS) == list(migrate.Store)
+    assert list(STORES) == list(FORMATS)
+    assert list(ALL_STORES) == list(ALL_FORMATS) == list(migrate.Store)
     assert list(QUEUES) == list(operators.QueueKind)
-    for store in STORES.values():
+    for store in ALL_STORES.values():
         assert [column.name for column in store.mapped[-1].__mapper__.primary_key] == [store.key]

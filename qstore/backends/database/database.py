@@ -28,7 +28,7 @@ from qstore.backends.database.inspection import find_other_names, inspect_store
 from qstore.backends.database.transaction import StoreContext, Transaction
 from qstore.backends.database.watcher import Wait, WaitingCall, Watcher, release
 from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, StoreBusy
-from qstore.formats import FORMATS, REVISIONS
+from qstore.formats import ALL_FORMATS, REVISIONS
 
 UNDEFINED_TABLE = "42P01"
 
@@ -265,6 +265,6 @@ def missing_tables_error(connection: Connection, context: StoreContext) -> Qstor
         " call qstore.migrate.upgrade() with the same naming. If the tables have other names, pass"
         " naming=Naming(prefix), or use the object that mount() returned",
         found=found,
-        supported=FORMATS[names.store].marker,
+        supported=ALL_FORMATS[names.store].marker,
         target=display_name(connection.engine),
     )

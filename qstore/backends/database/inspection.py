@@ -11,8 +11,8 @@ from sqlalchemy.exc import NoSuchTableError
 
 from qstore.backends.database.errors import display_name, encoding_error
 from qstore.errors import FormatError
-from qstore.formats import FORMATS, Revision, newest, revisions_up_to, table_names
-from qstore.naming import PREFIX, SERVER, TURSO_INTERNAL, Names, Naming
+from qstore.formats import ACTIVITY, ALL_FORMATS, FORMATS, Revision, newest, revisions_up_to, table_names
+from qstore.naming import NATIVE, PREFIX, SERVER, TURSO_INTERNAL, Names, Naming
 
 MARKER = "format marker"
 
@@ -52,14 +52,20 @@ class StoreState:
 
 def mounted_prefixes(tables: Iterable[str]) -> list[str]:
     """Return the prefixes of mounted stores, by the names of the tables in a database."""
+    tables = set(tables)
     last = [f"{store}_{fmt.tables[-1]}" for store, fmt in FORMATS.items()]
     prefixes = {name.removesuffix(table) for name in tables for table in last if name.endswith(table)}
+    # An application can have a table such as `user_activity_attempts`, so one table is not enough.
+    endings = [f"{ACTIVITY.store}_{table}" for table in ACTIVITY.tables]
+    prefixes |= set.intersection(
+        *({name.removesuffix(end) for name in tables if name.endswith(end)} for end in endings)
+    )
     return sorted(prefix for prefix in prefixes if PREFIX.fullmatch(prefix))
 
 
 def find_other_names(connection: Connection, names: Names) -> list[str]:
     """Return the tables in a database that can belong to the same store under another naming."""
-    tables = FORMATS[names.store].tables
+    tables = ALL_FORMATS[names.store].tables
     wanted = {names.naming.name(names.store, table) for table in tables}
     endings = tuple(f"{names.store}_{table}" for table in tables)
     found = inspect(connection).get_table_names(schema=names.naming.schema)
@@ -91,10 +97,27 @@ def inspect_store(connection: Connection, naming: Naming, store: str, *, target:
     return _Inspection(connection, naming, store, target).run()
 
 
+def inspect_activity(connection: Connection, naming: Naming) -> StoreState | None:
+    """Return what a database contains of the activity store. None if it cannot have one.
+
+    Another program can have added a table such as `workers` to the file of a queue. The queue works all the same.
+    """
+    try:
+        return inspect_store(connection, naming, ACTIVITY.store)
+    except FormatError:
+        return None
+
+
+def has_native_queue(connection: Connection) -> bool:
+    """Whether a database has the messages of a queue in a table without a prefix."""
+    found = _Inspection(connection, NATIVE, ACTIVITY.store, None).columns("messages")
+    return any(found >= set(fmt.columns["messages"]) for fmt in FORMATS.values() if fmt.is_queue)
+
+
 class _Inspection:
     def __init__(self, connection: Connection, naming: Naming, store: str, target: str | None) -> None:
         self.connection, self.names = connection, naming.of(store)
-        self.format = FORMATS[store]
+        self.format = ALL_FORMATS[store]
         self.schema = self.format.schemas[connection.dialect.name]
         self.v1_1 = self.format.v1_1.get(connection.dialect.name)
         self.target = target
@@ -181,7 +204,7 @@ class _Inspection:
 
     def marker(self) -> object:
         """The format marker. In a native file, it can be the marker of another store."""
-        if "meta" not in self.format.columns and not self.names.naming.native:
+        if self.format is ACTIVITY or ("meta" not in self.format.columns and not self.names.naming.native):
             return None
         if self.columns("meta") != {"key", "value"}:
             return None
@@ -190,11 +213,19 @@ class _Inspection:
 
     def refuse_other_application(self) -> None:
         known = {*table_names(self.names.store), self.names.naming.version_table}
+        if self.format is ACTIVITY and has_native_queue(self.connection):
+            return
+        if self.format.is_queue and set(ACTIVITY.tables) <= set(self.tables):
+            known.update(ACTIVITY.tables)
         others = {name for name in (*self.tables, *self.views) if name.lower() not in known}
         if others := {name for name in others if not name.startswith(TURSO_INTERNAL)}:
+            reason = (
+                "the database has no queue, and a native file contains the activity store only beside one"
+                if self.format is ACTIVITY
+                else "the database belongs to another application, and a native file contains a single store"
+            )
             raise self.refusal(
-                "the database belongs to another application, and a native file contains a single store. If the store"
-                " is mounted in this database, pass the naming that it was mounted with",
+                f"{reason}. If the store is mounted in this database, pass the naming that it was mounted with",
                 f"the tables {', '.join(sorted(others))}",
             )
 

@@ -10,7 +10,7 @@ from sqlalchemy import Connection
 from qstore.backends.database.errors import display_name
 from qstore.backends.database.inspection import StoreState, find_earlier_naming, inspect_store
 from qstore.errors import FormatError
-from qstore.formats import FORMATS, Revision, later_tables, revisions_by_id, revisions_up_to
+from qstore.formats import ALL_FORMATS, Revision, later_tables, revisions_by_id, revisions_up_to
 from qstore.naming import Naming
 
 _log = logging.getLogger("qstore.migrate")
@@ -22,9 +22,9 @@ def create_missing(connection: Connection, naming: Naming, store: str) -> frozen
     What the revision `*.v1.1` has left is removed first.
     """
     state = inspect_store(connection, naming, store)
-    names, schema = naming.of(store), FORMATS[store].schemas[connection.dialect.name]
+    names, schema = naming.of(store), ALL_FORMATS[store].schemas[connection.dialect.name]
     if state.leftovers:
-        for statement in FORMATS[store].v1_1[connection.dialect.name].give_way_to(schema, names):
+        for statement in ALL_FORMATS[store].v1_1[connection.dialect.name].give_way_to(schema, names):
             connection.exec_driver_sql(statement)
         state = inspect_store(connection, naming, store)
     if state.is_complete:
@@ -34,7 +34,7 @@ def create_missing(connection: Connection, naming: Naming, store: str) -> frozen
     if connection.dialect.name == "sqlite" and state.exists:  # They can belong to a table that was renamed.
         for statement in schema.drop_extras(names, kinds=("TRIGGER", "INDEX")):
             connection.exec_driver_sql(statement)
-    side_tables = schema.extra_columns.keys() - FORMATS[store].columns.keys()
+    side_tables = schema.extra_columns.keys() - ALL_FORMATS[store].columns.keys()
     existing = {table for table in side_tables if naming.name(store, table).lower() not in state.missing_extras}
     for statement in schema.create(names, existing=state.tables | existing):
         connection.exec_driver_sql(statement)
@@ -66,8 +66,8 @@ def refuse_second_store(connection: Connection, naming: Naming, store: str) -> N
     )
     raise FormatError(
         f"an earlier release has created the tables of the {store} under other names. {remedy}",
-        found=", ".join(map(earlier.of(store).__getitem__, FORMATS[store].tables)),
-        supported=", ".join(map(naming.of(store).__getitem__, FORMATS[store].tables)),
+        found=", ".join(map(earlier.of(store).__getitem__, ALL_FORMATS[store].tables)),
+        supported=", ".join(map(naming.of(store).__getitem__, ALL_FORMATS[store].tables)),
         target=display_name(connection.engine),
     )
 
@@ -85,7 +85,7 @@ def repair_store(connection: Connection, naming: Naming, store: str) -> list[str
         later = {naming.name(store, table) for table in later_tables(lost)}
         if created := create_missing(connection, naming, store) | later:
             done.append(f"{store}: created {', '.join(sorted(created))}")
-        if restore := FORMATS[store].schemas[connection.dialect.name].restore:
+        if restore := ALL_FORMATS[store].schemas[connection.dialect.name].restore:
             what, statement = restore
             if connection.exec_driver_sql(naming.of(store).render(statement)).all():
                 done.append(f"{store}: {what}")
@@ -97,7 +97,7 @@ def repair_store(connection: Connection, naming: Naming, store: str) -> list[str
 
 def count_differences(connection: Connection, naming: Naming, store: str) -> str | None:
     """In how many groups or messages the side tables differ from the messages, or None. This reads all messages."""
-    query = FORMATS[store].schemas[connection.dialect.name].differences
+    query = ALL_FORMATS[store].schemas[connection.dialect.name].differences
     if query is None:
         return None
     counted = f"SELECT count(*) FROM ({naming.of(store).render(query)}) AS d"  # noqa: S608  the format's own text
@@ -107,7 +107,7 @@ def count_differences(connection: Connection, naming: Naming, store: str) -> str
 
 def _rebuild(connection: Connection, naming: Naming, store: str) -> None:
     """Fill the side tables and added columns from the messages. This reads all messages."""
-    if statements := FORMATS[store].schemas[connection.dialect.name].backfill:
+    if statements := ALL_FORMATS[store].schemas[connection.dialect.name].backfill:
         _log.info("%s: filling the side tables of the %s", display_name(connection.engine), store)
     for statement in statements:
         connection.exec_driver_sql(naming.of(store).render(statement))

@@ -15,7 +15,7 @@ from typing_extensions import override
 from qstore.backends.sql import Statement, sql_texts
 from qstore.clock import Clock
 from qstore.errors import FormatError, InvalidInput, InvalidType, short_repr
-from qstore.formats import FORMATS, Format
+from qstore.formats import ALL_FORMATS, Format
 from qstore.naming import Naming
 from qstore.validation import LATEST
 
@@ -85,7 +85,7 @@ class StoreContext:
     def _write_to_store(self) -> Delete:
         """Return a DELETE on the store. A session with several engines or a replica chooses the engine by it."""
         naming, store = self.names.naming, self.names.store
-        name = naming.name(store, FORMATS[store].tables[-1])
+        name = naming.name(store, ALL_FORMATS[store].tables[-1])
         key = name if naming.schema is None else f"{naming.schema}.{name}"
         mapped = None if naming.metadata is None else naming.metadata.tables.get(key)
         return delete(table(name) if mapped is None else mapped)

@@ -23,7 +23,7 @@ from qstore.backends.postgresql.silence import end_silent_pings, shut_down
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 from qstore.backends.sql import LOCK_TIMEOUT, server_sql_texts
 from qstore.errors import QstoreError
-from qstore.formats import FORMATS
+from qstore.formats import ALL_FORMATS
 
 Ts = TypeVarTuple("Ts")
 R = TypeVar("R")
@@ -123,7 +123,7 @@ class PostgreSQLDatabase(EngineDatabase):
                 with self._transaction() as transaction:
                     result = operation(transaction, *args)
                     is_done = True
-                    if notifies and FORMATS[self.context.names.store].is_queue:
+                    if notifies and ALL_FORMATS[self.context.names.store].is_queue:
                         notify_listeners(self._engine, transaction.execute, commits=True)
                 break
             except ERRORS as error:

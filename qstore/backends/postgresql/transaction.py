@@ -16,7 +16,7 @@ from qstore.backends.database.transaction import ConnectionTransaction, StoreCon
 from qstore.backends.postgresql.before_commit import run_before_commit
 from qstore.backends.sql import ServerSQLTexts, Statement, server_sql_texts
 from qstore.errors import FormatError, QstoreError, StoreBusy
-from qstore.formats import FORMATS
+from qstore.formats import ALL_FORMATS
 
 
 class PostgreSQLTransaction(ConnectionTransaction):
@@ -109,7 +109,7 @@ def server_error(error: Exception, context: StoreContext, target: str, *, is_rol
             " migrations, or qstore.migrate.upgrade() with the same naming, or pass the naming that they were mounted"
             " with",
             found=in_one_line(error),
-            supported=FORMATS[store].marker,
+            supported=ALL_FORMATS[store].marker,
             target=target,
         )
     return None

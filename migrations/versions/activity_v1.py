@@ -1,0 +1,21 @@
+"""activity.v1: attempts, totals, workers and pauses."""
+
+from qstore.formats import ACTIVITY
+from qstore.migrate.steps import Migration, step
+
+revision = "activity.v1"
+down_revision = None
+branch_labels = ("activity",)
+depends_on = None
+
+
+@step
+def upgrade(migration: Migration) -> None:
+    """Create what is missing."""
+    migration.complete(ACTIVITY)
+
+
+@step
+def downgrade(migration: Migration) -> None:
+    """Drop the tables, unless a native file keeps their rows."""
+    migration.drop_store(ACTIVITY)

@@ -1,0 +1,1 @@
+"""The activity store: attempts, totals, workers and pauses (`activity.v1`)."""

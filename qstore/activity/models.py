@@ -1,0 +1,111 @@
+"""Mapped classes for the tables of the activity store. Use them only for reading, with `select()`."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+
+from sqlalchemy import REAL, BigInteger, DateTime, Dialect, Double, Identity, Integer, Text, TypeDecorator, text
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+
+
+class UtcDateTime(TypeDecorator[datetime]):
+    """A time that is read in UTC on every database. A time without a zone is taken as UTC."""
+
+    impl = DateTime(timezone=True)
+    cache_ok = True
+
+    def process_bind_param(self, value: datetime | None, dialect: Dialect) -> datetime | None:  # noqa: ARG002  the same on all
+        """Convert to UTC, because SQLite stores no zone."""
+        return _in_utc(value)
+
+    def process_result_value(self, value: datetime | None, dialect: Dialect) -> datetime | None:  # noqa: ARG002  the same on all
+        """Add the zone on SQLite, and replace that of the session on PostgreSQL."""
+        return _in_utc(value)
+
+
+def _in_utc(value: datetime | None) -> datetime | None:
+    if value is None:
+        return None
+    return value.replace(tzinfo=UTC) if value.tzinfo is None else value.astimezone(UTC)
+
+
+class ActivityBase(DeclarativeBase):
+    """Declarative base of the activity store's tables."""
+
+    type_annotation_map = {  # noqa: RUF012  SQLAlchemy declares it
+        datetime: UtcDateTime(),
+        float: Double().with_variant(REAL(), "sqlite"),
+        int: BigInteger().with_variant(Integer(), "sqlite"),
+        str: Text(),
+    }
+
+
+class ActivityAttempt(ActivityBase):
+    """One call of a handler for a message."""
+
+    __tablename__ = "attempts"
+
+    id: Mapped[int] = mapped_column(Identity(), primary_key=True)
+    queue: Mapped[str]
+    message_id: Mapped[int]
+    """The `id` of the message, or its `seq` in an ordered queue."""
+    group_id: Mapped[str | None]
+    kind: Mapped[str | None]
+    attempt: Mapped[int]
+    outcome: Mapped[str]
+    """`succeeded`, `failed` or `dead-lettered`."""
+    worker_id: Mapped[str | None]
+    started_at: Mapped[datetime]
+    duration: Mapped[float | None]
+    """In seconds."""
+    error: Mapped[str | None]
+    """One line."""
+    traceback: Mapped[str | None]
+
+
+class ActivityTotal(ActivityBase):
+    """The attempts of one minute, queue and kind."""
+
+    __tablename__ = "totals"
+
+    minute: Mapped[datetime] = mapped_column(primary_key=True)
+    queue: Mapped[str] = mapped_column(primary_key=True)
+    kind: Mapped[str] = mapped_column(primary_key=True)
+    """Empty for messages without a kind."""
+    succeeded: Mapped[int] = mapped_column(server_default=text("0"))
+    failed: Mapped[int] = mapped_column(server_default=text("0"))
+    """Includes the last attempt of a dead letter."""
+    total_duration: Mapped[float] = mapped_column(server_default=text("0"))
+    """In seconds, as is `longest_duration`."""
+    longest_duration: Mapped[float] = mapped_column(server_default=text("0"))
+    backlog: Mapped[int | None]
+    """The ready messages of the queue, counted up to a limit. Only the row with an empty kind has it."""
+
+
+class ActivityWorker(ActivityBase):
+    """What a worker has last said about itself. The lists are JSON text."""
+
+    __tablename__ = "workers"
+
+    worker_id: Mapped[str] = mapped_column(primary_key=True)
+    queues: Mapped[str]
+    started_at: Mapped[datetime]
+    seen_at: Mapped[datetime]
+    stopped_at: Mapped[datetime | None]
+    """NULL while the worker runs, and after it was killed."""
+    version: Mapped[str]
+    kinds: Mapped[str | None]
+    """The kinds for which it has a handler. NULL if it takes any."""
+    schedules: Mapped[str]
+    messages: Mapped[str]
+    """The messages that it is handling, each with `queue`, `id`, `kind` and `started_at`."""
+
+
+class ActivityPause(ActivityBase):
+    """A queue from which workers take no messages."""
+
+    __tablename__ = "pauses"
+
+    queue: Mapped[str] = mapped_column(primary_key=True)
+    reason: Mapped[str]
+    paused_at: Mapped[datetime]

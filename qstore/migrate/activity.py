@@ -1,0 +1,50 @@
+"""When a call of `migrate` also means the activity store, although it does not name it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from sqlalchemy import Connection
+
+from qstore.backends.database.inspection import has_native_queue, inspect_activity
+from qstore.errors import InvalidInput
+from qstore.formats import ACTIVITY, ALL_FORMATS
+from qstore.naming import Naming
+
+
+def with_activity(
+    connection: Connection, naming: Naming, stores: Sequence[str], *, by_default: bool, create: bool = False
+) -> Sequence[str]:
+    """Return the stores, and the activity store if it exists and belongs to them.
+
+    It belongs to the queue of a native file, and to a call that means all stores of a database. `by_default`: the call
+    names no stores. `create`: in a native file, it need not exist.
+    """
+    if in_file := _is_native_file(connection, naming):
+        belongs = any(ALL_FORMATS[store].is_queue for store in stores)
+    else:
+        belongs = by_default and naming.queue is None and not (naming.mounted_stores() or naming.mounted_queues())
+    if not belongs or ACTIVITY.store in stores or (state := inspect_activity(connection, naming)) is None:
+        return stores
+    return (*stores, ACTIVITY.store) if state.exists or state.revision or (create and in_file) else stores
+
+
+def refuse_misplaced(connection: Connection, naming: Naming, stores: Sequence[str]) -> None:
+    """InvalidInput if the activity store is to be created where no queue would use it."""
+    if ACTIVITY.store not in stores:
+        return
+    if not _is_native_file(connection, naming):
+        if naming.queue is not None:
+            raise InvalidInput(
+                "naming",
+                f"expected the naming of a mount, found that of the queue {naming.queue!r}. All queues of a mount share"
+                " one activity store",
+            )
+    elif not any(ALL_FORMATS[store].is_queue for store in stores) and not has_native_queue(connection):
+        raise InvalidInput(
+            "stores", "expected a file with a queue for the activity store, found none in it. Create the queue first"
+        )
+
+
+def _is_native_file(connection: Connection, naming: Naming) -> bool:
+    return naming.native and connection.dialect.name == "sqlite"
