@@ -12,9 +12,11 @@ Rows = Sequence[Sequence[Any]]
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
-Kind = Literal["integer", "text", "word", "bytes", "payload", "number", "truth", "value", "instant", "duration"]
+Kind = Literal[
+    "integer", "text", "word", "bytes", "payload", "number", "truth", "value", "instant", "duration", "texts", "handled"
+]
 """The type of a column. word: one of a few texts; truth: a boolean; value: any JSON value; instant: a time in UTC.
-Values of instants and durations are microseconds."""
+texts: a list of texts; handled: a list of the messages that a worker has. Instants and durations are microseconds."""
 
 
 @dataclass(frozen=True, slots=True)

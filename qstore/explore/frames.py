@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
+from datetime import timedelta
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Literal, Protocol
 
 from qstore.errors import BackendUnsupported, InvalidInput, short_repr
-from qstore.explore.columns import Column, Rows, to_dicts, transposed
+from qstore.explore.columns import EPOCH, Column, Rows, to_dicts, transposed
 from qstore.explore.fields import expanded
 from qstore.explore.kinds import Payload, columns_of, name_column
 from qstore.explore.pages import PAGE, first_rows, pages_of
@@ -68,6 +69,15 @@ def records(kind: str, readers: Sequence[Reader], most: int, prefix: str, after:
     most = min(most, sys.maxsize)
     pages = (_named(first_rows(kind, reader, most, prefix, after), reader, readers) for reader in readers)
     return to_dicts(_columns(kind, readers, "text"), [row for page in pages for row in page])
+
+
+def of_records(columns: Sequence[Column], found: Sequence[dict[str, Any]], library: Library | None) -> Any:
+    """Return dicts as a data frame."""
+    values = [[record[column.name] for record in found] for column in columns]
+    for place, column in enumerate(columns):
+        if column.kind == "instant":
+            values[place] = [time and (time - EPOCH) // timedelta.resolution for time in values[place]]
+    return _writer(library).frame(columns, values)
 
 
 def _columns(kind: str, readers: Sequence[Reader], payload: Payload | None) -> list[Column]:

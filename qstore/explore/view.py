@@ -14,9 +14,11 @@ from qstore import models
 from qstore.backends.database.errors import display_name
 from qstore.clock import Clock
 from qstore.discovery import StoreLocation, choose_queue
-from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, short_repr
+from qstore.errors import FormatError, InvalidInput, QstoreError, short_repr
 from qstore.escaping import escape
 from qstore.explore import aggregates, frames
+from qstore.explore.activity import Activity
+from qstore.explore.activity_view import ActivityView, plots
 from qstore.explore.explain import explain_group, explain_key, explain_message
 from qstore.explore.explain_queued import explain_queued
 from qstore.explore.explanation import Explanation
@@ -39,7 +41,7 @@ _STORE_OF = {kind: KINDS[kind].store for kind in ("messages", "groups", "queue",
 """The store of each kind of data frame."""
 
 
-class View:
+class View(ActivityView):
     """A read-only view of stores. It keeps no transaction open between two calls, and never blocks a writer.
 
     Each call sees the data that is committed when it reads. A large data frame is read in several pages, and each page
@@ -54,6 +56,7 @@ class View:
         self._readers = [Reader(place, clock) for place in places]
         self._owned = owned
         self._is_closed = False
+        self.activity = Activity(lambda queue: self._choose(None, queue))
 
     @property
     def stores(self) -> tuple[str, ...]:
@@ -264,7 +267,7 @@ class View:
 
     def plot_depth(self, *, queue: str | None = None, ax: Axes | None = None) -> Axes:
         """Draw a bar for each store with its number of rows in each state."""
-        drawn: Axes = _plots().depth(self.summary(queue=queue), ax)
+        drawn: Axes = plots(over_time=False).depth(self.summary(queue=queue), ax)
         return drawn
 
     def plot_age(self, *, queue: str | None = None, ax: Axes | None = None) -> Axes:
@@ -275,13 +278,15 @@ class View:
         kind = "queue" if any(each.place.kind.has_ages for each in self._choose(None, queue)) else "groups"
         readers = self._choose(_STORE_OF[kind], queue)
         counted = [row for reader in readers for row in aggregates.ages(kind, reader)]
-        drawn: Axes = _plots().age(kind, [reader.place.name for reader in readers], counted, ax)
+        drawn: Axes = plots(over_time=False).age(kind, [reader.place.name for reader in readers], counted, ax)
         return drawn
 
     def plot_groups(self, *, queue: str | None = None, most: int | None = 20, ax: Axes | None = None) -> Axes:
         """Draw the groups with the most messages (`most`: how many groups), split by the state of their messages."""
         limit = HIGHEST_INTEGER if most is None else min(check_int("most", most, at_least=0), HIGHEST_INTEGER)
-        drawn: Axes = _plots().groups(*aggregates.largest_groups(self._choose(TRANSPORT.name, queue), limit), ax)
+        drawn: Axes = plots(over_time=False).groups(
+            *aggregates.largest_groups(self._choose(TRANSPORT.name, queue), limit), ax
+        )
         return drawn
 
     def close(self) -> None:
@@ -365,13 +370,3 @@ def _explain(readers: list[Reader], explain: Callable[[Reader], Explanation]) ->
     if not present and len(found) > 1:
         return explanation
     return replace(explanation, data={**explanation.data, **reader.place.label})
-
-
-def _plots() -> Any:
-    try:
-        from qstore.explore import plots  # noqa: PLC0415  matplotlib is an optional dependency
-    except ModuleNotFoundError as error:
-        raise BackendUnsupported(
-            f"expected the package matplotlib, found no {error.name}: pip install 'qstore[notebook]'"
-        ) from error
-    return plots

@@ -36,7 +36,7 @@ def _series(kind: Kind, values: Sequence[Any]) -> Any:
             return pd.array(list(values), dtype="Float64")
         case "truth":
             return pd.array(list(values), dtype="boolean")
-        case "bytes" | "value":
+        case "bytes" | "value" | "texts" | "handled":
             return pd.Series(list(values), dtype=object)
         case _:
             return pd.array(list(values), dtype="string")

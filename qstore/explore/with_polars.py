@@ -17,6 +17,10 @@ TYPES: dict[Kind, Any] = {
     "bytes": pl.Binary,
     "instant": pl.Datetime("us", "UTC"),
     "duration": pl.Duration("us"),
+    "texts": pl.List(pl.String),
+    "handled": pl.List(
+        pl.Struct({"queue": pl.String, "id": pl.Int64, "kind": pl.String, "started_at": pl.Datetime("us", "UTC")})
+    ),
 }
 """All other columns are text. A column with values of different types contains their JSON."""
 
