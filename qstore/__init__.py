@@ -1,6 +1,7 @@
 """Durable queues and a key-value store on SQLAlchemy."""
 
 from qstore import migrate
+from qstore.activity import ActivityRepository, AsyncActivityRepository
 from qstore.backends.engines import Checkpoint, checkpoint, log_size, open_async_engine, open_engine
 from qstore.clock import Clock
 from qstore.errors import (
@@ -33,6 +34,8 @@ __version__ = "0.2.0"
 
 __all__ = [
     "NATIVE",
+    "ActivityRepository",
+    "AsyncActivityRepository",
     "AsyncLocalKvRepository",
     "AsyncLocalQueueRepository",
     "AsyncTransportRepository",

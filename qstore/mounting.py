@@ -12,6 +12,7 @@ from sqlalchemy import Connection, Engine, MetaData, Table, delete
 from sqlalchemy.orm import Session, registry, scoped_session, sessionmaker
 
 from qstore import autogenerate, models
+from qstore.activity import ActivityRepository, AsyncActivityRepository
 from qstore.backends.aio.binds import AsyncBind, is_async
 from qstore.backends.aio.database import async_database_for
 from qstore.backends.binding import database_for
@@ -164,6 +165,14 @@ class MountedStores:
     def localqueue(self, bind: Any, *, name: str | None = None, clock: Clock | None = None) -> Any:
         """Return a queue repository. `bind` as in `transport`. `name`: one of `queues`."""
         return self._repository(LOCALQUEUE, name, bind, clock)
+
+    @overload
+    def activity(self, bind: Bind, *, clock: Clock | None = None) -> ActivityRepository: ...
+    @overload
+    def activity(self, bind: AsyncBind, *, clock: Clock | None = None) -> AsyncActivityRepository: ...
+    def activity(self, bind: Any, *, clock: Clock | None = None) -> Any:
+        """Return the repository of the activity store. `bind` as in `transport`."""
+        return self._repository(ACTIVITY, None, bind, clock)
 
     def __repr__(self) -> str:
         parts = (*self.stores, *(f"queue {name!r}" for name in (*self.queues, *self.ordered_queues)))

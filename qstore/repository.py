@@ -83,10 +83,14 @@ class Repository(Generic[OperationsT]):
         """
         if self._database.is_callers or self._stays_open:
             return
-        database, self._database = self._database, ClosedDatabase(type(self).__name__)
-        database.end_waiting()
+        self._refuse_calls(type(self).__name__)
         if self._engine is not None:
             self._engine.dispose()
+
+    def _refuse_calls(self, closed: str) -> None:
+        """End the calls that wait, and let later calls fail. `closed`: the class that their error names."""
+        database, self._database = self._database, ClosedDatabase(closed)
+        database.end_waiting()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} on {self._database}>"
@@ -166,8 +170,7 @@ class AsyncRepository:
         """
         if self._sync._database.is_callers or self._sync._stays_open:
             return
-        database, self._sync._database = self._sync._database, ClosedDatabase(type(self).__name__)
-        database.end_waiting()
+        self._sync._refuse_calls(type(self).__name__)
         if self._close is not None:
             await self._close()
 

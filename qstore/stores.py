@@ -8,6 +8,7 @@ from typing import Any
 from sqlalchemy.orm import DeclarativeBase
 
 from qstore import formats
+from qstore.activity import ActivityRepository, AsyncActivityRepository
 from qstore.activity.models import ActivityAttempt, ActivityPause, ActivityTotal, ActivityWorker
 from qstore.formats import Format, Revision
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
@@ -93,8 +94,8 @@ LOCALQUEUE = Store(
 
 ACTIVITY = Store(
     format=formats.ACTIVITY,
-    repository=None,
-    async_repository=None,
+    repository=ActivityRepository,
+    async_repository=AsyncActivityRepository,
     mapped=(ActivityTotal, ActivityWorker, ActivityPause, ActivityAttempt),
     key="id",
     in_seconds=True,

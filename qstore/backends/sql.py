@@ -104,6 +104,10 @@ class ServerSQLTexts(dict[Statement, tuple[str, tuple[str, ...] | None]]):
         self._names = names
         self._dialect = dialect
 
+    def of(self, names: Names) -> ServerSQLTexts:
+        """Return the statements of another store for the same driver."""
+        return server_sql_texts(names, self._dialect)
+
     def __missing__(self, statement: Statement) -> tuple[str, tuple[str, ...] | None]:
         compiled: Any = text(self._names.render(statement.text)).compile(dialect=self._dialect)
         order = tuple(compiled.positiontup) if compiled.positional else None

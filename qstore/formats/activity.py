@@ -53,9 +53,11 @@ CREATE TABLE IF NOT EXISTS {{attempts}} (
   error      TEXT,
   traceback  TEXT
 )""",
-            "CREATE INDEX IF NOT EXISTS {idx_attempts_message} ON {attempts} (queue, message_id)",
+            "CREATE INDEX IF NOT EXISTS {idx_attempts_message} ON {attempts} (queue, message_id, id)",
             "CREATE INDEX IF NOT EXISTS {idx_attempts_outcome} ON {attempts} (queue, outcome, id)",
             "CREATE INDEX IF NOT EXISTS {idx_attempts_started} ON {attempts} (started_at)",
+            """\
+CREATE INDEX IF NOT EXISTS {idx_attempts_failed} ON {attempts} (queue, started_at, id) WHERE outcome <> 'succeeded'""",
         )
     )
 

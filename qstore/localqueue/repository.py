@@ -20,6 +20,7 @@ from qstore.naming import Naming, default_naming
 from qstore.open_store import open_store
 from qstore.queues.ids import LOWEST_ID, check_id, check_ids
 from qstore.queues.peeking import check_peek
+from qstore.queues.ready import count_visible
 from qstore.queues.records import QueuedMessage
 from qstore.queues.repository import QueueRepository
 from qstore.repository import close_with
@@ -44,6 +45,8 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
     """
 
     _modules: ClassVar[dict[str, LocalQueueOperations]] = {"sqlite": sqlite, "postgresql": postgresql}
+    _key = "id"
+    _count_ready = staticmethod(count_visible)
 
     def __init__(self, bind: Bind, *, naming: Naming | None = None, clock: Clock | None = None) -> None:
         """Use an existing store. Without `naming`, its tables have the names that `open` gives them."""

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, ClassVar, TypeVar, TypeVarTuple
 
+from typing_extensions import override
+
+from qstore.activity import operations, pruning
+from qstore.activity.repository import ActivityRepository, AsyncActivityRepository, context_beside
+from qstore.activity.rows import LONGEST_ERROR
+from qstore.backends.database.database import ClosedDatabase, Database
 from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import CountAvailable, EndableWait, Wait
-from qstore.repository import AsyncRepository, OperationsT, Repository
-from qstore.validation import Seconds, seconds
+from qstore.repository import AsyncRepository, OperationsT, Repository, awaited
+from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_text, seconds
 
 Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
@@ -18,10 +24,66 @@ T = TypeVar("T")
 class QueueRepository(Repository[OperationsT]):
     """The repository of a queue."""
 
+    _key: ClassVar[str]
+    """The column with the ids of the messages and dead letters."""
+
+    _count_ready: ClassVar[staticmethod[[Transaction, str, int], int]]
+
+    _activity: tuple[Database, ActivityRepository] | None = None
+    """The activity store, and the database for which it was made. A copy of this repository has another database."""
+
     @property
     def name(self) -> str:
         """The name of the queue. A queue without one is called like its store: `transport` or `localqueue`."""
         return self._context.naming.queue or self._context.names.store
+
+    @property
+    def activity(self) -> ActivityRepository:
+        """The activity store of the queue's mount or file, on the same connections or in the same transaction.
+
+        The database may lack it: see its method `exists`. It is closed with the queue.
+        """
+        database = self._database
+        if self._activity is None or self._activity[0] is not database:
+            context = self._context if isinstance(database, ClosedDatabase) else database.context
+            activity = ActivityRepository(database.for_store(context_beside(context)))
+            activity._stays_open = True
+            if context.naming.native:
+                activity._only_queue = self.name
+            self._activity = database, activity
+        return self._activity[1]
+
+    def pause(self, reason: str = "") -> None:
+        """Let workers take no more messages from this queue until `resume`. Their running handlers finish.
+
+        Senders go on, and so do your own calls of `claim` and `receive`. If the queue is already paused, only a new
+        reason is saved. FormatError if the database has no activity store.
+        """
+        reason = check_text("reason", reason, at_most=LONGEST_ERROR, or_empty=True)
+        activity = self.activity
+        return activity._database.write(operations.pause, activity._sql, self.name, reason, str(self._database))
+
+    def resume(self) -> bool:
+        """Let workers take messages again. Returns False if the queue was not paused."""
+        activity = self.activity
+        return activity._database.write(operations.resume, activity._sql, self.name)
+
+    def count_ready(self, *, at_most: int = 100_000) -> int:
+        """Count the backlog, up to `at_most`: the messages that are neither in flight nor delayed.
+
+        In the transport, this includes the messages that wait for an earlier one of their group.
+        """
+        at_most = check_int("at_most", at_most, at_least=1, at_most=HIGHEST_INTEGER)
+        return self._database.read(self._count_ready, self._database.dialect, at_most)
+
+    def _to_prune(self) -> pruning.Queue:
+        return pruning.Queue(self.name, self._context.names, self._key)
+
+    @override
+    def _refuse_calls(self, closed: str) -> None:
+        if self._activity is not None and self._activity[0] is self._database:
+            self._activity[1]._refuse_calls(closed)
+        super()._refuse_calls(closed)
 
     def _take(
         self,
@@ -51,3 +113,21 @@ class AsyncQueueRepository(AsyncRepository):
     def name(self) -> str:
         """The name of the queue. A queue without one is called like its store: `transport` or `localqueue`."""
         return self._sync.name
+
+    @property
+    def activity(self) -> AsyncActivityRepository:
+        """The activity store of the queue's mount or file, on the same connections or in the same transaction.
+
+        The database may lack it: see its method `exists`. It is closed with the queue.
+        """
+        sync = self._sync.activity
+        twin = AsyncActivityRepository(sync._database)
+        twin._sync = sync
+        return twin
+
+    pause = awaited(QueueRepository[Any].pause)
+    resume = awaited(QueueRepository[Any].resume)
+    count_ready = awaited(QueueRepository[Any].count_ready)
+
+    def _to_prune(self) -> pruning.Queue:
+        return self._sync._to_prune()

@@ -18,6 +18,7 @@ from qstore.naming import Naming, default_naming
 from qstore.open_store import open_store
 from qstore.queues.ids import LOWEST_ID, check_id, check_ids
 from qstore.queues.peeking import check_peek
+from qstore.queues.ready import count_unlocked
 from qstore.queues.records import QueuedMessage
 from qstore.queues.repository import QueueRepository
 from qstore.repository import close_with
@@ -45,6 +46,8 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
     """
 
     _modules: ClassVar[dict[str, TransportOperations]] = {"sqlite": sqlite, "postgresql": postgresql}
+    _key = "seq"
+    _count_ready = staticmethod(count_unlocked)
 
     def __init__(
         self,

@@ -14,7 +14,7 @@ from qstore import migrate
 from tests.backends import TWINS
 
 ENTERED = {"__enter__": "__aenter__", "__exit__": "__aexit__"}
-NOT_COROUTINES = {"__init__", "open", "iter_prefix", "within", "name"}
+NOT_COROUTINES = {"__init__", "open", "iter_prefix", "within", "name", "activity"}
 """Names that are not coroutines. `open` and `iter_prefix` return an object for `async with` and `async for`."""
 
 each_pair = pytest.mark.parametrize(("sync", "twin"), TWINS.items(), ids=[kind.__name__ for kind in TWINS])
@@ -54,7 +54,8 @@ def test_an_async_repository_has_the_same_methods_in_the_same_order(sync: type, 
 def test_an_async_method_has_the_same_arguments_and_return_type(sync: type, twin: type) -> None:
     for name in set(_public_names(sync)):
         if isinstance(getattr(sync, name), property):
-            assert _signature(getattr(sync, name).fget) == _signature(getattr(twin, name).fget), name
+            returned = _signature(getattr(sync, name).fget, (r"^(\w+Repository)", r"Async\1"))
+            assert returned == _signature(getattr(twin, name).fget), name
             continue
         otherwise = [(r"\bBind\b", "AsyncBind"), (r"\bIterator\b", "AsyncIterator")]
         otherwise.append((r"\bCallerTransaction\b", "AsyncBind"))
@@ -130,7 +131,7 @@ def test_mounted_stores_accept_the_same_arguments_for_sync_and_async_binds() -> 
 
     The sync binds come first, then the async ones in the same order.
     """
-    for name in ("transport", "localkv", "localqueue"):
+    for name in ("transport", "localkv", "localqueue", "activity"):
         overloads = get_overloads(getattr(qstore.MountedStores, name))
         half = len(overloads) // 2
         assert half

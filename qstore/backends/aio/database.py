@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, Never, TypeVar, TypeVarTuple, cast
+from typing import Any, Never, Self, TypeVar, TypeVarTuple, cast
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import ClauseElement, Connection, Engine
@@ -110,6 +110,12 @@ class AsyncDatabase(Database):
         undo: Callable[[Transaction, R], object],
     ) -> R:
         return cast(R, take_async(self._database, wait, lambda: self.write(operation, *args, undo=undo)))
+
+    @override
+    def for_store(self, context: StoreContext) -> Self:
+        other = super().for_store(context)
+        other._database = self._database.for_store(context)
+        return other
 
     @override
     def end_waiting(self) -> None:

@@ -6,9 +6,10 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
+from copy import copy
 from functools import partial
 from threading import Lock
-from typing import Never, TypeVar, TypeVarTuple
+from typing import Never, Self, TypeVar, TypeVarTuple
 
 from sqlalchemy import Connection, Engine
 from typing_extensions import override
@@ -80,11 +81,17 @@ class Database(ABC):
         return self.write(operation, *args)
 
     def delete_row(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
-        """As `write_at_once`, for an operation whose only change is one DELETE that makes no message available.
+        """As `write_at_once`, for an operation whose only change is one statement that makes no message available.
 
         It needs no savepoint, and notifies no listener.
         """
         return self.write(operation, *args)
+
+    def for_store(self, context: StoreContext) -> Self:
+        """Return the database of another store, which runs its operations on the same connections."""
+        other = copy(self)
+        other.context = context
+        return other
 
     @abstractmethod
     def take(

@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from copy import copy
+from dataclasses import replace
 from typing import Any, cast
 
 from sqlalchemy import Connection, CursorResult, Delete, Dialect, Engine, delete, table
@@ -33,6 +34,7 @@ class StoreContext:
     """
 
     __slots__ = (
+        "activity",
         "checked_dialect",
         "clock",
         "locked_due",
@@ -40,6 +42,7 @@ class StoreContext:
         "names",
         "naming",
         "now",
+        "pruned_up_to",
         "sql",
         "tidies_after_claims",
         "write_to_store",
@@ -70,6 +73,10 @@ class StoreContext:
         """About how many writes the localkv has made."""
         self.locked_due = 0
         """On PostgreSQL: not 0 if an open transaction seems to have locked messages whose delay is over. A hint."""
+        self.activity: StoreContext | None = None
+        """The context of a queue's activity store, once it was used."""
+        self.pruned_up_to: dict[str, Any] = {}
+        """In the activity store: for each queue, the old failure after which `prune` goes on. A hint."""
 
     def on(self, bind: Engine | Connection) -> StoreContext:
         """Return the context of the store on an engine or connection, whose `schema_translate_map` can move it."""
@@ -77,10 +84,15 @@ class StoreContext:
         if naming.schema == self.names.naming.schema:
             return self
         moved = copy(self)
-        moved.names = naming.of(self.names.store)
-        moved.sql = sql_texts(moved.names)
-        moved.checked_dialect = None
+        moved.move_to_schema(naming.schema)
         return moved
+
+    def move_to_schema(self, schema: str | None) -> None:
+        """Use the tables in this schema, and not those in the schema of the naming."""
+        parent = self.naming.parent and replace(self.naming.parent, schema=schema)
+        self.names = replace(self.naming, schema=schema, parent=parent).of(self.names.store)
+        self.sql = sql_texts(self.names)
+        self.checked_dialect = self.activity = None
 
     def _write_to_store(self) -> Delete:
         """Return a DELETE on the store. A session with several engines or a replica chooses the engine by it."""

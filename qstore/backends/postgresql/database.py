@@ -6,7 +6,7 @@ import random
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, Self, TypeVar, TypeVarTuple
 
 from sqlalchemy import Engine, PoolProxiedConnection
 from sqlalchemy.exc import DBAPIError
@@ -47,6 +47,12 @@ class PostgreSQLDatabase(EngineDatabase):
         self._running: dict[PostgreSQLTransaction, PoolProxiedConnection] = {}
         """The transactions that are running, each with its connection."""
         self._renewing_until = 0.0
+
+    @override
+    def for_store(self, context: StoreContext) -> Self:
+        other = super().for_store(context)
+        other._sql = self._sql.of(context.names)
+        return other
 
     @override
     def end_silent_calls(self, seconds: float) -> int:

@@ -1,0 +1,86 @@
+"""What differs between SQLite and PostgreSQL, so that the activity store needs one SQL text for both."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_NOW, Statement
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class Dialect(dict[str, Statement]):
+    """Turns an SQL text into the statement for one database: `dialect[text]`. The text can contain these words.
+
+    `<ago :name>`: the time that is `dialect.ago(tx, seconds)` before the store's. `<minute>`: the present minute.
+    `<time :name>`: a time that a statement has returned. `<bounded>`: a true condition that limits the wait for locks.
+    `<in> (query)`: compares with the rows of a query. `<skip locked>`: leaves out rows that others have locked.
+    `<row id>`: the database's own address of a row.
+    """
+
+    is_server: bool
+    _replacements: dict[str, str]
+
+    def __missing__(self, text: str) -> Statement:
+        sql = text
+        for pattern, replacement in self._replacements.items():
+            sql = re.sub(pattern, replacement, sql, flags=re.DOTALL)
+        statement = self[text] = Statement(sql)
+        return statement
+
+    def ago(self, tx: Transaction, seconds: float) -> Any:
+        """Return the value for `<ago :name>`."""
+        return float(seconds) if self.is_server else _as_text(tx.now() - seconds)
+
+    def minute(self, tx: Transaction) -> dict[str, str]:
+        """Return the parameters of `<minute>`."""
+        return {} if self.is_server else {"minute": _as_text(tx.now() // 60 * 60)}
+
+
+class _SQLite(Dialect):
+    is_server = False
+    _replacements = {  # noqa: RUF012  never changed
+        r"<(?:ago|time) (:\w+)>": r"\1",
+        "<minute>": ":minute",
+        "<bounded>": "1 = 1",
+        "<in>": "IN",
+        "<row id>": "rowid",
+        "<skip locked>": "",
+    }
+
+
+class _PostgreSQL(Dialect):
+    is_server = True
+    _replacements = {  # noqa: RUF012  never changed
+        # In a SELECT, the time is computed once, and can be looked up in an index.
+        r"<ago (:\w+)>": rf"(SELECT to_timestamp({SERVER_NOW} - CAST(\1 AS double precision)))",
+        r"<time (:\w+)>": r"CAST(\1 AS timestamptz)",
+        "<minute>": f"(SELECT to_timestamp(floor({SERVER_NOW} / 60) * 60))",
+        "<bounded>": LIMIT_LOCK_WAIT,
+        # With an array, the planner looks up each row, and does not join the whole table.
+        r"<in> \((.*<skip locked>)\)": r"= ANY (ARRAY(\1))",
+        "<skip locked>": "FOR UPDATE SKIP LOCKED",
+        "<row id>": "ctid",
+    }
+
+
+DIALECTS: dict[str, Dialect] = {"sqlite": _SQLite(), "postgresql": _PostgreSQL()}
+
+
+def as_datetime(seconds: float) -> datetime:
+    """Convert epoch seconds to a time in UTC."""
+    return _EPOCH + timedelta(seconds=seconds)
+
+
+def read_time(stored: datetime | str) -> datetime:
+    """Convert a time that a statement has returned to a time in UTC."""
+    time = datetime.fromisoformat(stored) if isinstance(stored, str) else stored
+    return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
+
+
+def _as_text(seconds: float) -> str:
+    """Return the text in which SQLAlchemy stores a time on SQLite."""
+    return as_datetime(seconds).isoformat(" ", "microseconds").removesuffix("+00:00")

@@ -1,0 +1,198 @@
+"""The operations of the activity store, for both databases. `dialects` explains the words in angle brackets."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+
+from qstore.activity.dialects import Dialect, as_datetime, read_time
+from qstore.activity.records import Pause
+from qstore.activity.rows import Values
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.sql import SERVER_NOW
+from qstore.errors import FormatError
+from qstore.repository import READ_TIME
+
+ALIVE = 60
+"""Seconds for which a worker counts as alive after it was last seen."""
+
+_TABLES = ("attempts", "totals", "workers", "pauses")
+
+_EXISTS_ON_SERVER = "SELECT " + " AND ".join(f"to_regclass('{{{table}}}') IS NOT NULL" for table in _TABLES)
+
+_EXISTS_IN_FILE = f"""
+    SELECT count(*) = {len(_TABLES)} FROM sqlite_master
+     WHERE type = 'table' AND lower(name) IN ({", ".join(f":{table}" for table in _TABLES)})"""
+
+_INSERT_ATTEMPT = """
+    INSERT INTO {attempts}
+        (queue, message_id, group_id, kind, attempt, outcome, worker_id, started_at, duration, error, traceback)"""
+
+_RECORD = f"""{_INSERT_ATTEMPT}
+    SELECT CAST(:queue AS text), CAST(:message_id AS bigint), CAST(:group_id AS text), CAST(:kind AS text),
+           CAST(:attempt AS bigint), CAST(:outcome AS text), CAST(:worker_id AS text), <ago :started_at>,
+           CAST(:duration AS double precision), CAST(:error AS text), CAST(:traceback AS text)
+     WHERE <bounded>"""
+
+_RECORD_ON_SERVER = f"""{_INSERT_ATTEMPT}
+    SELECT queue, message_id, group_id, kind, attempt, outcome, worker_id,
+           to_timestamp({SERVER_NOW} - duration), duration, error, traceback
+      FROM json_to_recordset(CAST(CAST(:rows AS text) AS json)) AS r (
+           queue text, message_id bigint, group_id text, kind text, attempt bigint, outcome text, worker_id text,
+           duration double precision, error text, traceback text)
+     WHERE <bounded>"""
+
+_INSERT_TOTAL = "INSERT INTO {totals} (minute, queue, kind, succeeded, failed, total_duration, longest_duration"
+
+_ADD_TO_TOTAL = """
+    ON CONFLICT (minute, queue, kind) DO UPDATE
+    SET succeeded = {totals}.succeeded + excluded.succeeded, failed = {totals}.failed + excluded.failed,
+        total_duration = {totals}.total_duration + excluded.total_duration,
+        longest_duration = CASE WHEN {totals}.longest_duration > excluded.longest_duration
+                                THEN {totals}.longest_duration ELSE excluded.longest_duration END"""
+
+_ADD_TOTAL = f"""{_INSERT_TOTAL})
+    VALUES (<minute>, :queue, :kind, :succeeded, :failed, :total_duration, :longest_duration) {_ADD_TO_TOTAL}"""
+
+_ADD_TOTALS_ON_SERVER = f"""{_INSERT_TOTAL})
+    SELECT <minute>, r.* FROM json_to_recordset(CAST(CAST(:rows AS text) AS json)) AS r (
+           queue text, kind text, succeeded bigint, failed bigint, total_duration double precision,
+           longest_duration double precision)
+     WHERE <bounded> {_ADD_TO_TOTAL}"""
+
+_NOTE_BACKLOG = f"""{_INSERT_TOTAL}, backlog)
+    SELECT <minute>, CAST(:queue AS text), '', 0, 0, 0, 0, CAST(:backlog AS bigint) WHERE <bounded>
+    ON CONFLICT (minute, queue, kind) DO UPDATE SET backlog = excluded.backlog"""
+
+_NOTE_WORKER = """
+    INSERT INTO {workers} (worker_id, queues, started_at, seen_at, version, kinds, schedules, messages)
+    SELECT CAST(:worker_id AS text), CAST(:queues AS text), <ago :started_at>, <ago :now>, CAST(:version AS text),
+           CAST(:kinds AS text), CAST(:schedules AS text), CAST(:messages AS text)
+     WHERE <bounded>
+    ON CONFLICT (worker_id) DO UPDATE
+    SET queues = excluded.queues, started_at = excluded.started_at, seen_at = excluded.seen_at, stopped_at = NULL,
+        version = excluded.version, kinds = excluded.kinds, schedules = excluded.schedules,
+        messages = excluded.messages"""
+
+_NOTE_STOPPED = """
+    UPDATE {workers} SET seen_at = <ago :now>, stopped_at = <ago :now>, messages = '[]'
+     WHERE worker_id = CAST(:worker_id AS text) AND <bounded>"""
+
+HAS_SUCCESSOR = """EXISTS (
+        SELECT 1 FROM {workers} AS o WHERE o.queues = w.queues AND o.worker_id <> w.worker_id
+           AND (o.seen_at > w.seen_at OR (o.seen_at = w.seen_at AND o.worker_id > w.worker_id)
+                OR (o.stopped_at IS NULL AND o.seen_at >= <ago :alive>)))"""
+"""Whether the row `w` is not needed to say since when its queues have had no worker."""
+
+_FORGET_STOPPED = f"""
+    DELETE FROM {{workers}} WHERE <bounded> AND worker_id <in> (
+      SELECT worker_id FROM {{workers}} AS w WHERE stopped_at IS NOT NULL AND {HAS_SUCCESSOR} <skip locked>)"""
+
+_PAUSED = "SELECT queue, reason, paused_at FROM {pauses} ORDER BY queue"
+
+_PAUSE = """
+    INSERT INTO {pauses} (queue, reason, paused_at)
+    SELECT CAST(:queue AS text), CAST(:reason AS text), <ago :now> WHERE <bounded>
+    ON CONFLICT (queue) DO UPDATE
+    SET reason = CASE WHEN excluded.reason = '' THEN {pauses}.reason ELSE excluded.reason END"""
+
+_RESUME = "DELETE FROM {pauses} WHERE queue = CAST(:queue AS text) AND <bounded>"
+
+_RESUME_FILE = "DELETE FROM {pauses}"
+
+
+def exists(tx: Transaction, sql: Dialect) -> bool:
+    """Whether the database has all tables of the store. This reads only the catalog."""
+    if sql.is_server:
+        return bool(tx.rows(sql[_EXISTS_ON_SERVER])[0][0])
+    names = tx.context.names
+    tables = {table: names.naming.name(names.store, table).lower() for table in _TABLES}
+    return bool(tx.rows(sql[_EXISTS_IN_FILE], **tables)[0][0])
+
+
+def record(tx: Transaction, sql: Dialect, row: Values) -> None:
+    """Add an attempt that ends now."""
+    tx.change(sql[_RECORD], started_at=sql.ago(tx, row["duration"]), **row)
+
+
+def record_many(tx: Transaction, sql: Dialect, rows: Sequence[Values]) -> None:
+    """Add attempts that end now."""
+    if sql.is_server:
+        tx.change(sql[_RECORD_ON_SERVER], rows=json.dumps(rows))
+        return
+    for row in rows:
+        record(tx, sql, row)
+
+
+def add_totals(tx: Transaction, sql: Dialect, rows: Sequence[Values]) -> None:
+    """Add to the totals of the present minute, in the order of `rows`."""
+    if sql.is_server:
+        tx.change(sql[_ADD_TOTALS_ON_SERVER], rows=json.dumps(rows))
+        return
+    minute = sql.minute(tx)
+    for row in rows:
+        tx.change(sql[_ADD_TOTAL], **minute, **row)
+
+
+def note_backlog(tx: Transaction, sql: Dialect, queue: str, count: int) -> None:
+    """Set the backlog of the present minute."""
+    tx.change(sql[_NOTE_BACKLOG], queue=queue, backlog=count, **sql.minute(tx))
+
+
+def note_worker(tx: Transaction, sql: Dialect, row: Values) -> None:
+    """Write the row of a worker."""
+    now = float(tx.rows(READ_TIME)[0][0]) if sql.is_server and row["messages"] else tx.now()
+    messages = [
+        {
+            **{key: each[key] for key in ("queue", "id", "kind")},
+            "started_at": as_datetime(now - each["duration"]).isoformat(),
+        }
+        for each in row["messages"]
+    ]
+    tx.change(
+        sql[_NOTE_WORKER],
+        worker_id=row["worker_id"],
+        queues=json.dumps(row["queues"]),
+        started_at=sql.ago(tx, row["uptime"]),
+        now=sql.ago(tx, 0),
+        version=row["version"],
+        kinds=None if row["kinds"] is None else json.dumps(row["kinds"]),
+        schedules=json.dumps(row["schedules"]),
+        messages=json.dumps(messages),
+    )
+
+
+def note_stopped(tx: Transaction, sql: Dialect, worker_id: str) -> None:
+    """Mark a worker as stopped, and delete the stopped ones that were not the last of their queues."""
+    with tx.atomic():
+        tx.change(sql[_NOTE_STOPPED], worker_id=worker_id, now=sql.ago(tx, 0))
+        tx.change(sql[_FORGET_STOPPED], alive=sql.ago(tx, ALIVE))
+
+
+def paused(tx: Transaction, sql: Dialect, only_queue: str | None) -> dict[str, Pause]:
+    """Return the pauses. `only_queue`: the name under which the queue of a native file was opened."""
+    pauses = (Pause(only_queue or queue, reason, read_time(at)) for queue, reason, at in tx.rows(sql[_PAUSED]))
+    return {each.queue: each for each in pauses}
+
+
+def pause(tx: Transaction, sql: Dialect, queue: str, reason: str, target: str) -> None:
+    """Pause a queue. A pause that exists keeps its time. `target`: the name of the database in an error."""
+    if not exists(tx, sql):
+        raise FormatError(
+            "a pause is saved in the activity store, which this database lacks. Run `qstore migrate upgrade PLACE"
+            ' --store activity`. If your application\'s revisions have created the queue, add "activity" to the'
+            " argument `stores` of mount(), and run `alembic revision --autogenerate` and `alembic upgrade head`",
+            found="no activity store",
+            supported="activity.v1",
+            target=target,
+        )
+    if tx.context.naming.native:
+        queue = next(iter(paused(tx, sql, None)), queue)
+    tx.change(sql[_PAUSE], queue=queue, reason=reason, now=sql.ago(tx, 0))
+
+
+def resume(tx: Transaction, sql: Dialect, queue: str) -> bool:
+    """End the pause of a queue. Returns whether it had one."""
+    if not exists(tx, sql):
+        return False
+    return bool(tx.change(sql[_RESUME_FILE]) if tx.context.naming.native else tx.change(sql[_RESUME], queue=queue))

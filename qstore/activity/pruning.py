@@ -1,0 +1,154 @@
+"""Deletes the rows that are beyond the limits of the activity store, a small batch at a time."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache
+from typing import Any, NamedTuple
+
+from qstore.activity.dialects import Dialect
+from qstore.activity.operations import ALIVE, HAS_SUCCESSOR
+from qstore.backends.database.transaction import Row, Transaction
+from qstore.naming import Names
+
+RETENTION = 14 * 86_400
+"""Seconds for which failures, totals and the last worker of a queue are kept."""
+
+WORKER_RETENTION = 86_400
+"""Seconds for which a worker that did not stop in order is kept, if its queues have had another one since."""
+
+MOST_ATTEMPTS = 100_000
+"""The successes that a queue keeps, and also the failures, besides those that their messages keep."""
+
+MOST_WORKERS = 1000
+"""The workers that are kept although they are not alive."""
+
+KEPT_FAILURES = 20
+"""The last failures of a message or dead letter, which are kept as long as it exists."""
+
+BATCH = 1000
+"""The rows that one statement deletes or examines."""
+
+
+class Queue(NamedTuple):
+    """The queue whose attempts are pruned. `key`: the column with the ids of its messages."""
+
+    name: str
+    names: Names
+    key: str
+
+
+class Position(NamedTuple):
+    """The place of a failure in the order in which failures are deleted."""
+
+    started_at: Any
+    id: int
+
+
+# No outcome sorts after this one. With `=`, PostgreSQL could read the attempts of all queues in the order of their ids.
+_SUCCESSES = "{attempts} AS a WHERE queue = CAST(:queue AS text) AND outcome >= 'succeeded'"
+_FAILURES = "{attempts} AS a WHERE queue = CAST(:queue AS text) AND outcome <> 'succeeded'"
+
+_OLDEST_FIRST = "ORDER BY started_at, id"
+_NEWEST_FIRST = "ORDER BY started_at DESC, id DESC"
+
+_UP_TO = "started_at <= <time :last_at> AND (started_at < <time :last_at> OR id <= CAST(:last_id AS bigint))"
+_AFTER = "started_at >= <time :first_at> AND (started_at > <time :first_at> OR id > CAST(:first_id AS bigint))"
+
+_BATCH = "LIMIT CAST(:batch AS bigint)"
+_BEYOND_MOST = "LIMIT 1 OFFSET CAST(:most AS bigint)"
+
+_FIRST_SUCCESSES = f"SELECT id, started_at < <ago :oldest> FROM {_SUCCESSES} ORDER BY outcome, id {_BATCH}"
+
+_SUCCESS_TOO_MANY = f"SELECT id FROM {_SUCCESSES} ORDER BY outcome DESC, id DESC {_BEYOND_MOST}"
+
+_FAILURE_TOO_MANY = f"SELECT started_at, id FROM {_FAILURES} {_NEWEST_FIRST} {_BEYOND_MOST}"
+
+_FAILURE_TOO_OLD = f"SELECT started_at, id FROM {_FAILURES} AND started_at < <ago :oldest> {_NEWEST_FIRST} LIMIT 1"
+
+_DELETE_ON_SERVER = """
+    DELETE FROM {attempts} WHERE <bounded> AND id <in> (
+      SELECT id FROM {attempts} WHERE id = ANY (CAST(:ids AS bigint[])) <skip locked>)"""
+
+_DELETE_IN_FILE = "DELETE FROM {attempts} WHERE id = :id"
+
+_DELETE_TOTALS = f"""
+    DELETE FROM {{totals}} WHERE <bounded> AND <row id> <in> (
+      SELECT <row id> FROM {{totals}} WHERE minute < <ago :oldest> ORDER BY minute {_BATCH} <skip locked>)"""
+
+_DELETE_WORKERS = f"""
+    DELETE FROM {{workers}} WHERE <bounded> AND worker_id <in> (
+      SELECT worker_id FROM {{workers}} AS w
+       WHERE seen_at < <ago :oldest>
+          OR ((stopped_at IS NOT NULL OR seen_at < <ago :replaced>) AND {HAS_SUCCESSOR})
+          OR seen_at <= (SELECT seen_at FROM {{workers}} WHERE seen_at < <ago :alive>
+                          ORDER BY seen_at DESC {_BEYOND_MOST})
+       {_BATCH} <skip locked>)"""
+
+
+def prune(tx: Transaction, sql: Dialect, queue: Queue, history: float | None) -> int:
+    """Delete a batch from each table. Returns the number of rows."""
+    deleted = _delete(tx, sql, _successes_to_delete(tx, sql, queue, history) + _failures_to_delete(tx, sql, queue))
+    oldest = sql.ago(tx, RETENTION)
+    deleted += tx.change(sql[_DELETE_TOTALS], oldest=oldest, batch=BATCH)
+    replaced, alive = sql.ago(tx, WORKER_RETENTION), sql.ago(tx, ALIVE)
+    return deleted + tx.change(
+        sql[_DELETE_WORKERS], oldest=oldest, replaced=replaced, alive=alive, most=MOST_WORKERS, batch=BATCH
+    )
+
+
+def _successes_to_delete(tx: Transaction, sql: Dialect, queue: Queue, history: float | None) -> list[int]:
+    """Return the ids of the first successes that are too old or too many. This reads MOST_ATTEMPTS of an index."""
+    too_many = tx.rows(sql[_SUCCESS_TOO_MANY], queue=queue.name, most=MOST_ATTEMPTS)
+    if history is None and not too_many:
+        return []
+    first = tx.rows(sql[_FIRST_SUCCESSES], queue=queue.name, oldest=sql.ago(tx, history or 0), batch=BATCH)
+    return [id for id, is_old in first if (is_old and history is not None) or (too_many and id <= too_many[0][0])]
+
+
+def _failures_to_delete(tx: Transaction, sql: Dialect, queue: Queue) -> list[int]:
+    """Return the ids of some failures that are too old or too many, and that no message keeps.
+
+    Messages can keep any number of failures, so a call cannot examine all of them. It examines those that have just
+    passed the limits, and the next part of a round through the older ones, whose messages may be gone by now.
+    """
+    beyond = [
+        *tx.rows(sql[_FAILURE_TOO_MANY], queue=queue.name, most=MOST_ATTEMPTS),
+        *tx.rows(sql[_FAILURE_TOO_OLD], queue=queue.name, oldest=sql.ago(tx, RETENTION)),
+    ]
+    if not beyond:
+        return []
+    last = max(Position(*row) for row in beyond)
+    names = replace(queue.names.naming, schema=tx.context.names.naming.schema).of(queue.names.store)
+    binds = {"queue": queue.name, "last_at": last.started_at, "last_id": last.id, "batch": BATCH}
+    rows: list[Row] = [*tx.rows(sql[_examine(names, queue.key, _UP_TO, _NEWEST_FIRST)], **binds)]
+    rounds = tx.context.pruned_up_to
+    first = rounds.pop(queue.name, None)
+    if len(rows) == BATCH:
+        if first is None or type(first.started_at) is not type(last.started_at):  # a mount can be in both databases
+            older = tx.rows(sql[_examine(names, queue.key, _UP_TO, _OLDEST_FIRST)], **binds)
+        else:
+            statement = sql[_examine(names, queue.key, f"{_UP_TO} AND {_AFTER}", _OLDEST_FIRST)]
+            older = tx.rows(statement, first_at=first.started_at, first_id=first.id, **binds)
+        if len(older) == BATCH:
+            rounds[queue.name] = max(Position(started_at, id) for started_at, id, _ in older)
+        rows += older
+    return sorted({id for _, id, is_kept in rows if not is_kept})
+
+
+@cache
+def _examine(names: Names, key: str, condition: str, order: str) -> str:
+    """Return the query for a batch of failures, each with whether a message or dead letter of `names` keeps it."""
+    return f"""
+    SELECT started_at, id,
+           CASE WHEN (SELECT 1 FROM {names["messages"]} AS m WHERE m.{key} = f.message_id) IS NULL
+                 AND (SELECT 1 FROM {names["dead_letters"]} AS d WHERE d.{key} = f.message_id) IS NULL THEN 0
+                WHEN (SELECT id FROM {_FAILURES} AND message_id = f.message_id AND id > f.id
+                       LIMIT 1 OFFSET {KEPT_FAILURES - 1}) IS NULL THEN 1 ELSE 0 END
+      FROM (SELECT started_at, id, message_id FROM {_FAILURES} AND {condition} {order} {_BATCH}) AS f"""
+
+
+def _delete(tx: Transaction, sql: Dialect, ids: list[int]) -> int:
+    if sql.is_server:
+        return tx.change(sql[_DELETE_ON_SERVER], ids=ids) if ids else 0
+    return sum(tx.change(sql[_DELETE_IN_FILE], id=id) for id in ids)

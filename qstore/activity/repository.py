@@ -1,0 +1,133 @@
+"""The repository of the activity store, and its async twin."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, ClassVar, Protocol
+
+from qstore.activity import operations, pruning, rows
+from qstore.activity.dialects import DIALECTS, Dialect
+from qstore.activity.records import Attempt, Pause, Presence, Total
+from qstore.backends.aio.binds import AsyncBind
+from qstore.backends.aio.database import open_database
+from qstore.backends.binds import Bind
+from qstore.backends.database.database import Database
+from qstore.backends.database.transaction import StoreContext
+from qstore.clock import Clock
+from qstore.errors import InvalidInput, InvalidType
+from qstore.naming import Naming
+from qstore.repository import AsyncRepository, Repository, awaited
+from qstore.validation import Seconds, check_int, check_list, seconds
+
+STORE = "activity"
+
+
+class AnyQueue(Protocol):
+    """The repository of a queue, sync or async."""
+
+    def _to_prune(self) -> pruning.Queue: ...
+
+
+class ActivityRepository(Repository[Any]):
+    """What the workers of a mount or file have done (`activity.v1`): attempts, totals, presence and pauses.
+
+    Get it from `queue.activity` or `stores.activity(bind)`. Workers write to it, and a `View` reads it. All times come
+    from the store's clock.
+    """
+
+    _modules: ClassVar[dict[str, Dialect]] = DIALECTS
+
+    _only_queue: str | None = None
+    """The name under which the queue of a native file was opened. Another process can use another name for it."""
+
+    def __init__(self, bind: Bind | Database, *, naming: Naming | None = None, clock: Clock | None = None) -> None:
+        """Use an existing store. Without `naming`, its tables have the names that `open` gives them."""
+        super().__init__(bind, naming, STORE, clock)
+
+    @property
+    def _sql(self) -> Dialect:
+        return DIALECTS[self._database.dialect]
+
+    def exists(self) -> bool:
+        """Whether the database has the store. If not, the other methods raise FormatError.
+
+        It causes no SQL error, so your own transaction stays usable.
+        """
+        return self._database.read(operations.exists, self._sql)
+
+    def record(self, attempt: Attempt) -> None:
+        """Add an attempt that has just ended."""
+        return self._database.delete_row(operations.record, self._sql, rows.of_attempt(attempt))
+
+    def record_many(self, attempts: Iterable[Attempt]) -> None:
+        """Add attempts that have just ended, in one transaction."""
+        checked = [rows.of_attempt(attempt) for attempt in check_list("attempts", attempts, "Attempt")]
+        return self._database.write(operations.record_many, self._sql, checked)
+
+    def add_totals(self, totals: Iterable[Total]) -> None:
+        """Add to the totals of the present minute, in one transaction."""
+        return self._database.write(operations.add_totals, self._sql, rows.of_totals(totals))
+
+    def note_backlog(self, queue: str, count: int) -> None:
+        """Set the backlog of a queue in the totals of the present minute."""
+        count = check_int("count", count, at_least=0, at_most=rows.HIGHEST_COUNT)
+        return self._database.write(operations.note_backlog, self._sql, rows.check_name("queue", queue), count)
+
+    def note_worker(self, presence: Presence) -> None:
+        """Note that a worker is alive, and what it is doing."""
+        return self._database.write(operations.note_worker, self._sql, rows.of_presence(presence))
+
+    def note_stopped(self, worker_id: str) -> None:
+        """Note that a worker has stopped. Its row stays only as long as it was the last worker of its queues."""
+        return self._database.write(operations.note_stopped, self._sql, rows.check_name("worker_id", worker_id))
+
+    def paused(self) -> dict[str, Pause]:
+        """Return the pauses, by the names of their queues."""
+        return self._database.read(operations.paused, self._sql, self._only_queue)
+
+    def prune(self, queue: AnyQueue, *, history: Seconds | None = None) -> int:
+        """Delete a small batch of old attempts of a queue, and of old totals and workers. Returns their number.
+
+        `queue`: the repository of a queue in the same mount or file. `history`: seconds for which its successes are
+        kept. With None, they are only limited in number, so that they stay for a worker that has a history.
+        """
+        if not hasattr(type(queue), "_to_prune"):
+            raise InvalidType.of("queue", queue, "the repository of a queue")
+        pruned, own = queue._to_prune(), self._context.naming
+        if (other := pruned.names.naming.parent or pruned.names.naming).prefix != own.prefix:
+            raise InvalidInput(
+                "queue",
+                f"expected a queue with the prefix {own.prefix!r}, found one with {other.prefix!r}. Use queue.activity",
+            )
+        kept = None if history is None else seconds("history", history)
+        return self._database.write(pruning.prune, self._sql, pruned, kept)
+
+
+class AsyncActivityRepository(AsyncRepository):
+    """The async twin of `ActivityRepository`: the same methods, awaited, with the same arguments and errors."""
+
+    _sync: ActivityRepository
+
+    def __init__(self, bind: AsyncBind | Database, *, naming: Naming | None = None, clock: Clock | None = None) -> None:
+        """Use an existing store. Without `naming`, its tables have the names that `open` gives them."""
+        super().__init__(ActivityRepository(open_database(bind, naming, STORE, clock)))
+
+    exists = awaited(ActivityRepository.exists)
+    record = awaited(ActivityRepository.record)
+    record_many = awaited(ActivityRepository.record_many)
+    add_totals = awaited(ActivityRepository.add_totals)
+    note_backlog = awaited(ActivityRepository.note_backlog)
+    note_worker = awaited(ActivityRepository.note_worker)
+    note_stopped = awaited(ActivityRepository.note_stopped)
+    paused = awaited(ActivityRepository.paused)
+    prune = awaited(ActivityRepository.prune)
+
+
+def context_beside(queue: StoreContext) -> StoreContext:
+    """Return the context of the activity store that belongs to a queue."""
+    if queue.activity is None:
+        context = StoreContext(queue.naming.parent or queue.naming, STORE, queue.clock)
+        context.move_to_schema(queue.names.naming.schema)
+        context.write_to_store = queue.write_to_store  # a session chooses the engine of the queue
+        queue.activity = context
+    return queue.activity

@@ -1,0 +1,114 @@
+"""Checks the records of workers, and turns them into the values of rows.
+
+A text that comes from a message or an exception is never refused. It is made storable, and cut to its limit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from qstore.activity.records import OUTCOMES, Attempt, Presence, RunningMessage, Total
+from qstore.errors import InvalidType
+from qstore.validation import HIGHEST_INTEGER, check_choice, check_int, check_list, check_text, seconds
+
+LONGEST_NAME = 1024
+"""Bytes of UTF-8 in the name of a queue, a kind, or the id of a group or worker."""
+
+LONGEST_ERROR = 2048
+LONGEST_TRACEBACK = 16 * 1024
+
+HIGHEST_COUNT = 2**31 - 1
+
+_GAP = "…"
+
+Values = dict[str, Any]
+
+
+def check_name(field: str, name: str) -> str:
+    """Check the name of a queue, or the id of a worker."""
+    return check_text(field, name, at_most=LONGEST_NAME)
+
+
+def of_attempt(attempt: Attempt) -> Values:
+    """Return the values of a row in `attempts`."""
+    if not isinstance(attempt, Attempt):
+        raise InvalidType.of("attempt", attempt, "an Attempt")
+    error = _storable("error", attempt.error, LONGEST_ERROR)
+    return {
+        "queue": check_name("queue", attempt.queue),
+        "message_id": _check_id("message_id", attempt.message_id),
+        "group_id": _storable("group_id", attempt.group_id),
+        "kind": _storable("kind", attempt.kind),
+        "attempt": check_int("attempt", attempt.attempt, at_least=0, at_most=HIGHEST_INTEGER),
+        "outcome": check_choice("outcome", attempt.outcome, OUTCOMES),
+        "worker_id": _storable("worker_id", attempt.worker_id) or None,
+        "duration": seconds("duration", attempt.duration),
+        "error": error and error.strip().partition("\n")[0].rstrip(),
+        "traceback": _storable("traceback", attempt.traceback, LONGEST_TRACEBACK),
+    }
+
+
+def of_totals(totals: Iterable[Total]) -> list[Values]:
+    """Return the values to add to `totals`: one entry for each row, in the order in which all workers lock the rows."""
+    rows: dict[tuple[str, str], Values] = {}
+    for total in check_list("totals", totals, "Total"):
+        if not isinstance(total, Total):
+            raise InvalidType.of("totals", total, "a Total")
+        queue, kind = check_name("queue", total.queue), _storable("kind", total.kind) or ""
+        row = rows.setdefault(
+            (queue, kind),
+            {"queue": queue, "kind": kind, "succeeded": 0, "failed": 0, "total_duration": 0.0, "longest_duration": 0.0},
+        )
+        row["succeeded"] += check_int("succeeded", total.succeeded, at_least=0, at_most=HIGHEST_COUNT)
+        row["failed"] += check_int("failed", total.failed, at_least=0, at_most=HIGHEST_COUNT)
+        row["total_duration"] += seconds("total_duration", total.total_duration)
+        row["longest_duration"] = max(row["longest_duration"], seconds("longest_duration", total.longest_duration))
+    return [rows[key] for key in sorted(rows)]
+
+
+def of_presence(presence: Presence) -> Values:
+    """Return the values of a row in `workers`, with lists in place of their JSON."""
+    if not isinstance(presence, Presence):
+        raise InvalidType.of("presence", presence, "a Presence")
+    return {
+        "worker_id": check_name("worker_id", presence.worker_id),
+        "queues": _names("queues", presence.queues),
+        "uptime": seconds("uptime", presence.uptime),
+        "version": check_text("version", presence.version, or_empty=True),
+        "kinds": None if presence.kinds is None else _names("kinds", presence.kinds),
+        "schedules": _names("schedules", presence.schedules),
+        "messages": [_of_running(each) for each in check_list("messages", presence.messages, "RunningMessage")],
+    }
+
+
+def _of_running(message: RunningMessage) -> Values:
+    if not isinstance(message, RunningMessage):
+        raise InvalidType.of("messages", message, "a RunningMessage")
+    return {
+        "queue": check_name("queue", message.queue),
+        "id": _check_id("id", message.id),
+        "kind": _storable("kind", message.kind),
+        "duration": seconds("duration", message.duration),
+    }
+
+
+def _names(field: str, names: Iterable[str]) -> list[str | None]:
+    return [_storable(field, name) for name in check_list(field, names, "names")]
+
+
+def _check_id(field: str, id: int) -> int:
+    return check_int(field, id, at_least=-HIGHEST_INTEGER - 1, at_most=HIGHEST_INTEGER)
+
+
+def _storable(field: str, text: str | None, at_most: int = LONGEST_NAME) -> str | None:
+    """Escape what a database refuses. Of a text with more than `at_most` bytes, keep the beginning and the end."""
+    if text is None:
+        return None
+    if not isinstance(text, str):
+        raise InvalidType.of(field, text, "str or None")
+    encoded = text.replace("\0", r"\x00").encode(errors="backslashreplace")
+    if len(encoded) > at_most:
+        half = (at_most - len(_GAP.encode())) // 2
+        return f"{encoded[:half].decode(errors='ignore')}{_GAP}{encoded[-half:].decode(errors='ignore')}"
+    return encoded.decode()
