@@ -13,7 +13,7 @@ import typer
 
 from qstore import __version__
 from qstore.backends.database.errors import ERRORS, hide_passwords, in_one_line
-from qstore.cli import demo, inspect, keys, messages, migrate, operators, schedules, transfer, work
+from qstore.cli import dead_letters, demo, inspect, keys, messages, migrate, operators, schedules, transfer, work
 from qstore.cli.output import echo
 from qstore.cli.passwords import Commands
 from qstore.errors import QstoreError, short_repr
@@ -44,7 +44,7 @@ def commands(
     """
 
 
-for module in (inspect, messages, operators, keys, work, schedules, transfer, migrate, demo):
+for module in (inspect, messages, dead_letters, operators, keys, work, schedules, transfer, migrate, demo):
     module.add_to(app)
 
 

@@ -7,11 +7,12 @@ import json
 import os
 import shlex
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import IO, Annotated, Any
 
 import typer
+from rich.cells import cell_len, set_cell_size
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
@@ -29,6 +30,9 @@ Prefix = Annotated[str | None, typer.Option(help="The prefix of qstore's tables 
 Schema = Annotated[str | None, typer.Option(help="The schema of qstore's tables on PostgreSQL.")]
 Queue = Annotated[
     str | None, typer.Option(help="Only the queue with this name, as `qstore stats` shows it.", metavar="NAME")
+]
+Kind = Annotated[
+    str | None, typer.Option(help="Only messages of this kind, such as the name of a task.", metavar="NAME")
 ]
 
 MOST_ROWS = sys.maxsize
@@ -115,6 +119,39 @@ def table(headings: tuple[str, ...], rows: list[tuple[str, ...]], *, left: tuple
     return result
 
 
+def print_list(headings: Sequence[str], rows: Sequence[Sequence[str]], *, right: Sequence[str], long: int = 1) -> None:
+    """Print a table whose last columns have long texts. `long`: how many. Columns without any text are left out.
+
+    If a terminal is too narrow, these texts come in lines of their own below their row, and are cut at its edge.
+    """
+    width = console().width if _has_width() else sys.maxsize
+    used = [place for place in range(len(headings)) if any(row[place] for row in rows)]
+    lines = [[escape(row[place]) for place in used] for row in (headings, *rows)]
+    widths = [max(map(cell_len, column)) for column in zip(*lines, strict=True)]
+    fits = sum(widths) + 2 * (len(widths) - 1) <= width
+    beside = len(used) if fits else sum(place < len(headings) - long for place in used)
+    for number, line in enumerate(lines):
+        cells = (
+            " " * (size - cell_len(cell)) + cell if name in right else set_cell_size(cell, size)
+            for name, cell, size in zip(lines[0], line, widths[:beside], strict=False)
+        )
+        typer.secho("  ".join(cells).rstrip(), bold=True if number == 0 else None)
+        for name, cell in zip(lines[0][beside:], line[beside:], strict=True):
+            if number and cell:
+                typer.echo(shortened(f"  {name}: {cell}", width))
+
+
+def shortened(text: str, width: int) -> str:
+    """Escape a text, and cut it if it needs more than `width` columns of a terminal."""
+    text = escape(text)
+    return text if cell_len(text) <= width else f"{set_cell_size(text, width - 1)}…"
+
+
+def clock_time(time: datetime) -> str:
+    """Format a time in UTC for a table."""
+    return f"{time:%Y-%m-%d %H:%M:%S}"
+
+
 def rows_table(rows: list[dict[str, Any]]) -> Table:
     """Create a table of the rows that `View.peek` returns."""
     texts = [tuple(_format_cell(value) for value in row.values()) for row in rows]
@@ -127,11 +164,14 @@ def _format_cell(value: Any) -> str:
     if isinstance(value, timedelta):
         seconds = value.total_seconds()
         return f"-{format_duration(-seconds)}" if seconds < 0 else format_duration(seconds)
-    text = value.strftime("%Y-%m-%d %H:%M:%S") if isinstance(value, datetime) else escape(str(value))
+    text = clock_time(value) if isinstance(value, datetime) else escape(str(value))
     return text if len(text) <= 60 else f"{text[:59]}…"
 
 
 def console() -> Console:
     """Return the console for tables. In a file or pipe, tables are not cut to the width of a terminal."""
-    has_width = (sys.stdout is not None and sys.stdout.isatty()) or "COLUMNS" in os.environ
-    return Console(width=None if has_width else 200, markup=False, emoji=False, highlight=False)
+    return Console(width=None if _has_width() else 200, markup=False, emoji=False, highlight=False)
+
+
+def _has_width() -> bool:
+    return (sys.stdout is not None and sys.stdout.isatty()) or "COLUMNS" in os.environ

@@ -46,7 +46,8 @@ def pages_of(
     now: float | None = None
     while True:
         limits = ((prefix or None, ">= :prefix"), (end, "< :end"), (after, f"> {after_key}"))
-        where = " AND ".join(f"{wanted.key} {condition}" for limit, condition in limits if limit is not None)
+        of_key = (f"{wanted.key} {condition}" for limit, condition in limits if limit is not None)
+        where = " AND ".join((*of_key, *reader.conditions))
         # A plain `key` in ORDER BY would be the selected expression, which no index has.
         order = "{kv}.key" if kind == "keys" else wanted.key
         query = f"{source}{' WHERE ' if where else ''}{where} ORDER BY {order} LIMIT :size"
@@ -77,7 +78,8 @@ def fetch(reader: Reader, query: str, now: float | None = None, /, **binds: obje
     place = reader.place
     with place.reading() as connection:
         now = reader.now(connection) if now is None else now
-        result = connection.execute(Statement(query).clause(place.naming.of(place.store)), binds | reader.times(now))
+        values = {**reader.values, **binds, **reader.times(now)}
+        result = connection.execute(Statement(query).clause(place.naming.of(place.store)), values)
         rows: Rows = result.cursor.fetchall()  # SQLAlchemy's Row objects would cost a second per million rows
         result.close()
     return now, rows

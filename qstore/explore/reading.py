@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from sqlalchemy import Connection
@@ -19,6 +20,10 @@ class Reader:
 
     place: StoreLocation
     clock: Clock | None = field(default=None, repr=False)
+    conditions: tuple[str, ...] = ()
+    """SQL conditions. Data frames and `View.peek` contain only the rows that meet all of them."""
+    values: Mapping[str, object] = field(default_factory=dict, compare=False)
+    """The parameters of the conditions."""
 
     def now(self, connection: Connection) -> float:
         """Return epoch seconds. By default, this is the time of this machine, or on PostgreSQL that of the server."""

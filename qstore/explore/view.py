@@ -19,6 +19,7 @@ from qstore.escaping import escape
 from qstore.explore import aggregates, frames
 from qstore.explore.activity import Activity
 from qstore.explore.activity_view import ActivityView, plots
+from qstore.explore.dead_letters import DeadLetters, narrowed
 from qstore.explore.explain import explain_group, explain_key, explain_message
 from qstore.explore.explain_queued import explain_queued
 from qstore.explore.explanation import Explanation
@@ -29,7 +30,7 @@ from qstore.explore.summary import Summary, as_html, as_text, summarise_each
 from qstore.formats import FORMATS
 from qstore.mounting import mount
 from qstore.stores import LOCALKV, LOCALQUEUE, TRANSPORT
-from qstore.validation import HIGHEST_INTEGER, check_int
+from qstore.validation import HIGHEST_INTEGER, Seconds, check_int
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -190,9 +191,13 @@ class View(ActivityView):
         library: Library | None = None,
         payload: Text | None = "text",
         chunk: int | None = None,
+        reason: str | None = None,
+        kind: str | None = None,
+        older_than: Seconds | None = None,
     ) -> Any:
-        """Return the dead letters of the transport in order of `seq`. The arguments are those of `messages`."""
-        return self._frame("dead_messages", queue, library, payload, chunk)
+        """Return the dead letters of the transport in order of `seq`. See `messages` and `dead_letters`."""
+        readers = [narrowed(each, reason, kind, older_than) for each in self._choose(TRANSPORT.name, queue)]
+        return _frame_of("dead_messages", readers, library, payload, chunk)
 
     def dead_queue(
         self,
@@ -201,9 +206,34 @@ class View(ActivityView):
         library: Library | None = None,
         payload: Text | None = "text",
         chunk: int | None = None,
+        reason: str | None = None,
+        kind: str | None = None,
+        older_than: Seconds | None = None,
     ) -> Any:
-        """Return the dead letters of the queue in order of `id`. The arguments are those of `messages`."""
-        return self._frame("dead_queue", queue, library, payload, chunk)
+        """Return the dead letters of the queue in order of `id`. See `messages` and `dead_letters`."""
+        readers = [narrowed(each, reason, kind, older_than) for each in self._choose(LOCALQUEUE.name, queue)]
+        return _frame_of("dead_queue", readers, library, payload, chunk)
+
+    def dead_letters(
+        self,
+        *,
+        queue: str | None = None,
+        reason: str | None = None,
+        kind: str | None = None,
+        older_than: Seconds | None = None,
+        exact_reason: str | None = None,
+    ) -> DeadLetters:
+        """Choose dead letters of one queue, to count them or to get their ids. This needs no library.
+
+        `reason`: a part of the reason; case matters. `exact_reason`: all of it. `kind`: the field `kind` of the
+        payload, such as the name of a task. `older_than`: the least time since they became dead letters.
+        """
+        readers = [each for each in self._choose(None, queue) if each.place.kind.is_queue]
+        if not readers:
+            raise InvalidInput("queue", f"expected a view with a queue, found only {', '.join(self.stores)}")
+        if len(readers) > 1:
+            raise _ambiguous(readers, "each has its own ids")
+        return DeadLetters(narrowed(readers[0], reason, kind, older_than, exact_reason))
 
     def peek(
         self, kind: str, most: int = 10, *, queue: str | None = None, prefix: str = "", after: int | None = None
@@ -346,11 +376,14 @@ class View(ActivityView):
     def _frame(
         self, kind: str, queue: str | None, library: Any, payload: Any, chunk: int | None, prefix: str = ""
     ) -> Any:
-        readers = self._choose(_STORE_OF[kind], queue)
-        frames.check(payload, chunk, of_bytes=kind == "keys")
-        if chunk is None:
-            return frames.frame(kind, readers, library=library, payload=payload, prefix=prefix)
-        return frames.frames(kind, readers, library=library, payload=payload, prefix=prefix, chunk=chunk)
+        return _frame_of(kind, self._choose(_STORE_OF[kind], queue), library, payload, chunk, prefix)
+
+
+def _frame_of(kind: str, readers: list[Reader], library: Any, payload: Any, chunk: int | None, prefix: str = "") -> Any:
+    frames.check(payload, chunk, of_bytes=kind == "keys")
+    if chunk is None:
+        return frames.frame(kind, readers, library=library, payload=payload, prefix=prefix)
+    return frames.frames(kind, readers, library=library, payload=payload, prefix=prefix, chunk=chunk)
 
 
 def _ambiguous(readers: list[Reader], reason: str) -> InvalidInput:

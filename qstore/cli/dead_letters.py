@@ -1,0 +1,232 @@
+"""The command `qstore dead-letters`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Annotated, Any
+
+import typer
+
+from qstore import View, open_view
+from qstore.cli.input import confirm, parse_duration
+from qstore.cli.operators import Store, chosen_queues, only_queue
+from qstore.cli.output import (
+    MOST_ROWS,
+    Json,
+    Kind,
+    Place,
+    Prefix,
+    Queue,
+    Schema,
+    clock_time,
+    echo_lines,
+    naming_of,
+    print_json,
+    print_list,
+    shortened,
+)
+from qstore.cli.repositories import meant_by_prefix, open_repository
+from qstore.discovery import StoreLocation, display_target
+from qstore.errors import InvalidInput
+from qstore.explore.dead_letters import DeadLetters
+from qstore.validation import check_text
+
+BATCH = 1000
+"""Dead letters that one transaction returns or deletes. Other writers get their turn between two batches."""
+
+MOST_REASONS = 10
+"""Reasons that are counted above a list of dead letters."""
+
+
+def add_to(app: typer.Typer) -> None:
+    """Register the command."""
+    app.command("dead-letters")(dead_letters)
+
+
+def dead_letters(
+    place: Place,
+    ids: Annotated[
+        list[int] | None,
+        typer.Argument(help="Only these. Without --redrive and --delete, show them completely.", metavar="[ID…]"),
+    ] = None,
+    reason: Annotated[
+        str | None, typer.Option(help="Only those whose reason contains this text. Case matters.", metavar="TEXT")
+    ] = None,
+    kind: Kind = None,
+    older_than: Annotated[
+        str | None, typer.Option(help="Only those that have been dead this long, such as 7d.", metavar="DURATION")
+    ] = None,
+    count: Annotated[bool, typer.Option("--count", help="Only count them for each reason.")] = False,
+    redrive: Annotated[bool, typer.Option("--redrive", help="Return them to their old places in the queue.")] = False,
+    remove: Annotated[bool, typer.Option("--delete", help="Delete them.")] = False,
+    most: Annotated[
+        int | None,
+        typer.Option(
+            "-n",
+            help="Only the first ones of each queue. By default, 20 are shown, and all returned or deleted.",
+            min=1,
+            max=MOST_ROWS,
+        ),
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    store: Store = None,
+    queue: Queue = None,
+    json: Json = False,
+    prefix: Prefix = None,
+    schema: Schema = None,
+) -> None:
+    """Show the messages that workers could not handle. With --redrive, return them to the queue.
+
+    Correct the cause first. A filter that matches nothing changes nothing. Exit code 1 if an ID is not in the dead
+    letters.
+    """
+    if redrive and remove:
+        raise InvalidInput("--delete", "expected --redrive or --delete, found both")
+    if count and (ids or redrive or remove):
+        raise InvalidInput("--count", "expected no ids, --redrive or --delete, because it only counts")
+    filters = _filters(reason, kind, older_than)
+    if ids and filters:
+        raise InvalidInput("ID", "expected either ids or the filters --reason, --kind and --older-than, found both")
+    with open_view(place, naming=naming_of(prefix, schema)) as view:
+        queues = chosen_queues(view, store, queue, required=bool(ids))
+        if ids or redrive or remove:
+            queues = meant_by_prefix(queues, naming_of(prefix, schema))
+        if ids:
+            queues = [only_queue(queues)]
+        if ids and not (redrive or remove):
+            _show_each(view, queues[0], ids, json=json)
+            return
+        chosen = [(each, view.dead_letters(queue=each.name, **filters)) for each in queues]
+        if not (redrive or remove):
+            if json:
+                _print_as_json(chosen, most, only_counts=count)
+            else:
+                _show(view, chosen, most, only_counts=count, is_filtered=bool(filters))
+            return
+        if remove and not (ids or yes):
+            _confirm_deletion(place, chosen, most, is_filtered=bool(filters))
+        done = "deleted" if remove else "returned to the queue"
+        for each, letters in chosen:
+            with open_repository(each.kind.repository, place, prefix, schema, queue=each.name) as repository:
+                change = repository.delete_dead_letters if remove else repository.redrive
+                batches = _batches_of(ids) if ids else letters.batches(BATCH, most=most)
+                changed = _change_all(change, batches, each.name, done)
+            if json:
+                print_json({"store": each.store, **each.label, "count": changed})
+            else:
+                typer.echo(f"{each.name}: {changed:,} {done}")
+            _exit_if_missing(len(set(ids or ())) - changed)
+
+
+Chosen = Sequence[tuple[StoreLocation, DeadLetters]]
+
+
+def _filters(reason: str | None, kind: str | None, older_than: str | None) -> dict[str, Any]:
+    texts = {"reason": reason, "kind": kind}
+    filters = {name: check_text(f"--{name}", text) for name, text in texts.items() if text is not None}
+    return filters if older_than is None else {**filters, "older_than": parse_duration("--older-than", older_than)}
+
+
+def _confirm_deletion(place: str, chosen: Chosen, most: int | None, *, is_filtered: bool) -> None:
+    names = f" of {', '.join(each.name for each, _ in chosen)}" if any(each.needs_name for each, _ in chosen) else ""
+    which = f"the first {most:,} dead letters" if most else "all dead letters"
+    if is_filtered:
+        count = sum(min(letters.count(), most or MOST_ROWS) for _, letters in chosen)
+        if not count:
+            typer.echo("No dead letter matches. Nothing was deleted.", err=True)
+            raise typer.Exit
+        which = _counted(count)
+    confirm(f"Delete {which}{names} in {display_target(place)}?", "Nothing was deleted.")
+
+
+def _batches_of(ids: list[int]) -> list[list[int]]:
+    """Split ids, the lowest first: a worker must not get a later message of a group before an earlier one."""
+    ordered = sorted(set(ids))
+    return [ordered[first : first + BATCH] for first in range(0, len(ordered), BATCH)]
+
+
+def _change_all(change: Callable[[list[int]], int], batches: Iterable[list[int]], store: str, done: str) -> int:
+    """Return or delete dead letters, and count them. After an error, say how many were changed before it."""
+    count = 0
+    try:
+        for batch in batches:
+            count += change(batch)
+    except (Exception, KeyboardInterrupt):
+        if count:
+            typer.echo(f"{store}: stopped after {count:,} were {done}. The others are still dead letters.", err=True)
+        raise
+    return count
+
+
+def _show_each(view: View, queue: StoreLocation, ids: list[int], *, json: bool) -> None:
+    """Print complete dead letters. Exit code 1 if one does not exist."""
+    key, letters = queue.kind.key, view.dead_letters(queue=queue.name)
+    found = [row for id in sorted(set(ids)) for row in letters.rows(1, after=id - 1) if row[key] == id]
+    for row in found:
+        if json:
+            print_json({"store": queue.store, **row})
+        else:
+            echo_lines(*(f"{name}: {value}" for name, value in row.items()))
+    _exit_if_missing(len(set(ids)) - len(found))
+
+
+def _exit_if_missing(count: int) -> None:
+    if count > 0:
+        typer.echo(f"{count:,} of these ids {'is' if count == 1 else 'are'} not in the dead letters", err=True)
+        raise typer.Exit(1)
+
+
+def _print_as_json(chosen: Chosen, most: int | None, *, only_counts: bool) -> None:
+    for queue, letters in chosen:
+        for row in letters.by_reason(most) if only_counts else letters.rows(most or 20):
+            print_json({"store": queue.store, **queue.label, **row})
+
+
+def _show(view: View, chosen: Chosen, most: int | None, *, only_counts: bool, is_filtered: bool) -> None:
+    for queue, letters in chosen:
+        count = letters.count()
+        if is_filtered:
+            of_all = view.dead_letters(queue=queue.name).count()
+            advice = ". To see their reasons, leave out the filters" if of_all and not count else ""
+            typer.echo(f"{queue.name}: {count:,} of {_counted(of_all)}{advice}")
+        else:
+            typer.echo(f"{queue.name}: {_counted(count)}")
+        if count:
+            _show_reasons(letters.by_reason(most if only_counts else MOST_REASONS), count)
+        if count and not only_counts:
+            typer.echo()
+            _show_rows(queue, letters.rows(most or 20), count)
+        if count and queue is not chosen[-1][0]:
+            typer.echo()
+
+
+def _show_reasons(reasons: list[dict[str, Any]], count: int) -> None:
+    rows = [
+        (f"{each['count']:,}", clock_time(each["first"]), clock_time(each["last"]), each["reason"] or "(none)")
+        for each in reasons
+    ]
+    print_list(("count", "first (UTC)", "last (UTC)", "reason"), rows, right=("count",))
+    if (others := count - sum(each["count"] for each in reasons)) > 0:
+        typer.echo(f"{others:,} with other reasons. To count all, use --count without -n")
+
+
+def _show_rows(queue: StoreLocation, rows: list[dict[str, Any]], count: int) -> None:
+    key, payload = queue.kind.key, "event" if queue.kind.has_groups else "payload"
+    cells = [
+        (
+            str(row[key]),
+            shortened(row.get("group_id", ""), 36),
+            str(row["attempts"]),
+            clock_time(row["dead_at"]),
+            shortened(row["reason"], 60),
+            shortened(row[payload], 80),
+        )
+        for row in rows
+    ]
+    print_list((key, "group", "attempts", "dead at (UTC)", "reason", payload), cells, right=(key, "attempts"), long=2)
+    if count > len(rows):
+        typer.echo(f"{count - len(rows):,} more. To show all, add -n {count}")
+
+
+def _counted(count: int) -> str:
+    return f"{count:,} dead letter{'' if count == 1 else 's'}"
