@@ -127,7 +127,12 @@ class Parameters:
             checked = adapter.validate_python(value)
         except ValidationError as error:
             raise InvalidType(name, f"expected a value of the type that {self._name} has: {problems(error)}") from error
-        return dump_typed(name, checked if equal(value, checked) else value, adapter)
+        if equal(value, checked):
+            return dump_typed(name, checked, adapter)
+        if type(checked) is not type(value):
+            expected, found = type(checked).__name__, type(value).__name__
+            raise InvalidType(name, f"expected {expected}, as {self._name} has it, found {found}. Convert it first")
+        return dump_typed(name, value, adapter)  # it names the part that differs
 
     def _adapter(self, name: str) -> TypeAdapter[Any]:
         if name not in self._adapters:

@@ -123,6 +123,12 @@ class Task(Sender[P], Generic[P, F]):
             """Call the function."""
             return self.function(*args, **kwargs)
 
+        def __getattr__(self, name: str) -> Any:
+            """Help with the names that other task queues have for `send`."""
+            is_send = name in ("delay", "apply_async", "defer", "enqueue")
+            advice = ". Use send(session, …), or options(delay=…).send(session, …)" if is_send else ""
+            raise AttributeError(f"a task has no attribute {name!r}{advice}")
+
     def options(
         self,
         *,

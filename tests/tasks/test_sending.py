@@ -154,3 +154,13 @@ def test_wrong_options_are_refused(app: Application) -> None:
     with pytest.raises(InvalidInput, match="unique"):
         record.options(unique="key").send_many(app.engine, [{}])
     assert (app.tasks.sent(app.engine), app.stored_keys()) == ([], [])
+
+
+def test_the_errors_of_a_first_send_say_what_to_do(app: Application) -> None:
+    @app.tasks.task
+    def count(number: int) -> None: ...
+
+    with pytest.raises(AttributeError, match=r"Use send\(session"):
+        count.delay(17)  # type: ignore[attr-defined]  # the mistake under test
+    with pytest.raises(InvalidInput, match="expected int, as count has it, found str"):
+        count.send(app.engine, "17")  # type: ignore[call-overload]  # the same
