@@ -76,8 +76,8 @@ def test_an_async_session_sends_to_named_queues(empty_engine: Engine) -> None:
 
 
 def test_with_names_the_default_of_stores_is_the_localkv() -> None:
-    assert mount(MetaData(), queues=["mails"]).stores == ("localkv",)
-    assert mount(MetaData(), ordered_queues=["orders"]).stores == ("localkv",)
+    assert mount(MetaData(), queues=["mails"]).stores == ("localkv", "activity")
+    assert mount(MetaData(), ordered_queues=["orders"]).stores == ("localkv", "activity")
     assert mount(MetaData(), queues=["mails"], stores=[]).stores == ()
     assert mount(MetaData()).stores == ("transport", "localkv", "localqueue")
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 
 from sqlalchemy import Engine, MetaData, inspect
 
-from qstore import migrate, mount
+from qstore import LocalQueueRepository, TransportRepository, migrate, mount, open_engine
+from tests.integration.situations import disposed
+from tests.migration.file_state import table_names
 from tests.migration.host_revisions import Revisions
 from tests.releases.versions import RELEASES, run_with
 
@@ -28,9 +31,34 @@ def test_an_application_is_upgraded_and_its_release_works_after_the_downgrade(
     revisions.check(empty_engine)
     assert migrate.check(empty_engine, naming=stores.naming) == ()
     assert [message.payload for message in stores.localqueue(empty_engine).receive(5)] == ["two"]
+    tables = set(inspect(empty_engine).get_table_names())
+    assert not any("activity" in table for table in tables)
+
+    mount(metadata, stores=["activity"])
+    assert re.findall(r"^ +(op\..*)", revisions.autogenerate(empty_engine), flags=re.M) == [
+        f"op.{name}_qstore('activity.v1', prefix='qstore_')" for name in ("create", "drop")
+    ]
+    revisions.upgrade(empty_engine)
+    revisions.check(empty_engine)
+    assert migrate.check(empty_engine, naming=stores.naming) == ()
     if release != RELEASES[0]:  # its processes go on during a deployment
         run_release("work")
+    revisions.downgrade(empty_engine, "-1")
+    assert set(inspect(empty_engine).get_table_names()) == tables
     revisions.downgrade(empty_engine, "-1")
     run_release("work")
     revisions.downgrade(empty_engine)
     assert inspect(empty_engine).get_table_names() == ["alembic_version"]
+
+
+def test_a_release_works_on_its_files_after_they_got_the_activity_store(
+    release: str, release_site: Path, tmp_path: Path
+) -> None:
+    run_with(release_site, "tests.releases.data_directory", tmp_path, cwd=tmp_path)
+    for store, repository in (("transport", TransportRepository), ("localqueue", LocalQueueRepository)):
+        repository.open(tmp_path).close()
+        assert "attempts" in table_names(tmp_path / f"{store}.sqlite")
+        if release == RELEASES[0]:
+            with disposed(open_engine(tmp_path / f"{store}.sqlite")) as engine:
+                migrate.downgrade(engine, to=f"{store}.v1.1")
+    run_with(release_site, "tests.releases.data_directory", tmp_path, cwd=tmp_path)
