@@ -90,10 +90,10 @@ class Command:
             )
         return store
 
-    def meant(self, stores: Iterable[str]) -> list[str]:
-        """The stores of a database, and the activity store if the command names it and one of them is a queue."""
+    def meant(self, stores: Iterable[str], *, in_file: bool = False) -> list[str]:
+        """The stores, and beside a queue the activity store: in a native file, or if the command names it."""
         stores = list(stores)
-        is_wanted = self.names_activity and any(ALL_FORMATS[store].is_queue for store in stores)
+        is_wanted = (self.names_activity or in_file) and any(ALL_FORMATS[store].is_queue for store in stores)
         return [*stores, ACTIVITY.store] if is_wanted else stores
 
     def run_on(self, url: URL, stores: Iterable[str]) -> None:
@@ -101,7 +101,7 @@ class Command:
         path = url.database or ""
         if context.is_offline_mode():
             context.config.print_stdout("-- %s", path)
-            self.migrate(self.meant(stores), dialect_name=url.get_backend_name())
+            self.migrate(self.meant(stores, in_file=self.naming.native), dialect_name=url.get_backend_name())
             return
         if url.get_backend_name() == "sqlite" and not os.path.exists(path):
             if self.checks:
@@ -151,6 +151,7 @@ class Command:
         def steps(current: Any, migration_context: Any) -> list[MigrationStep]:
             planned = self.plan(current, migration_context)
             chosen = [each for each in planned if each.info.up_revision_ids[0].partition(".")[0] in stores]
+            chosen.sort(key=lambda each: each.info.up_revision_ids[0] == ACTIVITY.marker)  # after its queue
             undone.update(each.info.up_revision_ids[0] for each in chosen if not each.info.is_upgrade)
             return chosen
 

@@ -73,7 +73,10 @@ def test_both_ways_of_migrating_go_up_and_down_on_both_databases(
     application = project.application
     everything = {*application.stores, "default", *application.ordered_queues}
     mounted = mount(
-        MetaData(), stores=application.stores, queues=["default"], ordered_queues=application.ordered_queues
+        MetaData(),
+        stores=[*application.stores, "activity"],
+        queues=["default"],
+        ordered_queues=application.ordered_queues,
     )
     committed = project.revision("0002")
     expected = operations(committed)

@@ -55,7 +55,7 @@ def test_twelve_processes_can_open_the_same_new_files_at_once(tmp_path: Path) ->
             process.close()
     with plain(tmp_path / "localqueue.sqlite") as look:
         assert look.execute("SELECT count(*) FROM messages").fetchall() == [(PROCESSES,)]
-        assert look.execute("SELECT count(*) FROM qstore_alembic_version").fetchall() == [(1,)]
+        assert look.execute("SELECT count(*) FROM qstore_alembic_version").fetchall() == [(2,)]
         assert look.execute("PRAGMA journal_mode").fetchall() == [("wal",)]
 
 

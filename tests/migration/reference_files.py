@@ -18,7 +18,9 @@ from tests.backends import STORES
 from tests.concurrency.processes import CONTEXT
 
 __all__ = [
+    "ACTIVITY_TABLES",
     "FILLING",
+    "IN_FILE",
     "MARKERS",
     "NEWEST",
     "NOW",
@@ -40,6 +42,13 @@ GOLDEN = Path(__file__).parents[1] / "golden"
 
 MARKERS = {"transport": "transport.v1", "localkv": "localkv.v1", "localqueue": "localqueue.v1"}
 NEWEST = {store: newest(store).id for store in MARKERS}
+IN_FILE = {store: (id,) if store == "localkv" else ("activity.v1", id) for store, id in NEWEST.items()}
+"""The revisions in the file of each store, sorted."""
+
+ACTIVITY_TABLES = {
+    store: () if store == "localkv" else ("attempts", "totals", "workers", "pauses") for store in MARKERS
+}
+"""The tables of the activity store in the file of each store."""
 
 TABLES = {"transport": ("messages", "groups"), "localkv": ("meta", "kv"), "localqueue": ("meta", "messages")}
 
@@ -170,6 +179,7 @@ def make_complete(path: Path, store: str) -> Path:
     if SIDE_TABLES[store]:
         with closing(sqlite3.connect(path)) as connection:
             connection.executescript((GOLDEN / f"{store}_extras.sql").read_text(encoding="utf-8"))
+            connection.executescript((GOLDEN / "activity_v1.sql").read_text(encoding="utf-8"))
     return path
 
 

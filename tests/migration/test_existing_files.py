@@ -20,7 +20,7 @@ from tests.migration.file_state import opened, schema, unchanged
 from tests.migration.opening import WAYS, Way, host_engine, open_store, qstore_engine
 from tests.migration.reference_files import (
     FILLING,
-    NEWEST,
+    IN_FILE,
     NOW,
     STORES,
     USING,
@@ -53,7 +53,9 @@ UPGRADING: dict[str, Way] = {
 
 def stamped_revisions(path: Path) -> list[str]:
     with opened(path) as connection:
-        return [row[0] for row in connection.execute("SELECT version_num FROM qstore_alembic_version").fetchall()]
+        return [
+            row[0] for row in connection.execute("SELECT version_num FROM qstore_alembic_version ORDER BY 1").fetchall()
+        ]
 
 
 @pytest.mark.parametrize("way", UPGRADING)
@@ -66,7 +68,7 @@ def test_file_of_reference_implementation_is_upgraded_with_all_rows(
     before = rows(path, store)
     UPGRADING[way](path, store)
     assert rows(path, store) == before
-    assert stamped_revisions(path) == [NEWEST[store]]
+    assert stamped_revisions(path) == [*IN_FILE[store]]
     assert schema(path) == schema(make_complete(tmp_path / "complete", store))
 
 
@@ -77,7 +79,7 @@ def test_committed_rows_in_the_wal_of_a_crashed_process_are_kept(tmp_path: Path,
     path = crash(tmp_path / f"{store}.sqlite", *statements(store), filled=store)
     UPGRADING[way](path, store)
     assert rows(path, store) == rows(original, store)
-    assert stamped_revisions(path) == [NEWEST[store]]
+    assert stamped_revisions(path) == [*IN_FILE[store]]
 
 
 @pytest.mark.parametrize("way", UPGRADING)
@@ -153,7 +155,7 @@ def test_tables_created_by_create_all_are_recognized_and_completed(tmp_path: Pat
     assert rows(path, store) == rows(complete, store)  # includes the marker, which create_all does not write
     # SQLAlchemy writes INTEGER where the format has INT.
     assert repr(schema(path)) == repr(schema(complete)).replace("'INT'", "'INTEGER'")
-    assert stamped_revisions(path) == [NEWEST[store]]
+    assert stamped_revisions(path) == [*IN_FILE[store]]
 
 
 def test_rows_written_through_the_models_are_kept(tmp_path: Path) -> None:
@@ -191,7 +193,7 @@ def test_stamp_completes_the_file_of_another_program(tmp_path: Path, store: str)
     path = make(tmp_path / f"{store}.sqlite", store, filled=True)
     before = rows(path, store)
     WAYS["stamp"](path, store)
-    assert (rows(path, store), stamped_revisions(path)) == (before, [NEWEST[store]])
+    assert (rows(path, store), stamped_revisions(path)) == (before, [*IN_FILE[store]])
     assert schema(path) == schema(make_complete(tmp_path / "complete", store))
 
 

@@ -20,7 +20,7 @@ from tests.migration.first_release import QUEUES
 from tests.migration.host_revisions import Revisions, run_script
 from tests.migration.opening import open_store, qstore_engine
 from tests.migration.postgres_schema import Schema, catalog, execute, tables
-from tests.migration.reference_files import NEWEST
+from tests.migration.reference_files import IN_FILE, NEWEST
 from tests.programs import run
 
 pytestmark = pytest.mark.slow
@@ -54,7 +54,7 @@ def test_open_upgrades_a_native_file(tmp_path: Path, store: str) -> None:
         first_release.create(engine, NATIVE, (store,))
     open_store(tmp_path / "any.db", store, create=False).close()
     with qstore_engine(tmp_path / "any.db") as engine:
-        assert migrate.current(engine) == (NEWEST[store],)
+        assert migrate.current(engine) == IN_FILE[store]
         first_release.assert_upgraded(engine, NATIVE, (store,))
 
 

@@ -19,8 +19,9 @@ from tests.backends import MOUNTED
 from tests.migration.file_state import Schema, opened, schema, table_names
 from tests.migration.opening import host_engine, open_store, qstore_engine
 from tests.migration.reference_files import (
+    ACTIVITY_TABLES,
+    IN_FILE,
     MARKERS,
-    NEWEST,
     SIDE_TABLES,
     STORES,
     TABLES,
@@ -80,7 +81,7 @@ def test_columns_defaults_and_indexes_equal_those_of_the_reference_implementatio
     tmp_path: Path, store: str, made: Callable[[Path, str], None]
 ) -> None:
     expected = schema(make_complete(tmp_path / "complete.sqlite", store))
-    assert set(expected) - {"sqlite_sequence"} == {*TABLES[store], *SIDE_TABLES[store]}
+    assert set(expected) - {"sqlite_sequence"} == {*TABLES[store], *SIDE_TABLES[store], *ACTIVITY_TABLES[store]}
     for table, description in schema(make(tmp_path / "reference.sqlite", store)).items():
         assert expected[table]["columns"] == description["columns"]
     made(tmp_path / "made.sqlite", store)
@@ -146,9 +147,9 @@ def test_marker_is_the_only_row_and_equals_the_reference(
 def test_native_file_has_only_the_reference_tables_side_tables_and_version_table(tmp_path: Path, store: str) -> None:
     path = tmp_path / "made.sqlite"
     opening(path, store)
-    assert table_names(path) == {*TABLES[store], *SIDE_TABLES[store], "qstore_alembic_version"}
+    assert table_names(path) == {*TABLES[store], *SIDE_TABLES[store], *ACTIVITY_TABLES[store], "qstore_alembic_version"}
     with opened(path) as connection:
-        assert connection.execute("SELECT * FROM qstore_alembic_version").fetchall() == [(NEWEST[store],)]
+        assert sorted(connection.execute("SELECT * FROM qstore_alembic_version")) == [(id,) for id in IN_FILE[store]]
 
 
 @pytest.mark.parametrize("store", STORES)

@@ -51,7 +51,7 @@ def test_a_new_name_is_one_line_in_the_next_revision(tmp_path: Path, empty_engin
 def test_upgrade_repair_and_downgrade_cover_all_queues(empty_engine: Engine, stores: MountedStores) -> None:
     naming = stores.naming
     named = [line.partition(":")[0] for line in migrate.check(empty_engine, naming=naming)]
-    assert named == ["localkv", "queue mails, localqueue", "queue orders, transport"]
+    assert named == ["localkv", "activity", "queue mails, localqueue", "queue orders, transport"]
     migrate.upgrade(empty_engine, naming=naming)
     complete = tables(empty_engine)
     with empty_engine.begin() as connection:
@@ -93,4 +93,4 @@ def test_the_naming_of_a_queue_that_is_not_mounted_needs_its_store() -> None:
 def test_the_name_of_a_new_file_says_which_store_a_queue_is(tmp_path: Path) -> None:
     with disposed(open_engine(tmp_path / "orders.transport.sqlite")) as engine:
         migrate.upgrade(engine)
-        assert migrate.current(engine) == (NEWEST["transport"],)
+        assert migrate.current(engine) == ("activity.v1", NEWEST["transport"])

@@ -15,7 +15,7 @@ import pytest
 from qstore.formats import revisions_by_id
 from tests.migration.alembic_command import ROOT
 from tests.migration.file_state import schema, table_names
-from tests.migration.reference_files import NEWEST, STORES, make_complete
+from tests.migration.reference_files import IN_FILE, STORES, make_complete
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -116,7 +116,7 @@ repositories["{store}"].open("sqlite:///opened.sqlite").close()
 repositories["{store}"].open("sqlite:///upgraded/{store}.sqlite", create=False).close()
 """
     (tmp_path / "upgraded").mkdir()
-    assert run(installed, "-W", "error", "-c", script, cwd=tmp_path).split() == [NEWEST[store]]
+    assert run(installed, "-W", "error", "-c", script, cwd=tmp_path).split() == [*IN_FILE[store]]
     expected = schema(make_complete(tmp_path / "whole", store))
     assert schema(tmp_path / "upgraded" / f"{store}.sqlite") == expected
     assert schema(tmp_path / "opened.sqlite") == expected

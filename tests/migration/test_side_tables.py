@@ -15,7 +15,7 @@ from tests.backends import MOUNTED
 from tests.concurrency.reference import ReferenceLocalQueue, ReferenceTransport
 from tests.migration.file_state import dump, schema, table_names, unchanged
 from tests.migration.opening import WAYS, host_engine, open_store, qstore_engine
-from tests.migration.reference_files import NEWEST, SIDE_TABLES, make_complete, rows, run
+from tests.migration.reference_files import IN_FILE, SIDE_TABLES, make_complete, rows, run
 from tests.migration.used_files import WITH_SIDE_TABLES, drained, drained_by_reference, filled
 
 
@@ -28,7 +28,7 @@ def test_file_of_another_program_gets_side_tables_and_keeps_its_rows(tmp_path: P
     assert rows(path, store) == before
     assert schema(path) == schema(make_complete(tmp_path / "complete", store))
     with qstore_engine(path) as engine:
-        assert migrate.current(engine) == (NEWEST[store],)
+        assert migrate.current(engine) == IN_FILE[store]
         assert migrate.check(engine) == ()
     expected = drained_by_reference(filled(tmp_path / "reference.sqlite", store), store)
     assert drained(path, store) == expected

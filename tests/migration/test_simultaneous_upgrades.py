@@ -14,7 +14,7 @@ from qstore import NATIVE, migrate
 from tests.backends import MOUNTED
 from tests.migration.file_state import opened, schema
 from tests.migration.opening import REPOSITORIES, host_engine, open_store, qstore_engine
-from tests.migration.reference_files import FILLING, STORES, make, make_complete, rows
+from tests.migration.reference_files import FILLING, IN_FILE, STORES, make, make_complete, rows
 from tests.migration.simultaneous import SimultaneousProcesses, start_processes
 
 ROUNDS = 2
@@ -90,7 +90,7 @@ def test_twelve_processes_can_create_one_store_at_once(
         assert processes.run((operation, (path, store))) == []
         assert schema(path) == schema(complete)
         with opened(path) as connection:
-            assert len(connection.execute("SELECT * FROM qstore_alembic_version").fetchall()) == 1
+            assert len(connection.execute("SELECT * FROM qstore_alembic_version").fetchall()) == len(IN_FILE[store])
 
 
 @pytest.mark.parametrize("store", STORES)

@@ -24,7 +24,7 @@ from qstore import (
 from tests.backends import MOUNTED
 from tests.migration.file_state import dump, journal_mode, opened, schema, table_names, unchanged
 from tests.migration.opening import host_engine, open_store, qstore_engine
-from tests.migration.reference_files import NEWEST, SIDE_TABLES, STORES, TABLES, make, make_complete, run
+from tests.migration.reference_files import IN_FILE, NEWEST, SIDE_TABLES, STORES, TABLES, make, make_complete, run
 
 MOUNTED_TABLES = {f"qstore_{store}_{table}" for store in STORES for table in (*TABLES[store], *SIDE_TABLES[store])} | {
     "qstore_alembic_version"
@@ -38,7 +38,7 @@ IN_TRANSACTION: dict[str, Callable[[Engine], Any]] = {"connection": Engine.conne
 def test_upgrade_creates_a_native_store_and_records_its_revision(tmp_path: Path, store: str) -> None:
     with qstore_engine(tmp_path / "any.db") as engine:
         migrate.upgrade(engine, stores=[store])
-        assert migrate.current(engine) == (NEWEST[store],)
+        assert migrate.current(engine) == IN_FILE[store]
         assert migrate.check(engine) == ()
     assert schema(tmp_path / "any.db") == schema(make_complete(tmp_path / "complete", store))
 
@@ -47,7 +47,7 @@ def test_upgrade_creates_a_native_store_and_records_its_revision(tmp_path: Path,
 def test_upgrade_recognizes_the_store_of_a_new_file_by_its_name(tmp_path: Path, store: str) -> None:
     with qstore_engine(tmp_path / f"{store}.sqlite") as engine:
         migrate.upgrade(engine)
-        assert migrate.current(engine) == (NEWEST[store],)
+        assert migrate.current(engine) == IN_FILE[store]
 
 
 @pytest.mark.parametrize("store", STORES)
@@ -55,7 +55,7 @@ def test_upgrade_recognizes_the_store_of_an_existing_file_by_its_content(tmp_pat
     path = make(tmp_path / ("localqueue.sqlite" if store != "localqueue" else "localkv.sqlite"), store)
     with qstore_engine(path) as engine:
         migrate.upgrade(engine)
-        assert migrate.current(engine) == (NEWEST[store],)
+        assert migrate.current(engine) == IN_FILE[store]
         assert migrate.check(engine) == ()
 
 

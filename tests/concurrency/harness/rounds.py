@@ -172,7 +172,7 @@ def _wrong_contents(place: Place) -> Iterator[str]:
         yield from (f"failed check: {path.name}, {fault}" for fault in migrate.check(engine))
         migrate.upgrade(engine)
         yield from (f"failed check: {path.name}, upgraded, {fault}" for fault in migrate.check(engine))
-        if (noted := migrate.current(engine)) != (newest(path.stem).id,):
+        if (noted := migrate.current(engine))[-1:] != (newest(path.stem).id,):
             yield f"failed check: {path.name}, upgraded, is at {noted}"
         engine.dispose()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import io
 import os
+import re
 import shutil
 import time
 from collections.abc import Callable, Iterator
@@ -253,7 +254,9 @@ class Application:
         for store in STORES[:1] if self.url else STORES:
             with self.connected(store) as connection:
                 names |= set(connection.scalars(sa.text(query)))
-        return {name for name in names if "alembic_version" not in name and " orders" not in name}
+        # A store is complete with and without the activity store.
+        others = re.compile(r"alembic_version| orders|activity_| (idx_)?(attempts|totals|workers|pauses)")
+        return {name for name in names if not others.search(name)}
 
 
 def execute(url: str | sa.URL, statement: str) -> None:
