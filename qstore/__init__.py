@@ -27,10 +27,9 @@ from qstore.repository import Opening
 from qstore.tasks import CurrentMessage, Sender, Sent, SentCall, Task, Tasks, current_message
 from qstore.transport import AsyncTransportRepository, Event, Lease, TransportRepository
 from qstore.validation import Seconds
+from qstore.version import __version__
 from qstore.worker import AsyncWorker, MessageOptions, Reject, Retry, Worker, WorkerEvent
 from qstore.write_session import async_write_session, write_session
-
-__version__ = "0.2.0"
 
 __all__ = [
     "NATIVE",

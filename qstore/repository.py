@@ -19,6 +19,7 @@ from qstore.backends.binds import Bind, CallerTransaction
 from qstore.backends.database.database import ClosedDatabase, Database
 from qstore.backends.database.engine_watcher import with_new_pool
 from qstore.backends.database.errors import opened_path
+from qstore.backends.database.together import FollowedDatabase, GuestDatabase
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import SERVER_NOW, Statement
 from qstore.backends.sqlite.probe import on_turso
@@ -271,6 +272,30 @@ def with_own_pool(repository: AnyRepository, *, shared_with: AnyRepository | Non
     twin = copy(repository)
     twin._sync, twin._close = sync, close
     return cast(AnyRepository, twin)
+
+
+def followed_by(repository: AnyRepository, then: Callable[[Transaction], object]) -> AnyRepository:
+    """Return a store on an engine whose writes call a function before their commit. It can use `as_guest`."""
+    sync = copy(_sync_of(repository))
+    sync._database = FollowedDatabase(sync._database, then)
+    if not isinstance(repository, AsyncRepository):
+        return cast(AnyRepository, sync)
+    twin = copy(repository)
+    twin._sync = sync
+    return cast(AnyRepository, twin)
+
+
+def as_guest(repository: Repository[Any] | AsyncRepository, transaction: Transaction) -> Any:
+    """Return the sync repository of a store in the transaction of another store in the same database."""
+    sync = copy(_sync_of(repository))
+    sync._database = GuestDatabase(sync._database, transaction)
+    return sync
+
+
+def place_of(repository: Repository[Any] | AsyncRepository) -> object:
+    """Return a value that is equal for the repositories of one store on one engine."""
+    database = _sync_of(repository)._database
+    return database.engine, database.context.names
 
 
 def end_silent_calls(repository: Repository[Any] | AsyncRepository, seconds: float) -> int:

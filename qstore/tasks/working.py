@@ -30,6 +30,9 @@ POSTPONEMENT, LONGEST_POSTPONEMENT = 5, 3600
 
 POSTPONEMENT_KEY_LIFETIME = 30 * 86400
 
+HISTORY = 86400
+"""Seconds for which the activity store keeps the successes of tasks."""
+
 STORE_ERRORS = (QstoreError, SQLAlchemyError)
 
 UNKNOWN_TASK = MessageOptions(max_attempts=None)
@@ -55,7 +58,7 @@ def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, op
     for task in tasks.registered.values():
         if task.queue in names and (reason := task.why_unfit(is_async=awaited)):
             raise InvalidInput("sessions", f"{reason}, or leave its queue {task.queue!r} to another worker (queues=)")
-    shared = {"worker_id": new_worker_id(), **options}
+    shared = {"worker_id": new_worker_id(), "history": HISTORY, **options}
     periodic = shared.pop("periodic", ())
     workers = []
     for name in names:
@@ -83,6 +86,15 @@ class _QueueOfTasks:
         )
         self.worker = kind(
             queue, handler, session=sessions, **options | {"options_for": self._options_of, "around": around}
+        )
+        self.worker.settings.knows = self._known
+
+    def _known(self) -> tuple[list[str], list[str]]:
+        """Return the tasks that the worker can run, also those of other queues, and the schedules of its queue."""
+        tasks, schedules = self._tasks.registered.copy(), self._tasks.schedules.registered.copy()
+        return (
+            [name for name, task in tasks.items() if not task.why_unfit(is_async=self._is_async)],
+            [name for name, each in schedules.items() if each.task.queue == self._name],
         )
 
     def _options_of(self, message: Any) -> MessageOptions:

@@ -154,6 +154,7 @@ def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = Fa
         if len(found) == len(left):
             break
         # Groups are locked by another transaction, messages are gone, or there are two leases for one message.
+        tx.free_locks()
         found = find_leased(tx, left.values(), "ack")
         if strict and (gone := [lease for lease in left.values() if lease.seq not in found]):
             raise gone_error(gone[0], "ack")

@@ -29,6 +29,9 @@ CLAIM_INTERVAL = 1.0
 POLL_INTERVAL = 0.005
 """Seconds between two checks whether the other handlers have ended."""
 
+PAUSED_INTERVAL = 0.2
+"""Seconds between two checks whether a paused queue was resumed, or the worker stopped."""
+
 BATCH_TIME = 0.06
 """Seconds that a thread may need for the messages that it takes at a time."""
 
@@ -138,6 +141,11 @@ class Claiming:
 
     def _claim(self) -> list[Any] | None:
         """Claim messages for the idle threads. Returns None if the store is not available."""
+        if self._handling.journal.is_paused():
+            self._store.reached_at = max(self._store.reached_at, self._handling.journal.activity.looked_at)
+            if not self._is_draining:
+                self._runtime.pause(PAUSED_INTERVAL)
+            return []
         idle = self._idle()
         count = 1 if self._is_careful else min(idle * self._batch_size(), max(idle, MAX_BATCH))
         try:

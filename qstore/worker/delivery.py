@@ -49,6 +49,9 @@ class Delivery:
         """When the worker takes the message from its thread: it has waited too long, or its handler has."""
         self.interrupt: Callable[[], object] | None = None
         """Ends the handler as far as that is possible."""
+        self.is_unrecorded = False
+        """Whether the handler runs again because its success could not be recorded."""
+        self._ended: float | None = None
 
     @property
     def id(self) -> int:
@@ -58,8 +61,8 @@ class Delivery:
 
     @property
     def duration(self) -> float:
-        """Seconds since the handler was started."""
-        return 0.0 if self.started is None else time.monotonic() - self.started
+        """Seconds since the handler was started. After its success, the wait for a shared ack does not count."""
+        return 0.0 if self.started is None else (self._ended or time.monotonic()) - self.started
 
     @property
     def is_abandoned(self) -> bool:
@@ -95,7 +98,7 @@ class Delivery:
 
     def succeed(self) -> None:
         """Note that the handler has succeeded. Only its own thread changes a delivery that is decided."""
-        self.state = State.SUCCEEDED
+        self.state, self._ended = State.SUCCEEDED, time.monotonic()
 
     def abandon(self, expected: State) -> bool:
         """Take the message from its thread, if it is still in this state."""

@@ -13,6 +13,7 @@ from qstore.backends.database.errors import in_one_line
 from qstore.errors import QstoreError
 from qstore.repository import engine_behind
 from qstore.worker.delivery import Delivery, State
+from qstore.worker.journal import Journal, NotRecorded
 from qstore.worker.leases import Leases
 from qstore.worker.outcomes import Reject, is_conflict
 from qstore.worker.reports import Reporter, log
@@ -54,12 +55,13 @@ class Handling:
         store: Store,
         turns: WriteTurns,
         report: Reporter,
+        journal: Journal,
         on_error: Callable[[Exception], None],
     ) -> None:
         self._on_error = on_error
         self._settings, self._runtime, self._store, self._report = settings, runtime, store, report
-        self.turns = turns
-        self._retries = Retries(store, report)
+        self.turns, self.journal = turns, journal
+        self._retries = Retries(store, report, journal)
         self.leases = Leases(settings, store, self.turns, self._retries, report)
         self._acks: deque[Delivery] = deque()
         self._acking = runtime.new_lock()
@@ -92,10 +94,13 @@ class Handling:
 
     def _handle(self, delivery: Delivery) -> None:
         rules, message = delivery.rules, delivery.message
-        if message.previous_lease_expired and message.attempt > (rules.max_attempts or message.attempt):
+        if self.journal.is_paused():
+            if delivery.decide():
+                self._store.give_back(self._store.queue, delivery.message)
+        elif message.previous_lease_expired and message.attempt > (rules.max_attempts or message.attempt):
             if delivery.decide():
                 self._retries.fail(self._store.queue, delivery, Reject(UNFINISHED))
-        elif delivery.start():
+        elif self._start(delivery):
             self._report("started", delivery)
             for pause in (*(() if rules.max_attempts == 1 else PAUSES), None):
                 if self._attempt(delivery, may_repeat=pause is not None):
@@ -107,6 +112,11 @@ class Handling:
                     break
         if delivery.state is not State.SUCCEEDED:
             self._store.held.discard(delivery)
+
+    def _start(self, delivery: Delivery) -> bool:
+        if delivery.message.previous_lease_expired:
+            self.journal.record_crash(delivery)
+        return delivery.start()
 
     def _hold_for_repeat(self, delivery: Delivery) -> None:
         if self._settings.session is not None and engine_behind(self._store.queue).name == "postgresql":
@@ -120,6 +130,9 @@ class Handling:
             if delivery.state is State.SUCCEEDED:
                 text = "%s was handled, but a listener or `around` has failed after the commit"
                 log(logging.ERROR, text, delivery, error=error)
+            elif isinstance(error, NotRecorded) and delivery.repeat():
+                delivery.is_unrecorded = True
+                return self._attempt(delivery, may_repeat=may_repeat)
             elif may_repeat and is_conflict(error) and time.monotonic() < delivery.ends_at and delivery.repeat():
                 log(logging.INFO, "%s: running the handler again: %s", delivery, in_one_line(error))
                 return False
@@ -142,6 +155,7 @@ class Handling:
     def _succeed(self, delivery: Delivery) -> None:
         if delivery.state is State.SUCCEEDED:  # the ack was committed together with the changes of the handler
             self._store.held.discard(delivery)
+            self.journal.count(delivery, has_succeeded=True)
             self._report("succeeded", delivery)
         elif delivery.decide():
             delivery.succeed()
@@ -152,17 +166,18 @@ class Handling:
                 self._acks.append(delivery)
 
     def _ack(self, queue: Any, deliveries: list[Delivery]) -> None:
-        store, lost = self._store, []
+        store, acking, lost = self._store, partial(self.journal.acking, queue), []
         try:
-            store.call(queue.ack_many, [delivery.message for delivery in deliveries], strict=True)
+            store.call(acking("ack_many", deliveries), [delivery.message for delivery in deliveries], strict=True)
         except (*STALE, *TRANSIENT):
-            lost = [delivery for delivery in deliveries if not store.settle(queue.ack, delivery, strict=True)]
+            lost = [each for each in deliveries if not store.settle(acking("ack", [each]), each, strict=True)]
         finally:
             store.held.difference_update(deliveries)
         for delivery in deliveries:
             if delivery in lost:
                 self._report("lost", delivery, reason=LOST)
             else:
+                self.journal.count(delivery, has_succeeded=True)
                 self._report("succeeded", delivery)
 
     def _surround(self, delivery: Delivery) -> None:
@@ -210,6 +225,8 @@ class Handling:
                 self._store.call_with_lease(queue.ack, delivery, strict=True)
             except STALE as error:
                 raise LeaseLost from error
+            if self._settings.history:
+                self.journal.record_in_session(queue, delivery, transaction)
             transaction.commit()
         finally:
             delivery.interrupt = cancel

@@ -5,13 +5,16 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 from sqlalchemy import Engine
 
 from qstore.backends.binds import same_database
-from qstore.repository import engine_behind, with_own_pool
+from qstore.repository import engine_behind, place_of, with_own_pool
+from qstore.worker.activity import Activity
 from qstore.worker.claiming import Claiming, Claims
 from qstore.worker.handling import Handling
+from qstore.worker.journal import Journal
 from qstore.worker.reports import Reporter
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
@@ -37,8 +40,14 @@ class Lane:
         turns = next((each.handling.turns for each in earlier if same_database(each.engine, self.engine)), None)
         self.store: Store = Store(settings, runtime, with_own_pool(settings.queue, shared_with=spare))
         self.report = Reporter(settings.worker_id, settings.queue.name, settings.on_event, runtime)
+        pool = next((each.side for each in earlier if each.engine is self.engine), None)
+        self.side: Any = with_own_pool(settings.queue, shared_with=pool)
+        """The queue for the bookkeeper, who must not take a connection that a renewal needs."""
+        self.place: object = place_of(settings.queue.activity)
+        activity = next((each.journal.activity for each in earlier if each.place == self.place), None)
+        self.journal: Journal = Journal(settings, runtime, activity or Activity(runtime, self.side.activity))
         self.handling: Handling = Handling(
-            settings, runtime, self.store, turns or WriteTurns(runtime), self.report, self.on_error
+            settings, runtime, self.store, turns or WriteTurns(runtime), self.report, self.journal, self.on_error
         )
         self.claiming = Claiming(settings, runtime, self.store, self.handling, claims)
 

@@ -45,9 +45,8 @@ class Leases:
             if is_timeout:
                 error = TimeoutError(f"the handler ran longer than its timeout of {delivery.rules.timeout:g} s")
                 self._retries.fail(store.spare, delivery, error)
-            elif store.settle(store.spare.nack, delivery, 0):
-                text = "%s was returned to the queue: its handler did not end within the grace period"
-                log(logging.WARNING, text, delivery)
+            else:
+                self._retries.cut_off(store.spare, delivery)
 
     def renew(self) -> None:
         """Renew the leases that are due, and return the messages that wait behind a handler that is unusually slow."""

@@ -38,7 +38,7 @@ class Reject(Exception):
     def __init__(self, reason: str = "") -> None:
         if not isinstance(reason, str):
             raise InvalidType.of("reason", reason, "str")
-        self.reason = _storable(reason)
+        self.reason = storable(reason)
         super().__init__(self.reason or "the handler rejected the message")
 
 
@@ -79,8 +79,8 @@ def is_retried(error: BaseException, retry_on: type[BaseException] | tuple[type[
 def describe(error: BaseException) -> str:
     """Return the reason that a dead letter stores: that of a Reject, or the type, message and cause of each error."""
     if isinstance(error, Reject) and hasattr(error, "reason"):
-        return _storable(str(error.reason))
-    text = _storable("; ".join(dict.fromkeys(map(_describe_one, _leaves(error)))))
+        return storable(str(error.reason))
+    text = storable("; ".join(dict.fromkeys(map(_describe_one, _leaves(error)))))
     return text if len(text) <= LONGEST_REASON else f"{text[: LONGEST_REASON - 1]}…"
 
 
@@ -108,6 +108,6 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
         yield error
 
 
-def _storable(text: str) -> str:
+def storable(text: str) -> str:
     """Replace the characters that no store accepts: NUL and lone surrogates."""
     return text.replace("\0", "?").encode(errors="replace").decode()

@@ -7,6 +7,7 @@ from typing import Any
 
 from qstore.validation import seconds
 from qstore.worker.delivery import Delivery
+from qstore.worker.journal import Journal
 from qstore.worker.outcomes import Reject, decision, describe, exponential, is_retried
 from qstore.worker.reports import Name, Reporter, log
 from qstore.worker.store import Store
@@ -15,8 +16,8 @@ from qstore.worker.store import Store
 class Retries:
     """Tells the store about failures."""
 
-    def __init__(self, store: Store, report: Reporter) -> None:
-        self._store, self._report = store, report
+    def __init__(self, store: Store, report: Reporter, journal: Journal) -> None:
+        self._store, self._report, self._journal = store, report, journal
 
     def fail(self, queue: Any, delivery: Delivery, error: BaseException) -> None:
         """Try a message again later, or make it a dead letter."""
@@ -26,15 +27,26 @@ class Retries:
         name: Name
         if isinstance(wish, Reject) or (is_final and not is_postponed):
             name, delay = "dead-lettered", None
-            is_settled = self._store.settle(queue.dead_letter, delivery, reason)
+            call = self._journal.failing(queue, "dead_letter", delivery, reason, error)
+            is_settled = self._store.settle(call, delivery, reason)
         else:
             name = "postponed" if is_postponed else "failed"
             delay = self._delay(delivery) if wish is None or wish.delay is None else wish.delay
-            is_settled = self._store.settle(queue.give_back if is_postponed else queue.nack, delivery, delay)
+            call = queue.give_back if is_postponed else self._journal.failing(queue, "nack", delivery, reason, error)
+            is_settled = self._store.settle(call, delivery, delay)
         if is_settled:
+            if not is_postponed:
+                self._journal.count(delivery, has_succeeded=False)
             self._report(name, delivery, error=error, reason=reason, retry_delay=delay)
         else:
             self._report("lost", delivery, error=error, reason=reason)
+
+    def cut_off(self, queue: Any, delivery: Delivery) -> None:
+        """Return a message at the end of the grace period. It never becomes a dead letter because of this."""
+        reason = "its handler did not end within the grace period"
+        if self._store.settle(self._journal.failing(queue, "nack", delivery, reason), delivery, 0):
+            self._journal.count(delivery, has_succeeded=False)
+            log(logging.WARNING, "%s was returned to the queue: %s", delivery, reason)
 
     def _delay(self, delivery: Delivery) -> float:
         attempt = delivery.message.attempt

@@ -1,8 +1,8 @@
 """One run of a worker.
 
 Each queue has a lane, for which several threads or tasks run `handle_messages`. Another one runs the duties of all
-lanes, and one their periodic functions. The thread or task that has started the run calls `supervise`. It never waits
-for the store, so the run ends in time whatever the server does.
+lanes, one their periodic functions, and one keeps the activity store. The thread or task that has started the run calls
+`supervise`. It never waits for the store, so the run ends in time whatever the server does.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from itertools import cycle
 from typing import Literal
 
+from qstore.worker.bookkeeper import Bookkeeper
 from qstore.worker.claiming import Claims
 from qstore.worker.duties import Duties
 from qstore.worker.lane import Lane
@@ -42,7 +43,11 @@ class Run:
         claims = Claims(is_draining=mode == "drain")
         for settings in all_settings:
             self.lanes.append(Lane(settings, runtime, claims, self.lanes, self._on_error))
-        self.services: dict[str, Duties | Periodic] = {"duties": Duties(runtime, self.lanes)}
+        self._bookkeeper = Bookkeeper(runtime, self.lanes)
+        self.services: dict[str, Duties | Periodic | Bookkeeper] = {
+            "duties": Duties(runtime, self.lanes),
+            "activity": self._bookkeeper,
+        }
         """What runs beside the handlers, each in a thread or task of its own."""
         if mode != "drain" and any(settings.periodic for settings in all_settings):
             self.services["periodic"] = Periodic(runtime, self.lanes)
@@ -117,6 +122,7 @@ class Run:
         # Before a stop, one queue at a time is often enough. So idle queues cost nothing here.
         for lane in self.lanes if self.is_stopped else (next(self._in_turn),):
             lane.store.end_silent_calls()
+            self._bookkeeper.end_silent_calls(lane)
             # A task that was cancelled gets a second to end by itself.
             if lane.settings.ends_after_timeout and any(now >= it.ends_at + 1 for it in tuple(lane.store.abandoned)):
                 self._stop_after_handlers()

@@ -88,6 +88,26 @@ class HandlerTransaction:
         elif not self._root.is_active or (self.holds_write_lock and not is_in_transaction(connection)):
             raise QstoreError(ENDED)
 
+    def try_write(self, write: Callable[[], object], *, in_savepoint: bool) -> tuple[Exception | None, bool]:
+        """After `flush`, run a write of a store. Returns its error, and whether the transaction can still be committed.
+
+        On SQLite, a write that fails undoes only itself, except after errors such as a full disk.
+        """
+        if (connection := self._connection) is None:
+            connection = self._session.connection(bind_arguments={"bind": self._engine})
+        is_sqlite = connection.dialect.name == "sqlite"
+        if in_savepoint and not is_sqlite:
+            connection.exec_driver_sql("SAVEPOINT qstore_optional")  # the commit releases it
+        try:
+            write()
+        except Exception as error:  # noqa: BLE001  it is returned
+            if connection.invalidated or is_sqlite:
+                return error, not connection.invalidated and is_in_transaction(connection)
+            if in_savepoint:
+                connection.exec_driver_sql("ROLLBACK TO qstore_optional")
+            return error, in_savepoint
+        return None, True
+
     def commit(self) -> None:
         """Commit the transaction, with the listeners of the session."""
         transaction = self._session.get_transaction()

@@ -46,6 +46,7 @@ class QueueOptions(TypedDict, total=False):
     handle_signals: bool
     options_for: Callable[[Any], MessageOptions] | None
     periodic: Sequence[PeriodicFunction]
+    history: Seconds | None
 
 
 class WorkerOptions(QueueOptions, total=False):
@@ -75,6 +76,9 @@ class Settings:
     handle_signals: bool = True
     options_for: Callable[[Any], MessageOptions] | None = None
     periodic: Sequence[PeriodicFunction] = ()
+    history: float | None = None
+    knows: Callable[[], tuple[list[str], list[str]]] | None = None
+    """Returns the kinds and the schedules that the worker has for this queue. None if it takes any message."""
     ends_after_timeout: bool = False
     """Whether the worker stops after a handler has run beyond its timeout, because a new process will replace it."""
 
@@ -104,6 +108,7 @@ class Settings:
         self.timeout = check_timeout(self.timeout)
         self.max_attempts = check_max_attempts(self.max_attempts)
         self.periodic = check_periodic(self.periodic)
+        self.history = None if self.history is None else seconds("history", self.history) or None
         self.grace = seconds("grace", self.grace)
         self.worker_id = check_text("worker_id", self.worker_id, at_most=LONGEST_ID, reserved=PARKED)
 

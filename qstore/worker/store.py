@@ -71,6 +71,16 @@ class Store:
         self.stops_at = min(ends, self.stops_at)
         self._wait.end()
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether a claim waits, because no message is ready for this worker."""
+        return (call := self._wait.call) is not None and not call.is_finished
+
+    def end_wait(self) -> None:
+        """Let a claim that waits return without a message."""
+        if not self._wait.is_ended:
+            self._wait.end()
+
     def claim(self, count: int, wait: float) -> list[Any]:
         """Take messages."""
         if wait:

@@ -68,6 +68,7 @@ class Worker(BaseWorker):
     - `options_for=None`: a function of the message that returns `MessageOptions`, such as its own `max_attempts`.
     - `periodic=()`: functions that take an engine and return the seconds until their next call. `run` calls them when
       it starts and then when they are due, also while all handlers are busy.
+    - `history=None`: seconds for which the activity store keeps each success. It always keeps failures.
 
     `Worker.combine(workers)` returns one worker for several queues. `queues` has their names, and `only(names)` returns
     a worker for some of them. `is_healthy` says whether the worker runs, and has reached its queues within 30 seconds.

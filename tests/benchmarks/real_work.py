@@ -1,8 +1,8 @@
 """A request that sends, and a handler with a session, on the application's engine.
 
 A request adds one ORM row and sends one message. A handler adds one ORM row. The baseline is the same code without a
-queue, and that of a task is the plain handler. Other packages run the handler in a session of its own.
-All commits wait for the disk.
+queue, and that of a task and of `history=` is the plain handler. Other packages run the handler in a session of its
+own. All commits wait for the disk.
 """
 
 from __future__ import annotations
@@ -40,6 +40,8 @@ TASK = "a task"
 PLAIN = "localqueue, concurrency 1"
 TASK_LIMIT = 1.3
 """How many times as long as the plain handler a task may take."""
+HISTORY, HISTORY_LIMIT = "with history", 1.4
+"""The plain handler with `history=`, and how many times as long it may take."""
 
 
 class Base(DeclarativeBase):
@@ -94,7 +96,8 @@ class Application:
                 what = f"{name}, concurrency {threads}"
                 self.handlers[what] = Contender(self._draining(store, threads), before=fill)
                 self.limits[what] = limit * factor
-        worker = tasks.worker(self.sessions)
+        self.handlers[HISTORY] = Contender(self._draining(self.queue, 1, history=86_400), before=self.fill_queue)
+        worker = tasks.worker(self.sessions, history=None)  # as the plain handler
         self.handlers[TASK] = Contender(lambda _: worker.drain(), before=self._send_tasks)
 
     def add_row(self, number: int) -> None:
@@ -127,11 +130,11 @@ class Application:
                 session.add(Row(number=number))
                 self.queue.within(session).send({"number": number})
 
-    def _draining(self, store: Any, threads: int) -> Callable[[int], object]:
+    def _draining(self, store: Any, threads: int, history: int | None = None) -> Callable[[int], object]:
         def handle(session: Session, _message: object) -> None:
             session.add(Row(number=1))
 
-        worker = qstore.Worker(store, handle, session=self.sessions, concurrency=threads)
+        worker = qstore.Worker(store, handle, session=self.sessions, concurrency=threads, history=history)
         return lambda _: worker.drain()
 
     def _compared(self, work: str, contenders: Mapping[str, Contender], scale: Scale) -> Iterator[Line]:
@@ -147,7 +150,8 @@ class Application:
             raise RuntimeError(f"the contenders for {work} added {found} rows, expected {expected}")
         for name in contenders:
             limit = at_most(self.limits[name]) if name in self.limits else None
-            baseline, limit = (PLAIN, at_most(TASK_LIMIT)) if name == TASK else (ALONE, limit)
+            of_plain = {TASK: TASK_LIMIT, HISTORY: HISTORY_LIMIT}.get(name)
+            baseline, limit = (ALONE, limit) if of_plain is None else (PLAIN, at_most(of_plain))
             yield slower(f"{self.database}, {work}, {name}", figures, name, baseline, limit)
 
 

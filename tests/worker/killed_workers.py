@@ -85,7 +85,8 @@ def handle(session: Session, lease: Any) -> None:
 
 def work(ready: Ready, *place: Any) -> None:
     """Handle messages of all kinds."""
-    _run(ready, place, handle, handle_async, concurrency=3, timeout=0.7, max_attempts=MAX_ATTEMPTS, grace=0.5)
+    limits = {"timeout": 0.7, "max_attempts": MAX_ATTEMPTS, "grace": 0.5}
+    _run(ready, place, handle, handle_async, concurrency=3, history=3600, **limits)
 
 
 def work_until_deployment(log: Path, ready: Ready, *place: Any) -> None:
@@ -239,6 +240,15 @@ def check(shop: Shop, kinds: dict[int, str], *, signals: int = 0) -> None:
     assert dead == killers or (dead > killers and signals >= MAX_ATTEMPTS)
     letters = shop.dead_letters()
     assert all(attempts >= MAX_ATTEMPTS and "crashes" in reason for attempts, reason in letters)
+
+
+def check_attempts(shop: Shop) -> None:
+    """Check that each success and each dead letter has one row, and that the activity store has failed no message."""
+    rows = shop.rows("SELECT message_id, outcome, error FROM qstore_activity_attempts ORDER BY message_id")
+    dead = shop.rows("SELECT seq FROM qstore_transport_dead_letters ORDER BY seq")
+    assert [id for id, outcome, _ in rows if outcome == "succeeded"] == shop.effects()
+    assert [(id,) for id, outcome, _ in rows if outcome == "dead-lettered"] == dead
+    assert not [error for _, _, error in rows if re.search("activity|NotRecorded", error or "")]
 
 
 def check_deliveries(log: Path, messages: Iterable[int]) -> None:

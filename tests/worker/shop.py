@@ -15,7 +15,7 @@ from sqlalchemy import URL, Engine, create_engine, select, text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
-from qstore import AsyncWorker, Event, Worker, mount, open_async_engine, open_engine
+from qstore import AsyncWorker, Event, Worker, migrate, mount, open_async_engine, open_engine
 from tests import postgres
 from tests.integration.situations import host_engine, recipe_engine
 
@@ -60,6 +60,10 @@ class Shop:
     def __init__(self, engine: Engine, database: str, store: str, *, awaited: bool) -> None:
         self.engine, self.database, self.store, self.awaited = engine, database, store, awaited
         self.queue: Any = STORES.transport(engine) if store == "transport" else STORES.localqueue(engine)
+
+    def add_activity(self) -> None:
+        """Add the activity store, which the mount does not have."""
+        migrate.upgrade(self.engine, stores=["activity"], naming=STORES.naming)
 
     def send(self, *groups: str) -> list[int]:
         """Send messages, and return their ids. Only the transport has groups."""

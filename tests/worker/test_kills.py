@@ -18,6 +18,7 @@ from tests.worker.killed_workers import (
     KINDS,
     SIGNALS,
     check,
+    check_attempts,
     check_deliveries,
     managed,
     wait_until_empty,
@@ -44,6 +45,7 @@ def publish(shop: Shop, kinds: tuple[str, ...]) -> dict[int, str]:
 
 
 def disturb(shop: Shop, signals: list[signal.Signals], at_most: float = 60) -> None:
+    shop.add_activity()
     kinds = publish(shop, (*KINDS, *KILLERS))
     with managed(shop, 2) as manager:
         for number in signals:
@@ -56,6 +58,7 @@ def disturb(shop: Shop, signals: list[signal.Signals], at_most: float = 60) -> N
     with managed(shop, 1) as manager:
         wait_until_empty(shop, manager, at_most)
     check(shop, kinds, signals=len(signals))
+    check_attempts(shop)
 
 
 def test_each_message_takes_effect_once_although_workers_are_killed(killed_shop: Shop) -> None:

@@ -135,6 +135,18 @@ class Transaction(ABC):
         """As `clean_up_later`, after a write on PostgreSQL. In a caller's transaction, it runs before the commit."""
         self.clean_up_later(operation, *args)
 
+    @property
+    def is_lost(self) -> bool:
+        """Whether the connection was closed by an error."""
+        return False
+
+    @abstractmethod
+    def for_guest(self, context: StoreContext) -> Transaction:
+        """Return this transaction for another store in the same database. On PostgreSQL, only inside `atomic`."""
+
+    def free_locks(self) -> None:  # noqa: B027  only PostgreSQL has locks of rows
+        """Free the rows that `atomic` keeps locked, before waiting for others. Nothing may be changed yet."""
+
     def atomic(self) -> AbstractContextManager[None]:
         """Run several statements in one transaction. On PostgreSQL, each statement otherwise commits by itself."""
         return nullcontext()
@@ -180,6 +192,10 @@ class ConnectionTransaction(Transaction):
         self.last_group = None
         self.is_own = is_own
         self._connection = connection
+
+    @override
+    def for_guest(self, context: StoreContext) -> Transaction:
+        return ConnectionTransaction(self._connection, context, is_own=False)
 
     @override
     def row(self, statement: Statement, **binds: Any) -> Row | None:

@@ -12,17 +12,20 @@ from sqlalchemy.exc import DBAPIError
 from typing_extensions import override
 
 from qstore.backends.database.errors import in_one_line, search_path_advice, sqlstate
-from qstore.backends.database.transaction import ConnectionTransaction, StoreContext
+from qstore.backends.database.transaction import ConnectionTransaction, StoreContext, Transaction
 from qstore.backends.postgresql.before_commit import run_before_commit
 from qstore.backends.sql import ServerSQLTexts, Statement, server_sql_texts
 from qstore.errors import FormatError, QstoreError, StoreBusy
 from qstore.formats import ALL_FORMATS
 
+LIMIT_WAIT_OF_GUEST = "SET LOCAL lock_timeout = '100ms'"
+"""A guest's table can be locked, for example by VACUUM FULL. That must not hold up the store whose guest it is."""
+
 
 class PostgreSQLTransaction(ConnectionTransaction):
     """A transaction on PostgreSQL. With `is_own`, the connection commits each statement."""
 
-    __slots__ = ("_is_callers_connection", "_sql", "sent_at", "was_silent")
+    __slots__ = ("_is_atomic", "_is_callers_connection", "_sql", "sent_at", "was_silent")
 
     def __init__(
         self,
@@ -34,7 +37,7 @@ class PostgreSQLTransaction(ConnectionTransaction):
         is_callers_connection: bool = False,
     ) -> None:
         super().__init__(connection, context, is_own=is_own)
-        self._is_callers_connection = is_callers_connection
+        self._is_callers_connection, self._is_atomic = is_callers_connection, False
         self._sql = server_sql_texts(context.names, connection.dialect) if sql is None else sql
         self.sent_at = monotonic()
         """When the latest statement was sent."""
@@ -42,9 +45,20 @@ class PostgreSQLTransaction(ConnectionTransaction):
         """Whether the connection was broken because a statement had no answer."""
 
     @property
+    @override
     def is_lost(self) -> bool:
-        """Whether the connection was closed by an error."""
         return self._connection.invalidated
+
+    @override
+    def for_guest(self, context: StoreContext) -> Transaction:
+        self.execute(LIMIT_WAIT_OF_GUEST)
+        sql = self._sql.of(context.names)
+        return type(self)(self._connection, context, sql, is_own=False, is_callers_connection=True)
+
+    @override
+    def free_locks(self) -> None:
+        if self._is_atomic:
+            self.execute("ROLLBACK AND CHAIN")
 
     def execute(self, sql: str, binds: Any = None) -> Any:
         """Run an SQL text of the driver. Returns its cursor, or a result with the same methods."""
@@ -70,6 +84,7 @@ class PostgreSQLTransaction(ConnectionTransaction):
             yield
             return
         self.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+        self._is_atomic = True
         try:
             yield
         except BaseException:
@@ -77,6 +92,8 @@ class PostgreSQLTransaction(ConnectionTransaction):
                 with suppress(Exception):  # a signal handler has interrupted a statement, and the server still runs it
                     self.execute("ROLLBACK")
             raise
+        finally:
+            self._is_atomic = False
         self.execute("COMMIT")
 
     @override

@@ -64,6 +64,10 @@ class SQLiteTransaction(Transaction):
         self._sql = context.sql
 
     @override
+    def for_guest(self, context: StoreContext) -> Transaction:
+        return SQLiteTransaction(self._cursor, context)
+
+    @override
     def row(self, statement: Statement, **binds: Any) -> Row | None:
         return self._cursor.execute(self._sql[statement], binds).fetchone()  # type: ignore[no-any-return]  # a row
 

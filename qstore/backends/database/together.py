@@ -1,0 +1,72 @@
+"""Lets a write of one store and the calls of another store in the same database share qstore's own transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Never, TypeVar
+
+from sqlalchemy import Engine
+from typing_extensions import override
+
+from qstore.backends.database.database import Database, waiting_in_transaction_error
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.database.watcher import Wait
+
+R = TypeVar("R")
+
+
+class _OnDatabase(Database):
+    def __init__(self, database: Database) -> None:
+        self._database, self.context = database, database.context
+
+    @property
+    @override
+    def engine(self) -> Engine:
+        return self._database.engine
+
+    @property
+    @override
+    def dialect(self) -> str:
+        return self._database.dialect
+
+    @override
+    def take(self, wait: Wait, operation: Callable[..., R], *args: object, undo: object) -> Never:
+        raise waiting_in_transaction_error(wait)
+
+
+class FollowedDatabase(_OnDatabase):
+    """Calls a function after each write, before the commit. If it fails, the write is undone."""
+
+    def __init__(self, database: Database, then: Callable[[Transaction], object]) -> None:
+        super().__init__(database)
+        self._then = then
+
+    @override
+    def read(self, operation: Callable[..., R], *args: Any) -> R:
+        return self._database.read(operation, *args)
+
+    @override
+    def write(self, operation: Callable[..., R], *args: Any, undo: Any = None) -> R:
+        def both(tx: Transaction) -> R:
+            with tx.atomic():
+                result = operation(tx, *args)
+                self._then(tx)
+            return result
+
+        return self._database.write(both, undo=undo)
+
+
+class GuestDatabase(_OnDatabase):
+    """Runs the operations of a store in the transaction of another store. Their results are never awaited."""
+
+    def __init__(self, database: Database, host: Transaction) -> None:
+        super().__init__(database)
+        self._transaction = host.for_guest(self.context)
+
+    @override
+    def read(self, operation: Callable[..., R], *args: Any) -> R:
+        return operation(self._transaction, *args)
+
+    @override
+    def write(self, operation: Callable[..., R], *args: Any, undo: Any = None) -> R:
+        return operation(self._transaction, *args)

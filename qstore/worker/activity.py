@@ -1,0 +1,75 @@
+"""What a run knows about one activity store: whether it exists, and which queues are paused."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Collection
+from typing import Any
+
+from qstore.backends.database.errors import in_one_line
+from qstore.errors import StoreBusy
+from qstore.worker.reports import log
+from qstore.worker.runtime import Runtime
+
+PAUSES_INTERVAL = 1.0
+"""Seconds between two looks at the pauses."""
+
+OUTDATED_AFTER = 1.5
+"""Seconds after which a handler's thread looks by itself before it starts a message."""
+
+MISSING_INTERVAL = 5.0
+"""Seconds between two looks for a store that does not exist."""
+
+WARNING_INTERVAL = 60.0
+
+
+def is_unavailable(error: Exception) -> bool:
+    """Whether the cause of an error is a lock or the connection, and not the statement."""
+    return isinstance(error, (StoreBusy, OSError)) or getattr(error, "connection_invalidated", False)
+
+
+class Activity:
+    """The queues of one mount or file share it. `side` has connections that no handler and no renewal uses."""
+
+    def __init__(self, runtime: Runtime, side: Any) -> None:
+        self._runtime, self.side = runtime, side
+        self.exists = False
+        self.paused: Collection[str] = ()
+        self.looked_at = -math.inf
+        """When the store has last answered a look."""
+        self.next_look = self.outdated_at = -math.inf
+        self._is_confirmed = False
+        """Whether the store has existed at the last look, and no call has failed since."""
+        self._looking = runtime.new_lock()
+        self._warned_at: dict[str, float] = {}
+
+    def look_if_outdated(self, repository: Any) -> None:
+        """Look in the thread of a handler: at the start, and while the bookkeeper waits for the store."""
+        with self._looking:
+            if time.monotonic() >= self.outdated_at:
+                self.look(repository)
+
+    def look(self, repository: Any) -> bool:
+        """Read the pauses of all queues. After an error, the known ones stay. Returns whether the store answers."""
+        call, answers = self._runtime.call, True
+        try:
+            if not self._is_confirmed:
+                self.exists = self._is_confirmed = call(repository.exists)
+            self.paused = call(repository.paused) if self.exists else ()
+            self.looked_at = time.monotonic()
+        except Exception as error:  # noqa: BLE001  it is logged. Without the store, the claims report their own errors
+            answers = not is_unavailable(error)
+            if self.exists:
+                self.failed("read the pauses", error)
+        self.next_look = time.monotonic() + (PAUSES_INTERVAL if self.exists else MISSING_INTERVAL)
+        self.outdated_at = self.next_look + OUTDATED_AFTER - PAUSES_INTERVAL
+        return answers
+
+    def failed(self, what: str, error: BaseException) -> None:
+        """Log an error of the store, at most once a minute for each kind of call."""
+        self._is_confirmed = False
+        if time.monotonic() >= self._warned_at.get(what, -math.inf) + WARNING_INTERVAL:
+            self._warned_at[what] = time.monotonic()
+            log(logging.WARNING, "activity store: the worker cannot %s, and goes on: %s", what, in_one_line(error))
