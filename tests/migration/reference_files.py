@@ -173,13 +173,14 @@ def make(path: Path, store: str, *, journal_mode: str = "delete", filled: bool =
     return path
 
 
-def make_complete(path: Path, store: str) -> Path:
+def make_complete(path: Path, store: str, *, activity: bool = True) -> Path:
     """Create a file as qstore does: with the tables of the reference implementation, and those that qstore adds."""
     make(path, store)
     if SIDE_TABLES[store]:
         with closing(sqlite3.connect(path)) as connection:
             connection.executescript((GOLDEN / f"{store}_extras.sql").read_text(encoding="utf-8"))
-            connection.executescript((GOLDEN / "activity_v1.sql").read_text(encoding="utf-8"))
+            if activity:
+                connection.executescript((GOLDEN / "activity_v1.sql").read_text(encoding="utf-8"))
     return path
 
 

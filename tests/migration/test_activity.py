@@ -178,7 +178,7 @@ def test_the_mapped_classes_agree_with_the_revision(empty_engine: Engine) -> Non
             (
                 [(each["name"], repr(each["type"]), each["nullable"]) for each in found.get_columns(table)],
                 found.get_pk_constraint(table)["constrained_columns"],
-                found.get_indexes(table),
+                [(each["name"], each["column_names"]) for each in found.get_indexes(table)],
             )
             for table in sorted(MOUNTED)
         ]

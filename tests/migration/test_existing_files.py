@@ -35,7 +35,7 @@ from tests.migration.test_formats_agree import METADATA
 
 
 def by_the_command(path: Path, store: str) -> None:
-    done = alembic("-x", f"url={path}", "upgrade", f"{store}@head", cwd=path.parent)
+    done = alembic("-x", f"url={path}", "upgrade", "heads", cwd=path.parent)
     assert done.returncode == 0, done.stderr
 
 

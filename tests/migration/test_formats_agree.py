@@ -92,7 +92,10 @@ def test_columns_defaults_and_indexes_equal_those_of_the_reference_implementatio
 def test_mapped_classes_have_the_columns_of_the_reference_tables(tmp_path: Path, store: str) -> None:
     with host_engine(tmp_path / "models.sqlite") as engine:
         METADATA[store].create_all(engine)
-    found, expected = schema(tmp_path / "models.sqlite"), schema(make_complete(tmp_path / "complete.sqlite", store))
+    found, expected = (
+        schema(tmp_path / "models.sqlite"),
+        schema(make_complete(tmp_path / "complete", store, activity=False)),
+    )
     assert set(found) == set(expected)
     for table, description in expected.items():
         same_type = [
@@ -154,7 +157,7 @@ def test_native_file_has_only_the_reference_tables_side_tables_and_version_table
 
 @pytest.mark.parametrize("store", STORES)
 def test_format_lists_everything_that_it_creates(tmp_path: Path, store: str) -> None:
-    fmt, path = FORMATS[store], make_complete(tmp_path / "complete", store)
+    fmt, path = FORMATS[store], make_complete(tmp_path / "complete", store, activity=False)
     assert fmt.marker == MARKERS[store]
     assert fmt.tables == TABLES[store]
     found = schema(path)
@@ -185,7 +188,7 @@ def test_mounted_create_statements_differ_from_the_reference_only_in_their_names
         migrate.upgrade(engine, naming=MOUNTED)
     expected = [mounted_text(store, text) for store in STORES for text in create_statements(store)]
     for store in STORES:
-        added = created(make_complete(tmp_path / store, store))[len(create_statements(store)) :]
+        added = created(make_complete(tmp_path / store, store, activity=False))[len(create_statements(store)) :]
         expected += [mounted_extra(store, text) for text in added]
     assert sorted(created(tmp_path / "host.sqlite")) == sorted(expected)
 

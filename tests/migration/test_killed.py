@@ -133,10 +133,10 @@ def test_store_of_the_reference_implementation_keeps_all_rows_after_its_upgrade_
     tmp_path: Path, store: str
 ) -> None:
     reference = make(tmp_path / "reference", store, filled=True)
-    for number in range(1, 150):
+    for number in range(1, 400):
         (tmp_path / f"f.{number}").write_bytes(reference.read_bytes())
     count = killed_at_every_statement(opens, tmp_path / "f", store, "after_cursor_execute")
-    assert 3 < count < 149
+    assert 3 < count < 399
     for number in range(1, count + 1):
         path = tmp_path / f"f.{number}"
         assert rows(path, store) == rows(reference, store)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 import qstore
+from qstore import migrate
 
 if __name__ == "__main__":
     directory = sys.argv[1]
@@ -17,6 +18,6 @@ if __name__ == "__main__":
         queue.ack(message.receipt_handle)
     for store in ("transport", "localqueue"):
         engine = qstore.open_engine(f"{directory}/{store}.sqlite")
-        qstore.migrate.upgrade(engine)
-        assert qstore.migrate.check(engine) == ()
+        migrate.upgrade(engine)
+        assert migrate.check(engine) == ()
         engine.dispose()

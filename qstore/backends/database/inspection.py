@@ -213,8 +213,11 @@ class _Inspection:
 
     def refuse_other_application(self) -> None:
         known = {*table_names(self.names.store), self.names.naming.version_table}
-        if self.format is ACTIVITY and has_native_queue(self.connection):
-            return
+        if self.format is ACTIVITY:
+            if has_native_queue(self.connection):
+                return
+            for fmt in FORMATS.values():  # the same upgrade can complete a queue that lacks its messages
+                known.update(table_names(fmt.store) - {"messages"} if fmt.is_queue else ())
         if self.format.is_queue and set(ACTIVITY.tables) <= set(self.tables):
             known.update(ACTIVITY.tables)
         others = {name for name in (*self.tables, *self.views) if name.lower() not in known}
