@@ -5,9 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal
+from typing import Any
 
 from sqlalchemy import URL, Connection, Engine
 from sqlalchemy.exc import SQLAlchemyError
@@ -23,13 +22,15 @@ from qstore.backends.sql import Statement
 from qstore.backends.urls import Target, of_file
 from qstore.discovery import StoreLocation, display_target
 from qstore.errors import InvalidInput, QstoreError, StoreBusy
-from qstore.escaping import escape
 from qstore.explore import engine as viewing
 from qstore.explore import server, sqlite
 from qstore.explore.aggregates import blockage
+from qstore.explore.doctor_activity import check_workers, suggest_activity_store
 from qstore.explore.explanation import time_until
+from qstore.explore.finding import Finding
 from qstore.explore.opening import open_view
 from qstore.explore.reading import Reader
+from qstore.explore.situation import Situation, read_situation
 from qstore.explore.summary import Summary, summarise
 from qstore.explore.view import View
 from qstore.formats import FORMATS
@@ -52,22 +53,7 @@ MANY_EXPIRED = 10_000
 """The number of expired keys up to which `doctor` reports nothing."""
 
 
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """A problem: the store or database that has it, its kind in a few words, and a sentence that says what to do.
-
-    `command`: the arguments of the `qstore` command that helps, or an empty text. Replace PLACE.
-    `severity`: a "problem", or a "hint" if the stores also work without a change.
-    """
-
-    subject: str
-    kind: str
-    sentence: str
-    command: str = ""
-    severity: Literal["problem", "hint"] = "problem"
-
-    def __str__(self) -> str:
-        return escape(f"{'hint: ' if self.severity == 'hint' else ''}{self.subject}: {self.sentence}")
+__all__ = ["Finding", "doctor"]
 
 
 def doctor(target: Target | Bind, *, naming: Naming | None = None, queue: str | None = None) -> list[Finding]:
@@ -184,12 +170,18 @@ def _check_store(place: StoreLocation) -> Iterator[Finding]:
             " naming=qstore.NATIVE, and drop it when you no longer need it"
         )
         yield Finding(str(place), "older store", sentence, severity="hint")
+    reader = Reader(place)
+    summary, situation = summarise(reader), read_situation(reader) if place.kind.is_queue else None
     found = [
-        *_check_rows(place, summarise(Reader(place))),
-        *(_check_groups(place) if place.kind.has_groups else ()),
+        *_check_rows(place, summary),
+        *(_check_groups(place, situation) if place.kind.has_groups else ()),
         *(_check_ids(place) if store in _IDS_BEHIND else ()),
     ]
     yield from (Finding(str(place), kind, sentence, command) for kind, sentence, command in found)
+    if place.kind.is_queue:
+        yield from check_workers(reader, situation, summary)
+        if place.activity() is None and not _is_new_to_qstore(place):
+            yield suggest_activity_store(place)
 
 
 def _which(place: StoreLocation) -> str:
@@ -224,7 +216,7 @@ def _check_ids(place: StoreLocation) -> Iterator[tuple[str, str, str]]:
         yield "used ids", sentence, f"repair PLACE{_which(place)}"
 
 
-def _check_groups(place: StoreLocation) -> Iterator[tuple[str, str, str]]:
+def _check_groups(place: StoreLocation, situation: Situation | None) -> Iterator[tuple[str, str, str]]:
     with place.reading() as connection:
         stuck, seq = connection.execute(_STUCK.clause(place.naming.of(place.store))).one()
     if stuck and has_one_writer(place.engine.dialect):  # on PostgreSQL, workers get such a message
@@ -242,6 +234,8 @@ def _check_groups(place: StoreLocation) -> Iterator[tuple[str, str, str]]:
         yield "orphaned", sentence, f"repair PLACE{_which(place)}"
     if found.longest is not None:
         sentence = _describe_blocked(found.longest)
+        if situation and (worker := situation.holder(found.longest["head"], found.longest["locked_by"])):
+            sentence += f". The worker {situation.describe_life(worker)}"
         if others := found.blocked - 1:
             sentence += f". {others:,} other group{' is' if others == 1 else 's are'} blocked, too"
         yield "blocked", sentence, f"release PLACE {found.longest['head']} {place.option}"

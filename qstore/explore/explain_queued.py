@@ -5,7 +5,15 @@ from __future__ import annotations
 from qstore.backends.sql import Statement
 from qstore.explore import states
 from qstore.explore.durations import format_duration
-from qstore.explore.explanation import Explanation, explain_dead_letter, fetch_row, time_until, to_seconds
+from qstore.explore.explanation import (
+    CHECK_WORKERS,
+    SEE_LOG,
+    Explanation,
+    explain_dead_letter,
+    fetch_row,
+    time_until,
+    to_seconds,
+)
 from qstore.explore.reading import Reader
 from qstore.validation import HIGHEST_INTEGER, check_int
 
@@ -66,8 +74,8 @@ def explain_queued(reader: Reader, id: int) -> Explanation:
             if attempt:
                 sentence += f" It was received {attempt:,} {'time' if attempt == 1 else 'times'} and not acked."
             if attempt >= MANY_ATTEMPTS:
-                sentence += " Its handler seems to fail: see the log of your workers. To remove it for good, delete it."
+                sentence += f"{SEE_LOG} To remove it for good, delete it."
                 command = f"delete PLACE {id} {reader.place.option}"
             elif now - visible > LONG:
-                sentence += " Check that your workers run."
+                sentence += CHECK_WORKERS
     return Explanation(row.state, f"Message {id} {sentence}", data, command)

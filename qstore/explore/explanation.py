@@ -13,6 +13,9 @@ from qstore.explore.columns import as_text
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.reading import Reader
 
+CHECK_WORKERS, SEE_LOG = " Check that your workers run.", " Its handler seems to fail: see the log of your workers."
+"""Advice that is left out if the activity store knows more."""
+
 
 @dataclass(frozen=True, slots=True)
 class Explanation:

@@ -21,6 +21,7 @@ from qstore.explore.activity import Activity
 from qstore.explore.activity_view import ActivityView, plots
 from qstore.explore.dead_letters import DeadLetters, narrowed
 from qstore.explore.explain import explain_group, explain_key, explain_message
+from qstore.explore.explain_activity import with_activity
 from qstore.explore.explain_queued import explain_queued
 from qstore.explore.explanation import Explanation
 from qstore.explore.frames import Library
@@ -402,4 +403,6 @@ def _explain(readers: list[Reader], explain: Callable[[Reader], Explanation]) ->
     reader, explanation = (present or found)[0]
     if not present and len(found) > 1:
         return explanation
+    if reader.place.kind.is_queue:
+        explanation = with_activity(reader, explanation)
     return replace(explanation, data={**explanation.data, **reader.place.label})
