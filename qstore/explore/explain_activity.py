@@ -25,9 +25,8 @@ def with_activity(reader: Reader, found: Explanation) -> Explanation:
     sentence, commands = found.sentence, found.command.splitlines()
     data: dict[str, Any] = {**found.data, "workers_alive": len(situation.alive)}
     if failure := situation.last_attempt(id):
-        subject = "It" if id in (found.data.get("id"), found.data.get("seq")) else f"Message {id}"
         described = situation.describe_failure(failure, until if state == "delayed" else None)
-        sentence = f"{sentence.replace(SEE_LOG, '')} {subject} {described}."
+        sentence = f"{sentence.replace(SEE_LOG, '')} Message {id} {described}."
         data |= {"failures": failure.times, "error": failure.error, "failed_at": failure.ended_at}
     if state == "in flight" and (worker := situation.holder(id, found.data.get("holder"))):
         life = situation.describe_life(worker)

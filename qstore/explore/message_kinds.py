@@ -13,7 +13,7 @@ from qstore.explore.reading import Reader
 from qstore.stores import QUEUES
 
 SAMPLE = 500
-"""How many of the oldest messages, and of the newest ones, are read. Messages that no worker knows become the oldest."""
+"""How many of the oldest messages, and of the newest ones, are read. Those of an unknown kind become the oldest."""
 
 _BEGINNING = 4096
 """The number of characters that are read of each message in the sample."""
