@@ -180,8 +180,8 @@ def _check_store(place: StoreLocation) -> Iterator[Finding]:
     yield from (Finding(str(place), kind, sentence, command) for kind, sentence, command in found)
     if place.kind.is_queue:
         yield from check_workers(reader, situation, summary)
-        if place.activity() is None and not _is_new_to_qstore(place):
-            yield suggest_activity_store(place)
+        if situation is None and not _is_new_to_qstore(place):
+            yield from suggest_activity_store(place)
 
 
 def _which(place: StoreLocation) -> str:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 
 from qstore.backends.database.dialects import has_one_writer
 from qstore.backends.database.errors import display_name
-from qstore.discovery import StoreLocation
+from qstore.backends.database.inspection import inspect_activity
+from qstore.discovery import StoreLocation, find_stores
 from qstore.errors import short_repr
 from qstore.explore import states
 from qstore.explore.durations import format_duration
@@ -18,7 +20,7 @@ from qstore.explore.reading import Reader
 from qstore.explore.situation import Situation, epoch
 from qstore.explore.summary import Summary
 from qstore.naming import SERVER
-from qstore.stores import QUEUES
+from qstore.stores import ACTIVITY, QUEUES
 
 LONG = 3600
 """The seconds for which a message can be ready before `doctor` reports it."""
@@ -67,10 +69,15 @@ def check_workers(reader: Reader, situation: Situation | None, summary: Summary)
         yield from _check_failures(reader, situation)
 
 
-def suggest_activity_store(place: StoreLocation) -> Finding:
+def suggest_activity_store(place: StoreLocation) -> Iterator[Finding]:
     """Say how to add the activity store. The queues of one mount or file get the same hint."""
+    with place.reading() as connection:
+        state = inspect_activity(connection, place.mount)
+    if state is None or state.exists or state.revision:
+        return  # the tables of another program have its names, or it is damaged, which `migrate.check` reports
     command = "migrate upgrade PLACE --store activity"
-    mounted = 'add "activity" to the stores of your mount(…, stores=[…]), and migrate your database'
+    stores = [each.store for each in find_stores(place.bind, place.mount) if each.queue is None]
+    mounted = f"pass stores={json.dumps([*stores, ACTIVITY.name])} to mount, and generate a revision"
     if place.naming.native:
         how, command = "open the queue with this version of qstore, or upgrade the file", "migrate upgrade PLACE"
         command += f" {place.option}" if place.label else ""
@@ -83,7 +90,7 @@ def suggest_activity_store(place: StoreLocation) -> Finding:
         f"there is no activity store{which}, so workers record no failures, history or presence, and queues cannot be"
         f" paused. To add it: {how}"
     )
-    return Finding(display_name(place.engine), "no activity store", sentence, command, "hint")
+    yield Finding(display_name(place.engine), "no activity store", sentence, command, "hint")
 
 
 def _check_waiting(reader: Reader, situation: Situation | None) -> Iterator[Finding]:

@@ -71,7 +71,7 @@ def _with_success(situation: Situation, found: Explanation, id: int) -> Explanat
         return found
     sentence = (
         f"Message {id} of the queue {situation.queue} no longer exists: it succeeded {situation.ago(success.ended_at)}"
-        f" ago, in the worker {success.worker_id!r}."
+        f" ago{f', in the worker {success.worker_id!r}' if success.worker_id else ''}."
     )
     data = {**found.data, "succeeded_at": success.ended_at, "worker_id": success.worker_id}
     return Explanation(found.state, sentence, data)

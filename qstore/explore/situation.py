@@ -50,7 +50,7 @@ class LastAttempt(NamedTuple):
 
     times: int
     error: str | None
-    worker_id: str
+    worker_id: str | None
     ended_at: float
 
 
@@ -87,7 +87,7 @@ class Situation:
         query = _ATTEMPTS.replace("<operator>", "=" if succeeded else "<>")
         for attempt, error, worker_id, started_at, duration, count in self.rows(query, id=id):
             times = count if count < KEPT_FAILURES else max(count, attempt)
-            return LastAttempt(times, error, worker_id, epoch(started_at) + duration)
+            return LastAttempt(times, error, worker_id, epoch(started_at) + (duration or 0))
         return None
 
     def rows(self, query: str, **binds: object) -> Any:
@@ -129,7 +129,7 @@ class Situation:
 def read_situation(reader: Reader) -> Situation | None:
     """Read the pause and the workers of a queue. None if it has no activity store, or one that lacks tables."""
     place = reader.place.activity()
-    if place is None or place.state().missing:
+    if place is None:
         return None
     activity, queue = Reader(place, reader.clock), name_in_activity(reader.place)
     now, pauses = fetch(activity, "SELECT reason, paused_at FROM {pauses} WHERE queue = :queue", queue=queue)
@@ -137,7 +137,7 @@ def read_situation(reader: Reader) -> Situation | None:
         SeenWorker(
             worker_id,
             None if kinds is None else _list(kinds),
-            [each.get("id") for each in _list(messages) if isinstance(each, dict) and each.get("queue") == queue],
+            [each["id"] for each in _list(messages) if each["queue"] == queue],
             epoch(stopped_at or seen_at),
             stopped_at is None and now - epoch(seen_at) <= ALIVE,
         )
