@@ -168,4 +168,4 @@ def _check_failures(reader: Reader, situation: Situation) -> Iterator[Finding]:
         sentence = f"message {id} {situation.describe_failure(failure, next_attempt)}"
         if others := len(rows) - 1:
             sentence += f". At least {count_messages(others)} more failed, too"
-        yield Finding(str(place), "failing", sentence, f"history PLACE --failed {place.option}", "hint")
+        yield Finding(str(place), "failing", sentence, f"history PLACE {id} --queue {place.name}", "hint")

@@ -10,12 +10,10 @@ from typing import Any, NamedTuple
 
 from qstore.discovery import StoreLocation
 from qstore.escaping import escape
+from qstore.explore.activity import ALIVE_FOR
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.pages import fetch
 from qstore.explore.reading import Reader
-
-ALIVE = 60
-"""Seconds for which a worker counts as alive after it was seen."""
 
 KEPT_FAILURES = 20
 """The number of failures that an old message keeps."""
@@ -127,7 +125,7 @@ class Situation:
 
 
 def read_situation(reader: Reader) -> Situation | None:
-    """Read the pause and the workers of a queue. None if it has no activity store, or one that lacks tables."""
+    """Read the pause and the workers of a queue. None if it has no activity store."""
     place = reader.place.activity()
     if place is None:
         return None
@@ -139,7 +137,7 @@ def read_situation(reader: Reader) -> Situation | None:
             None if kinds is None else _list(kinds),
             [each["id"] for each in _list(messages) if each["queue"] == queue],
             epoch(stopped_at or seen_at),
-            stopped_at is None and now - epoch(seen_at) <= ALIVE,
+            stopped_at is None and now - epoch(seen_at) <= ALIVE_FOR,
         )
         for worker_id, queues, kinds, messages, seen_at, stopped_at in fetch(activity, _WORKERS, now)[1]
         if queue in _list(queues)

@@ -20,9 +20,9 @@ from tests.migration.opening import open_store
 from tests.migration.reference_files import STORES, make
 
 
-def test_doctor_finds_nothing_in_healthy_stores_and_changes_nothing(tmp_path: Path, clock: ManualClock) -> None:
+def test_doctor_finds_nothing_in_healthy_stores_and_changes_nothing(tmp_path: Path) -> None:
     backend = Backend(tmp_path)
-    fill(backend, clock)
+    fill(backend, ManualClock(time.time()))
     backend.close()
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
     assert kinds(tmp_path) == {}
@@ -78,12 +78,13 @@ def test_doctor_reports_a_damaged_store(store: str, statement: str, said: str, t
 def test_file_of_another_program_is_fine_before_qstore_opens_it(store: str, tmp_path: Path) -> None:
     path = make(tmp_path / f"{store}.sqlite", store, journal_mode="wal", filled=True)
     found = doctor(path)
-    assert [each for each in found if each.severity == "problem"] == []
+    problems = {each.kind for each in found if each.severity == "problem"}
+    assert problems == (set() if store == "localkv" else {"no worker"})  # the messages of the file are old
     hints = [str(each) for each in found if each.kind == "new to qstore"]
     assert len(hints) == (store != "localkv")  # qstore adds nothing to the localkv
     assert all("the file is fine; qstore adds its side tables when it first opens it" in hint for hint in hints)
     open_store(path, store).close()
-    assert kinds(path) == {}
+    assert set(kinds(path)) == problems
 
 
 def test_doctor_reports_messages_that_no_claim_returns(tmp_path: Path) -> None:

@@ -78,9 +78,12 @@ def test_doctor_reports_a_file_that_is_not_in_wal_mode(host: Path) -> None:
 
 def test_sqlite_version_is_one_hint_and_comes_last(host: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 40, 1))
-    assert [(each.kind, each.severity) for each in doctor(host)] == [("SQLite bug", "hint")]
+    assert [(each.kind, each.severity) for each in doctor(host)] == [
+        ("SQLite bug", "hint"),
+        ("no activity store", "hint"),
+    ]
     by_hand(host, "PRAGMA journal_mode = DELETE")
-    [found] = doctor(host)
+    found, _ = doctor(host)
     assert (found.kind, found.severity) == ("not in WAL", "hint")
     assert "First update SQLite to 3.51.3 or newer" in str(found)
 
