@@ -13,7 +13,21 @@ import typer
 
 from qstore import __version__
 from qstore.backends.database.errors import ERRORS, hide_passwords, in_one_line
-from qstore.cli import dead_letters, demo, inspect, keys, messages, migrate, operators, schedules, transfer, work
+from qstore.cli import (
+    dead_letters,
+    demo,
+    history,
+    inspect,
+    keys,
+    messages,
+    migrate,
+    operators,
+    pauses,
+    schedules,
+    transfer,
+    work,
+    workers,
+)
 from qstore.cli.output import echo
 from qstore.cli.passwords import Commands
 from qstore.errors import QstoreError, short_repr
@@ -44,7 +58,8 @@ def commands(
     """
 
 
-for module in (inspect, messages, dead_letters, operators, keys, work, schedules, transfer, migrate, demo):
+_LOOKING, _CHANGING = (inspect, history, workers), (messages, dead_letters, pauses, operators, keys)
+for module in (*_LOOKING, *_CHANGING, work, schedules, transfer, migrate, demo):
     module.add_to(app)
 
 

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from qstore import View, open_view
+from qstore.cli.history import show_attempts
 from qstore.cli.input import confirm, parse_duration
 from qstore.cli.operators import Store, chosen_queues, only_queue
 from qstore.cli.output import (
@@ -33,6 +34,9 @@ from qstore.validation import check_text
 
 BATCH = 1000
 """Dead letters that one transaction returns or deletes. Other writers get their turn between two batches."""
+
+MOST_ATTEMPTS = 20
+"""Attempts that a complete dead letter shows."""
 
 MOST_REASONS = 10
 """Reasons that are counted above a list of dead letters."""
@@ -163,10 +167,12 @@ def _show_each(view: View, queue: StoreLocation, ids: list[int], *, json: bool) 
     key, letters = queue.kind.key, view.dead_letters(queue=queue.name)
     found = [row for id in sorted(set(ids)) for row in letters.rows(1, after=id - 1) if row[key] == id]
     for row in found:
+        attempts = view.activity.attempts(queue=queue.name, message_id=row[key], limit=MOST_ATTEMPTS)
         if json:
-            print_json({"store": queue.store, **row})
+            print_json({"store": queue.store, **row, "traceback": attempts[0]["traceback"] if attempts else None})
         else:
             echo_lines(*(f"{name}: {value}" for name, value in row.items()))
+            show_attempts(attempts)
     _exit_if_missing(len(set(ids)) - len(found))
 
 

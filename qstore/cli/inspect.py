@@ -10,6 +10,7 @@ from enum import StrEnum
 from typing import Annotated, Any
 
 import typer
+from rich.console import Group
 from rich.live import Live
 from rich.table import Table
 from sqlalchemy.exc import DBAPIError
@@ -31,8 +32,10 @@ from qstore.cli.output import (
     shell_commands,
     table,
 )
+from qstore.cli.pauses import describe_pause, echo_pause
 from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput, QstoreError
+from qstore.escaping import escape
 from qstore.explore.doctor import doctor as examine
 from qstore.explore.explanation import count_dead_letters
 from qstore.explore.summary import HEADINGS, Summary, cells
@@ -63,7 +66,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 @contextmanager
-def _view(place: str, queue: str | None, prefix: str | None, schema: str | None) -> Iterator[View]:
+def viewing(place: str, queue: str | None, prefix: str | None, schema: str | None) -> Iterator[View]:
     """Open a view. If a statement fails, for example because a table is missing, the error names `doctor`."""
     try:
         with open_view(place, naming=naming_of(prefix, schema), queue=queue) as view:
@@ -81,24 +84,38 @@ def stats(place: Place, queue: Queue = None, json: Json = False, prefix: Prefix 
     longer exist for readers.
 
     oldest: the age of the localqueue's oldest message. The other stores do not store this time (n/a).
+
+    Paused queues are listed below the table.
     """
-    with _view(place, queue, prefix, schema) as view:
+    with viewing(place, queue, prefix, schema) as view:
         found = view.summary()
         if json:
             print_json(_as_json(view, found))
         else:
             screen = console()
             screen.print(_summary_table(found, screen.width))
+            for pause in _pauses(view, found).values():
+                echo_pause(pause, place, prefix, schema)
     _raise_errors(found, place, prefix, schema)
+
+
+def _pauses(view: View, found: list[Summary]) -> dict[str, dict[str, Any]]:
+    """Return the pauses by the names of their queues. Queues that cannot be read are left out."""
+    readable = [each.name for each in found if each.store in QUEUES and each.error is None]
+    asked = [None] if len(readable) == len(view.queues) else readable
+    return {pause["queue"]: pause for name in asked for pause in view.activity.pauses(queue=name)}
 
 
 def _as_json(view: View, found: list[Summary]) -> list[dict[str, Any]]:
     """Convert summaries to dicts. They have the keys `name` and `queue` only in a place whose stores need names."""
-    rows = []
+    rows, pauses = [], _pauses(view, found)
     for place, summary in zip(view.places, found, strict=True):
         row = asdict(summary)
         if not place.needs_name:
             del row["name"]
+        if place.kind.is_queue:
+            pause = pauses.get(place.name)
+            row["pause"] = pause and {"reason": pause["reason"], "paused_at": pause["paused_at"]}
         rows.append(row | place.label)
     return rows
 
@@ -123,7 +140,7 @@ def watch(
     if not every <= LONGEST_PAUSE:  # also NaN
         raise InvalidInput("--every", f"expected at most {LONGEST_PAUSE:,} seconds, found {every}")
     found: list[Summary] = []
-    with _view(place, queue, prefix, schema) as view, suppress(KeyboardInterrupt):
+    with viewing(place, queue, prefix, schema) as view, suppress(KeyboardInterrupt):
         updates = _updates(view, every, count)
         if json:
             for found, _ in updates:
@@ -132,7 +149,8 @@ def watch(
             screen = console()
             with Live(console=screen, auto_refresh=False) as live:
                 for found, before in updates:
-                    live.update(_summary_table(found, screen.width, before, every), refresh=True)
+                    paused = (escape(describe_pause(each)) for each in _pauses(view, found).values())
+                    live.update(Group(_summary_table(found, screen.width, before, every), *paused), refresh=True)
             if not screen.is_terminal:
                 typer.echo()
     _raise_errors(found, place, prefix, schema)
@@ -185,7 +203,7 @@ def peek(
     schema: Schema = None,
 ) -> None:
     """Show the first rows of a store. This does not claim, receive or delete them."""
-    with _view(place, queue, prefix, schema) as view:
+    with viewing(place, queue, prefix, schema) as view:
         kinds = [what.value] if what else _default_kinds(view.places)
         found = [view.peek(kind, most, prefix=prefix_of_keys) for kind in kinds]
     for rows in filter(None, found):
@@ -222,7 +240,7 @@ def explain(
     Without a message, group or key, explain the group that has been blocked longest, or the first message, of each
     queue.
     """
-    with _view(place, queue, prefix, schema) as view:
+    with viewing(place, queue, prefix, schema) as view:
         asked = {"group_id": group, "seq": seq, "id": id, "key": key}
         is_asked = any(each is not None for each in asked.values())
         summaries = [] if is_asked else view.summary()

@@ -124,6 +124,8 @@ def print_list(headings: Sequence[str], rows: Sequence[Sequence[str]], *, right:
 
     If a terminal is too narrow, these texts come in lines of their own below their row, and are cut at its edge.
     """
+    if not rows:
+        return
     width = console().width if _has_width() else sys.maxsize
     used = [place for place in range(len(headings)) if any(row[place] for row in rows)]
     lines = [[escape(row[place]) for place in used] for row in (headings, *rows)]

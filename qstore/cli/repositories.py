@@ -29,10 +29,10 @@ def meant_by_prefix(stores: Sequence[Found], naming: Naming | None) -> Sequence[
     return [each for each in stores if naming is not None and each.queue is None] or stores
 
 
-def ask_for_queue(queues: Sequence[Found]) -> InvalidInput:
+def ask_for_queue(queues: Sequence[Found], advice: str = "") -> InvalidInput:
     """Return the error for a command that changes one queue, if several are possible."""
     names = ", ".join(each.name for each in queues)
-    return InvalidInput("--queue", f"expected one of {names}, because there are several queues, found none")
+    return InvalidInput("--queue", f"expected one of {names}, because there are several queues, found none{advice}")
 
 
 def locate(store: str, place: str, naming: Naming | None, queue: str | None, *, create: bool = False) -> ListedStore:

@@ -1,0 +1,205 @@
+"""The command `qstore history`: attempts, the tracebacks of one message, and totals for each hour."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Annotated, Any
+
+import typer
+
+from qstore.cli.input import parse_duration
+from qstore.cli.inspect import viewing
+from qstore.cli.operators import Store, chosen_queues, only_queue
+from qstore.cli.output import (
+    MOST_ROWS,
+    Json,
+    Kind,
+    Place,
+    Prefix,
+    Queue,
+    Schema,
+    clock_time,
+    echo,
+    echo_lines,
+    print_json,
+    print_list,
+    shell_commands,
+)
+from qstore.cli.workers import say_that_nothing_is_recorded
+from qstore.errors import InvalidInput
+from qstore.explore.durations import format_duration
+
+Record = dict[str, Any]
+
+DAY = 86_400
+
+_WHAT_IS_KEPT = (
+    "Workers keep failures for 14 days, and successes for as long as their option\n"
+    "`history` says. Attempts that still run are in `qstore workers`."
+)
+
+
+def add_to(app: typer.Typer) -> None:
+    """Register the command."""
+    app.command()(history)
+
+
+def history(
+    place: Place,
+    id: Annotated[
+        int | None,
+        typer.Argument(help="Show the attempts of this message, with their tracebacks.", metavar="[ID]"),
+    ] = None,
+    failed: Annotated[bool, typer.Option("--failed", help="Only failed attempts.")] = False,
+    kind: Kind = None,
+    group: Annotated[str | None, typer.Option(help="Only messages of this group.", metavar="NAME")] = None,
+    error: Annotated[
+        str | None, typer.Option(help="Only attempts whose error contains this text. Case matters.", metavar="TEXT")
+    ] = None,
+    since: Annotated[
+        str | None,
+        typer.Option(help="A duration such as 12h, or a time such as '2030-01-31 22:00' (UTC).", metavar="WHEN"),
+    ] = None,
+    totals: Annotated[
+        bool, typer.Option("--totals", help="Show counts, durations and backlog for each hour, by default of a day.")
+    ] = False,
+    most: Annotated[int, typer.Option("-n", help="The maximum number of attempts.", min=1, max=MOST_ROWS)] = 20,
+    store: Store = None,
+    queue: Queue = None,
+    json: Json = False,
+    prefix: Prefix = None,
+    schema: Schema = None,
+) -> None:
+    """Show the last attempts of workers, with their durations and errors. Exit code 1 if an ID has none.
+
+    Failures are kept for 14 days, and successes for as long as the worker's option `history` says. --totals counts all
+    attempts of the last 14 days, also without this option.
+    """
+    start = None if since is None else _parse_since(since)
+    filters: Record = {"message_id": id, "failed": failed or None, "group_id": group, "error": error}
+    is_filtered = any(each is not None for each in filters.values())
+    if totals and is_filtered:
+        raise InvalidInput("--totals", "expected no ID, --failed, --group or --error. Use --kind, --since and --queue")
+    with viewing(place, queue, prefix, schema) as view:
+        queues = chosen_queues(view, store, None)
+        name = None if store is None else only_queue(queues).name
+        if not (sources := view.activity.sources(name)):
+            say_that_nothing_is_recorded(place, prefix, schema)
+            raise typer.Exit(0 if id is None else 1)
+        has_several = len(queues) > 1
+        if totals:
+            first_hour = _hour(sources[0].time(DAY if start is None else start))
+            found = _hourly(view.activity.totals(queue=name, since=first_hour), kind)
+        else:
+            found = view.activity.attempts(queue=name, kind=kind, since=start, limit=most + 1, **filters)
+    has_more = not totals and len(found) > most
+    found = found[:most] if has_more else found
+    if json:
+        for each in found:
+            print_json(each)
+    elif not found and totals:
+        echo_lines("No totals match. Running workers write them every few seconds.", "Try an earlier --since.")
+    elif not found:
+        is_narrowed = is_filtered or kind is not None or since is not None
+        echo_lines("No attempts match." if is_narrowed else "No attempts are recorded.", _WHAT_IS_KEPT)
+        explain = "\n".join(dict.fromkeys(f"explain PLACE --{each.kind.key} {id}" for each in queues))
+        other = "history PLACE --totals" if id is None else explain
+        echo_lines("See also:", shell_commands(other, place, prefix, schema))
+    elif totals:
+        _show_hours(found, has_several=has_several)
+    elif id is not None:
+        show_attempts(found)
+    else:
+        _show_list(found, has_several=has_several)
+    if has_more:
+        echo("There are earlier attempts. To show more, pass a larger -n", err=json)
+    if not (json or totals) and id is None and (last := next((each for each in found if each["traceback"]), None)):
+        command = f"history PLACE {last['message_id']} --queue {last['queue']}"
+        echo_lines("For the tracebacks of a message:", shell_commands(command, place, prefix, schema))
+    raise typer.Exit(0 if found or id is None else 1)
+
+
+def show_attempts(attempts: list[Record]) -> None:
+    """Print the result of `view.activity.attempts` with its tracebacks, the oldest attempt of each queue first."""
+    before = None
+    for each in sorted(attempts, key=lambda attempt: (attempt["queue"], attempt["id"])):
+        kind = f" ({each['kind']})" if each["kind"] else ""
+        echo(f"{each['queue']} {each['message_id']}{kind}, attempt {each['attempt']}: {each['outcome']}")
+        echo(f"  started {clock_time(each['started_at'])} UTC, took {_took(each['duration'])}, on {each['worker_id']}")
+        if each["traceback"] and each["traceback"] == before:
+            echo("  the same traceback as above")
+        else:
+            for line in (each["traceback"] or each["error"] or "").rstrip("\n").split("\n"):
+                echo(f"  {line}".rstrip(" "))
+        before = each["traceback"]
+
+
+def _parse_since(text: str) -> float | datetime:
+    if text[4:5] != "-":
+        return parse_duration("--since", text)
+    try:
+        time = datetime.fromisoformat(text.removesuffix(" UTC"))
+    except ValueError as error:
+        raise InvalidInput("--since", f"expected a time such as '2030-01-31 22:00': {error}") from error
+    return time if time.tzinfo else time.replace(tzinfo=UTC)
+
+
+def _show_list(attempts: list[Record], *, has_several: bool) -> None:
+    headings = ("started (UTC)", "queue", "id", "kind", "attempt", "outcome", "took", "group", "error")
+    rows = [
+        (
+            clock_time(each["started_at"]),
+            each["queue"] if has_several else "",
+            str(each["message_id"]),
+            each["kind"] or "",
+            str(each["attempt"]),
+            "dead" if each["outcome"] == "dead-lettered" else each["outcome"],
+            _took(each["duration"]),
+            each["group_id"] or "",
+            each["error"] or "",
+        )
+        for each in attempts
+    ]
+    print_list(headings, rows, right=("id", "attempt", "took"), long=2)
+
+
+def _hourly(minutes: list[Record], kind: str | None) -> list[Record]:
+    """Add up the totals of each queue and hour. The backlog is the last one of the hour, and includes all kinds."""
+    hours: dict[tuple[str, datetime], Record] = {}
+    for each in minutes:
+        key = each["queue"], _hour(each["minute"])
+        zeros = {"succeeded": 0, "failed": 0, "total_duration": 0.0, "longest_duration": 0.0, "backlog": None}
+        hour = hours.setdefault(key, {"hour": key[1], "queue": key[0], **zeros})
+        if each["backlog"] is not None:
+            hour["backlog"] = each["backlog"]
+        if kind is None or kind == each["kind"]:
+            for name in ("succeeded", "failed", "total_duration"):
+                hour[name] += each[name]
+            hour["longest_duration"] = max(hour["longest_duration"], each["longest_duration"])
+    having = {each["queue"] for each in minutes if kind is None or kind == each["kind"]}
+    return [hours[key] for key in sorted(hours) if key[0] in having]
+
+
+def _show_hours(hours: list[Record], *, has_several: bool) -> None:
+    headings = ("queue", "hour (UTC)", "succeeded", "failed", "average", "longest", "backlog")
+    rows = [
+        (
+            each["queue"] if has_several else "",
+            f"{each['hour']:%Y-%m-%d %H:%M}",
+            f"{each['succeeded']:,}",
+            f"{each['failed']:,}",
+            _took(each["total_duration"] / count) if (count := each["succeeded"] + each["failed"]) else "",
+            _took(each["longest_duration"]) if count else "",
+            "" if each["backlog"] is None else f"{each['backlog']:,}",
+        )
+        for each in hours
+    ]
+    print_list(headings, rows, right=headings[2:], long=0)
+
+
+def _hour(time: datetime) -> datetime:
+    return time.astimezone(UTC).replace(minute=0, second=0, microsecond=0)
+
+
+def _took(seconds: float) -> str:
+    return f"{seconds * 1000:.0f} ms" if seconds < 1 else format_duration(seconds)
