@@ -207,11 +207,8 @@ def _show(view: View, chosen: Chosen, most: int | None, *, only_counts: bool, is
 
 
 def _show_reasons(reasons: list[dict[str, Any]], count: int) -> None:
-    rows = [
-        (f"{each['count']:,}", clock_time(each["first"]), clock_time(each["last"]), each["reason"] or "(none)")
-        for each in reasons
-    ]
-    print_list(("count", "first (UTC)", "last (UTC)", "reason"), rows, right=("count",))
+    rows = [(f"{each['count']:,}", clock_time(each["last"]), each["reason"] or "(none)") for each in reasons]
+    print_list(("count", "last (UTC)", "reason"), rows, right=("count",))
     if (others := count - sum(each["count"] for each in reasons)) > 0:
         typer.echo(f"{others:,} with other reasons. To count all, use --count without -n")
 

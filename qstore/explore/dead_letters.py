@@ -51,7 +51,7 @@ def _kind(reader: Reader) -> str:
         text = f"CASE json_type({payload}, '$.kind') WHEN 'text' THEN json_extract({payload}, '$.kind') END"
         return f"CASE WHEN {is_json}json_valid({payload}) THEN {text} END"
     can_test = (place.engine.dialect.server_version_info or ()) >= (16,)
-    is_object = "IS JSON OBJECT" if can_test else "~ '^[[:space:]]*[{{].*[}}][[:space:]]*$'"
+    is_object = "IS JSON OBJECT" if can_test else r"~ '^\s*[{{].*[}}]\s*$'"
     # PostgreSQL cannot take any field from an object that has an escaped NUL somewhere.
     parsed = f"CAST(replace({payload}, chr(92) || 'u0000', chr(92) || 'ufffd') AS json)"
     text = f"CASE json_typeof({parsed} -> 'kind') WHEN 'string' THEN {parsed} ->> 'kind' END"
