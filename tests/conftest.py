@@ -188,7 +188,7 @@ def pytest_collection_finish() -> None:
 
 
 _ended = count(1)
-"""Number of finished tests. After every hundredth one, the garbage collector checks all objects again."""
+"""Number of finished tests. After every 400th one, the garbage collector checks all objects again."""
 
 
 @pytest.fixture(autouse=True)
@@ -198,7 +198,7 @@ def no_leaked_connections() -> Iterator[None]:
     with warnings.catch_warnings():
         warnings.simplefilter("error", ResourceWarning)
         gc.collect()
-    if not next(_ended) % 100:
+    if not next(_ended) % 400:
         gc.unfreeze()
         with warnings.catch_warnings(action="ignore", category=ResourceWarning):  # these objects are not this test's
             gc.collect()

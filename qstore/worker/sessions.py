@@ -15,7 +15,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from sqlalchemy import Connection, Engine, event
@@ -228,13 +228,18 @@ _open: dict[Session, HandlerTransaction] = {}
 """The sessions of running handlers. Listeners on each of them would add a tenth to the time of a quick handler."""
 
 
-@event.listens_for(Session, "after_begin")
+@cache
+def listen_to_sessions() -> None:
+    """Let `HandlerTransaction` follow its session. Not at import: a process without a worker needs no listeners."""
+    event.listen(Session, "after_begin", _after_begin)
+    event.listen(Session, "after_transaction_end", _after_end)
+
+
 def _after_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     if session in _open:
         _open[session]._after_begin(session, transaction, connection)
 
 
-@event.listens_for(Session, "after_transaction_end")
 def _after_end(session: Session, transaction: SessionTransaction) -> None:
     if session in _open:
         _open[session]._after_end(session, transaction)

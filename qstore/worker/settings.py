@@ -24,6 +24,7 @@ from qstore.worker.arguments import (
 from qstore.worker.outcomes import exponential
 from qstore.worker.reports import WorkerEvent
 from qstore.worker.rules import MessageOptions, check_max_attempts, check_retry_delay, check_timeout
+from qstore.worker.sessions import listen_to_sessions
 
 LONGEST_ID = 1024
 """Bytes of UTF-8 in a worker id."""
@@ -92,6 +93,7 @@ class Settings:
         check_handler(handler, with_session=session is not None, awaited=awaited)
         if session is not None:
             check_session(queue, session, awaited=awaited)
+            listen_to_sessions()
         check_callbacks(options, awaited=awaited)
         given: dict[str, Any] = {**options}
         if given.get("worker_id") is None:

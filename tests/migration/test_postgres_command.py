@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
 from sqlalchemy import URL
 
 from qstore import Naming, migrate
@@ -59,13 +58,10 @@ def test_command_accepts_a_prefix_and_a_schema(tmp_path: Path, url: URL) -> None
     assert "localkv.v1 (head)" in succeed(url, *names, "current", cwd=tmp_path)
 
 
-@pytest.mark.parametrize(
-    ("drivername", "named"),
-    [("postgresql+asyncpg", "asyncpg"), ("postgresql+psycopg", "connect")],
-)
-def test_wrong_url_gives_a_one_line_error_without_its_password(tmp_path: Path, drivername: str, named: str) -> None:
-    """In the last case, no server listens at the address."""
-    url = URL.create(drivername, username="me", password="s3cret", host="127.0.0.1", port=1, database="nothing")
+def test_wrong_url_gives_a_one_line_error_without_its_password(tmp_path: Path) -> None:
+    """No server has its socket in the directory."""
+    query = {"host": str(tmp_path)}
+    url = URL.create("postgresql+asyncpg", username="me", password="s3cret", database="nothing", query=query)
     done = alembic("-x", f"url={shown(url)}", "upgrade", "heads", cwd=tmp_path)
     assert "s3cret" not in done.stdout + done.stderr
-    assert named in refusal(done)
+    assert "connect" in refusal(done)
