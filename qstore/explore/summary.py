@@ -37,8 +37,8 @@ _COUNTS = {
         SELECT state, count(*), NULL, NULL, NULL FROM (SELECT {states.KEY} AS state FROM {{kv}}) AS k GROUP BY state
     """),
     LOCALQUEUE.name: Statement(f"""
-        SELECT state, count(*), min(enqueued_at) / 1000.0, NULL, NULL
-        FROM (SELECT {states.QUEUED} AS state, enqueued_at FROM {{messages}} AS m) AS s GROUP BY state
+        SELECT state, count(*), min(enqueued_at) / 1000.0, min(visible_at) / 1000.0, NULL
+        FROM (SELECT {states.QUEUED} AS state, enqueued_at, visible_at FROM {{messages}} AS m) AS s GROUP BY state
     """),
 }
 
@@ -69,6 +69,7 @@ class Summary:
     `expired`.
     `oldest`: in the queue, the seconds since the oldest message was sent. None for the other stores, which do not store
     this time.
+    `oldest_ready`: the longest time for which a message of that queue has been ready. None if none is ready.
     `revision`: the newest revision that the version table contains.
     `file`, `log`: sizes in bytes. `log` is the write-ahead log of SQLite.
     `error`: why the store cannot be read. Then the figures are missing.
@@ -87,6 +88,7 @@ class Summary:
     log: int | None = None
     error: str | None = None
     name: str = ""
+    oldest_ready: float | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "name", self.name or self.store)
@@ -132,6 +134,7 @@ def summarise(reader: Reader) -> Summary:
     if place.has_dead_letters():
         counts["dead"] = _count_dead_letters(place)
     starts = [float(oldest) for _, _, oldest, *_ in rows if oldest is not None]
+    ready_since = [float(row[3]) for row in rows if row[0] == "ready" and place.kind.has_ages]
     return Summary(
         store=place.store,
         target=display_name(place.engine),
@@ -144,6 +147,7 @@ def summarise(reader: Reader) -> Summary:
         file=file,
         log=log,
         name=place.name,
+        oldest_ready=max(now - ready_since[0], 0.0) if ready_since else None,
     )
 
 

@@ -48,6 +48,16 @@ def test_a_view_counts_the_rows_of_each_store_by_state(view: View) -> None:
     assert all(each.file > 0 for each in found.values())
 
 
+def test_the_age_of_a_ready_message_begins_when_its_delay_ends(tmp_path: Path) -> None:
+    clock = ManualClock()
+    with LocalQueueRepository.open(tmp_path, clock=clock) as queue, open_view(tmp_path, clock=clock) as view:
+        queue.send("later", delay=100)
+        clock.advance(40)
+        assert [(each.oldest, each.oldest_ready) for each in view.summary()] == [(40, None)]
+        clock.advance(70)
+        assert [(each.oldest, each.oldest_ready) for each in view.summary()] == [(110, 10)]
+
+
 def test_a_view_prints_a_small_table_as_text_and_html(view: View) -> None:
     lines = repr(view).splitlines()
     assert lines[0].startswith("View of ")
