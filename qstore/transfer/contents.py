@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
+from operator import length_hint
 from typing import Annotated, Any, NamedTuple, Self
 
 from pydantic import BaseModel, Field, model_validator
@@ -13,6 +14,9 @@ from qstore.naming import PREFIX, QUEUE_NAME, Naming
 from qstore.stores import QUEUES, STORES
 
 StoreName = Annotated[str, Field(pattern=f"^({'|'.join(STORES)})$")]
+
+WRITTEN_BYTES = 2**20
+"""Rows are collected for one statement until they reach about this size."""
 
 
 class Line(NamedTuple):
@@ -41,16 +45,20 @@ class Content(Summary):
     store: StoreName
     queue: Annotated[str, Field(pattern=f"^{QUEUE_NAME.pattern}$")] | None = None
     prefix: Annotated[str, Field(pattern=f"^{PREFIX.pattern}$")] | None = None
+    activity: Annotated[int, Field(ge=0, lt=2**63)] = 0
+    """The number of rows that a queue has in the activity store. They are not among `rows`."""
 
     @model_validator(mode="after")
     def _is_a_queue_if_named(self) -> Self:
         if self.queue is not None and self.store not in QUEUES:
             raise ValueError("only queues have names")
+        if self.activity and self.store not in QUEUES:
+            raise ValueError("only queues have activity")
         return self
 
 
 Contents = tuple[dict[str, Content], Iterator[Line]]
-"""The stores by name, and their rows in the order of stores, tables and keys."""
+"""The stores by name, and their rows in the order of stores, tables and keys. Those of the activity store come last."""
 
 Source = Callable[[], AbstractContextManager[Contents]]
 """A function that opens a source."""
@@ -58,6 +66,24 @@ Source = Callable[[], AbstractContextManager[Contents]]
 Track = Callable[[Iterable[Line], int], Iterable[Line]]
 """A function that gets the rows and their number, and returns the rows. It can show progress, like
 `rich.progress.track`."""
+
+
+def lines_in(stores: Mapping[str, Content]) -> int:
+    """Return the number of rows of some stores, with those of the activity store."""
+    return sum(each.rows + each.activity for each in stores.values())
+
+
+def batches(lines: Iterable[Line], most: int) -> Iterator[list[Line]]:
+    """Yield lists of at most this number of rows, and fewer if the rows are large."""
+    batch, size = [], 0
+    for line in lines:
+        batch.append(line)
+        size += sum(map(length_hint, line.row.values()))  # 0 for a number
+        if len(batch) == most or size >= WRITTEN_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
 
 
 def prefixes_of(stores: Mapping[str, Content]) -> list[str]:

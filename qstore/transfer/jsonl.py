@@ -15,7 +15,8 @@ from pydantic_core import from_json
 from qstore.errors import InvalidInput, short_repr
 from qstore.stores import STORES
 from qstore.transfer import first_layout
-from qstore.transfer.contents import Content, Contents, Line, Source, StoreName, Summary, Track, prefixes_of
+from qstore.transfer.activity import ACTIVITY_TABLES
+from qstore.transfer.contents import Content, Contents, Line, Source, StoreName, Summary, Track, lines_in, prefixes_of
 from qstore.transfer.reading import TextFile
 from qstore.transfer.tables import tables_of
 
@@ -32,7 +33,7 @@ class _Numbered(BaseModel):
 
 
 class Header(_Numbered):
-    """The first line of a file without named queues and with one prefix, so that earlier releases can import it.
+    """The first line of a file without named queues and activity, and with one prefix: earlier releases import it.
 
     The first layout has the same number, and a list of the stores.
     """
@@ -57,12 +58,15 @@ def write_file(file: IO[bytes], source: Source, track: Track) -> dict[str, int]:
     with source() as (stores, lines):
         counts = {store: summary.rows for store, summary in stores.items()}
         header: Header | HeaderWithNames
-        if len(prefixes_of(stores)) < 2 and all(each.name == each.store and not each.queue for each in stores.values()):
+        are_plain = all(it.name == it.store and not it.queue and not it.activity for it in stores.values())
+        if are_plain and len(prefixes_of(stores)) < 2:
             header = Header(stores={name: Summary(rows=it.rows, last_id=it.last_id) for name, it in stores.items()})
         else:
             header = HeaderWithNames(qstore_export=LAYOUT, stores=list(stores.values()))
-        file.write(header.model_dump_json().encode() + b"\n")
-        for line in track(lines, sum(counts.values())):
+        unused = {number: {"activity"} for number, each in enumerate(stores.values()) if not each.activity}
+        exclude = {"stores": unused} if isinstance(header, HeaderWithNames) else None
+        file.write(header.model_dump_json(exclude=exclude).encode() + b"\n")
+        for line in track(lines, lines_in(stores)):
             text = json.dumps(line._asdict(), ensure_ascii=False, default=_encode)
             # Text that is not UTF-8 has lone surrogates here. They are written as JSON escapes.
             file.write(text.encode(errors="backslashreplace") + b"\n")
@@ -116,7 +120,7 @@ def _header(name: str, text: str) -> Header | HeaderWithNames:
 
 
 def _counted(name: str, texts: Iterable[tuple[int, str]], stores: dict[str, Content]) -> Iterator[Line]:
-    expected, found = 1 + sum(summary.rows for summary in stores.values()), 1
+    expected, found = 1 + lines_in(stores), 1
     kinds = {each.name: each.store for each in stores.values()}
     for line in _lines(name, texts, kinds, lambda fields: Line(**fields)):
         found += 1
@@ -130,6 +134,7 @@ def _lines(
 ) -> Iterator[_L]:
     """Parse and check lines. `stores`: the kind of each store, by its name."""
     columns = {(store, table.name): set(table.fields) for store, kind in stores.items() for table in tables_of(kind)}
+    columns |= {(store, table.name): set(table.fields) for store in stores for table in ACTIVITY_TABLES.values()}
     for number, text in texts:
         try:
             line = parse(_fields(text))

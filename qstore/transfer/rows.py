@@ -6,8 +6,7 @@ import re
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
-from itertools import groupby, zip_longest
-from operator import length_hint
+from itertools import chain, filterfalse, groupby, zip_longest
 from typing import Any
 
 from sqlalchemy import Connection, CursorResult, Engine, inspect, text
@@ -23,15 +22,16 @@ from qstore.formats import later_tables
 from qstore.formats.format import DEAD_LETTERS
 from qstore.naming import Naming
 from qstore.stores import LOCALQUEUE, TRANSPORT
-from qstore.transfer.contents import Content, Contents, Line, Source, Track
+from qstore.transfer.activity import ActivityWriter, activity_lines, activity_of, is_activity
+from qstore.transfer.contents import Content, Contents, Line, Source, Track, batches, lines_in
 from qstore.transfer.tables import Table, tables_of
 from qstore.transfer.target import create_stores
 
 BATCH = 10
 """Rows that are read at a time. Only a few, because a row can have 16 MiB or more."""
 
-WRITTEN_ROWS, WRITTEN_BYTES = 200, 2**20
-"""Rows are collected for one statement until they reach this number, or about this size."""
+WRITTEN_ROWS = 200
+"""The most rows in one statement."""
 
 
 @contextmanager
@@ -44,8 +44,12 @@ def read_stores(places: Iterable[StoreLocation]) -> Iterator[Contents]:
             if place.engine not in connections:
                 connections[place.engine] = snapshots.enter_context(_snapshot(place))
             stores.append(replace(place, bind=connections[place.engine]))
-        with closing(_lines(stores)) as lines:
-            yield {place.name: _content(place) for place in stores}, lines
+        parts = activity_of(stores)
+        contents = {place.name: _content(place) for place in stores}
+        for name, part in parts.items():
+            contents[name].activity = part.count()
+        with closing(_lines(stores)) as lines, closing(activity_lines(parts.values())) as activity:
+            yield contents, chain(lines, activity)
 
 
 @contextmanager
@@ -127,7 +131,8 @@ def _lines(places: Iterable[StoreLocation]) -> Generator[Line, None, None]:
 def write_stores(target: Target, source: Source, track: Track, naming: Naming | None = None) -> dict[str, int]:
     """Write all rows of a source to a target without rows, and compare them. Returns the rows of each store.
 
-    `naming`: how the tables of the target are named.
+    `naming`: how the tables of the target are named. Rows of the activity store are not counted. They are read only
+    once, because idle workers change them too.
     """
     with ExitStack() as transactions:
         with source() as (stores, lines):
@@ -144,10 +149,16 @@ def write_stores(target: Target, source: Source, track: Track, naming: Naming | 
                 raise InvalidInput(
                     "target", f"expected {redacted(target)} to be empty, found rows in {', '.join(full)}"
                 )
-            missing = (line for line in track(lines, sum(counts.values())) if line.store not in full)
-            _insert({place.name: place for place in places}, missing)
+            activity = ActivityWriter(place for place in places if stores[place.name].activity)
+            for of_activity, group in groupby(track(lines, lines_in(stores)), is_activity):
+                if of_activity:
+                    activity.write(group)
+                else:
+                    _insert({place.name: place for place in places}, (it for it in group if it.store not in full))
+            activity.finish()
         with source() as (_, lines), closing(_lines(places)) as written:
-            if different := next((one or other for one, other in zip_longest(lines, written) if one != other), None):
+            pairs = zip_longest(filterfalse(is_activity, lines), written)
+            if different := next((one or other for one, other in pairs if one != other), None):
                 reason = (
                     "a process wrote to one of them during the copy (stop the processes that write, or use export and"
                     " import), or the target cannot store it"
@@ -156,7 +167,7 @@ def write_stores(target: Target, source: Source, track: Track, naming: Naming | 
         for place in places:
             _finish(place, max(stores[place.name].last_id, found[place.name].last_id))
         with source() as (latest, _):
-            if latest != stores:
+            if any((it.rows, it.last_id) != (latest[name].rows, latest[name].last_id) for name, it in stores.items()):
                 raise InvalidInput(
                     "source", "it was changed during the copy: stop the processes that write, and repeat the call"
                 )
@@ -195,7 +206,7 @@ def _insert(places: dict[str, StoreLocation], lines: Iterable[Line]) -> None:
     for (store, name), group in groupby(lines, lambda line: line[:2]):
         place = places[store]
         [table] = [each for each in tables_of(place.store) if each.name == name]
-        for batch in _batches(group, WRITTEN_ROWS):
+        for batch in batches(group, WRITTEN_ROWS):
             if place.engine.name == "sqlite":
                 _insert_batch(place, table, batch)
                 continue
@@ -203,7 +214,7 @@ def _insert(places: dict[str, StoreLocation], lines: Iterable[Line]) -> None:
                 with place.reading() as connection, connection.begin_nested():
                     _insert_batch(place, table, batch)
             except InvalidInput:  # a server refuses more values than SQLite does, and an error can only name its batch
-                for part in _batches(batch, BATCH):
+                for part in batches(batch, BATCH):
                     _insert_batch(place, table, part)
 
 
@@ -216,18 +227,6 @@ def _insert_batch(place: StoreLocation, table: Table, batch: list[Line]) -> None
     except (DataError, IntegrityError, InterfaceError, ProgrammingError, OverflowError, ValueError) as error:
         reason = in_one_line(error)
         raise InvalidInput("source", f"cannot store a row from {batch[0]} to {batch[-1]}: {reason}") from error
-
-
-def _batches(lines: Iterable[Line], most: int) -> Iterator[list[Line]]:
-    batch, size = [], 0
-    for line in lines:
-        batch.append(line)
-        size += sum(map(length_hint, line.row.values()))  # 0 for a number
-        if len(batch) == most or size >= WRITTEN_BYTES:
-            yield batch
-            batch, size = [], 0
-    if batch:
-        yield batch
 
 
 def _write(place: StoreLocation, statement: str, rows: list[dict[str, Any]]) -> None:
