@@ -62,7 +62,7 @@ class StoreLocation:
         """The naming of the mount to which the store belongs. Only for a named queue, it differs from `naming`."""
         if self.queue is None or self.naming.prefix is None:
             return self.naming
-        return replace(self.naming, prefix=self.naming.prefix.removesuffix(f"{self.queue}_"))
+        return replace(self.naming, prefix=self.naming.prefix.removesuffix(f"{self.queue}_"), queue=None, parent=None)
 
     @property
     def option(self) -> str:

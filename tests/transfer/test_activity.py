@@ -49,11 +49,8 @@ def read(place: Any, queue: str, name: str, *columns: str) -> list[tuple[Any, ..
 
 
 def fail(place: Any, queue: str, second: int) -> None:
-    add(
-        *(place, queue, "attempts"),
-        **{"message_id": 1, "attempt": second, "outcome": "dead-lettered", "worker_id": "w", "duration": 0.1},
-        **{"started_at": START + timedelta(seconds=second), "error": "KeyError", "traceback": f"{queue}\né {second}"},
-    )
+    row = {"message_id": 1, "attempt": second, "outcome": "dead-lettered", "duration": 0.1, "error": "KeyError"}
+    add(place, queue, "attempts", started_at=START + timedelta(seconds=second), traceback=f"{queue}\né {second}", **row)
 
 
 def total(place: Any, queue: str, failed: int, kind: str = "") -> None:
