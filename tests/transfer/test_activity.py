@@ -106,6 +106,7 @@ def test_rows_are_merged_and_split_by_queue(way: str, source: Any, tmp_path: Pat
         assert attempts_at(target, "reports")[-1:] == attempts((5, "reports", 5))
 
 
+@pytest.mark.slow
 def test_queues_move_one_by_one_with_their_own_rows(source: Path, tmp_path: Path) -> None:
     shared, server = tmp_path / "shared.db", new_server()
     copy(source, shared)
