@@ -126,6 +126,8 @@ def downgrade(
             )
         if goal is None:
             chosen = with_activity(connection, naming, chosen, by_default=stores is None)
+        elif goal.id == f"{goal.format.marker}.1":  # the first release refuses a file with the revision `activity.v1`
+            chosen = with_activity(connection, naming, chosen, by_default=False)
         _runner().downgrade(connection, naming, chosen, goal, drop_data=drop_data)
 
     _change(bind, _parts(bind, naming, stores, goal), work)

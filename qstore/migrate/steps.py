@@ -123,8 +123,9 @@ class Migration:
         if self.connection is not None:
             inspect_store(self.connection, self.naming, fmt.store)  # refuses the tables of another application
         later = later_tables(REVISIONS[fmt.store])
+        dead_letters = {DEAD_LETTERS} & fmt.all_tables()  # those beside a native activity store belong to the queue
         # `groups` has no rows that matter without messages. A group can keep its row after its last message.
-        rows = self._count_rows(fmt.store, {*fmt.tables, DEAD_LETTERS, *later} - {"meta", "groups"})
+        rows = self._count_rows(fmt.store, {*fmt.tables, *dead_letters, *later} - {"meta", "groups"})
         if drops_rows:
             self._refuse_loss(fmt.marker, rows)
         drops_rows = drops_rows or (fmt is ACTIVITY and self.connection is not None and not rows)

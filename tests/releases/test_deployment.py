@@ -51,14 +51,10 @@ def test_an_application_is_upgraded_and_its_release_works_after_the_downgrade(
     assert inspect(empty_engine).get_table_names() == ["alembic_version"]
 
 
-def test_a_release_works_on_its_files_after_they_got_the_activity_store(
-    release: str, release_site: Path, tmp_path: Path
-) -> None:
-    run_with(release_site, "tests.releases.data_directory", tmp_path, cwd=tmp_path)
+def test_a_release_works_on_files_that_got_the_activity_store(release: str, release_site: Path, tmp_path: Path) -> None:
     for store, repository in (("transport", TransportRepository), ("localqueue", LocalQueueRepository)):
         repository.open(tmp_path).close()
         assert "attempts" in table_names(tmp_path / f"{store}.sqlite")
-        if release == RELEASES[0]:
-            with disposed(open_engine(tmp_path / f"{store}.sqlite")) as engine:
-                migrate.downgrade(engine, to=f"{store}.v1.1")
+        with disposed(open_engine(tmp_path / f"{store}.sqlite")) as engine:
+            migrate.downgrade(engine, to=f"{store}.v1.1" if release == RELEASES[0] else f"{store}.v1")
     run_with(release_site, "tests.releases.data_directory", tmp_path, cwd=tmp_path)
