@@ -33,7 +33,9 @@ def normalized_dump(path: Path) -> list[str]:
 
 @pytest.mark.parametrize("store", STORES)
 def test_script_of_a_native_store_creates_the_same_schema_as_upgrade(tmp_path: Path, store: str) -> None:
-    path = scripted(tmp_path / f"{store}.sqlite", migrate.sql(stores=[store]))
+    assert "activity" not in migrate.sql(stores=[store])
+    stores = [store] if store == "localkv" else [store, "activity"]
+    path = scripted(tmp_path / f"{store}.sqlite", migrate.sql(naming=NATIVE, stores=stores))
     with host_engine(tmp_path / "upgraded") as engine:
         migrate.upgrade(engine, stores=[store])
     assert normalized_dump(path) == normalized_dump(tmp_path / "upgraded")
