@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Never, TypeVar
+from typing import Any, Never, TypeVar, TypeVarTuple
 
 from sqlalchemy import Engine
 from typing_extensions import override
@@ -12,6 +12,7 @@ from qstore.backends.database.database import Database, waiting_in_transaction_e
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import Wait
 
+Ts = TypeVarTuple("Ts")
 R = TypeVar("R")
 
 
@@ -42,11 +43,11 @@ class FollowedDatabase(_OnDatabase):
         self._then = then
 
     @override
-    def read(self, operation: Callable[..., R], *args: Any) -> R:
+    def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
         return self._database.read(operation, *args)
 
     @override
-    def write(self, operation: Callable[..., R], *args: Any, undo: Any = None) -> R:
+    def write(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: Any = None) -> R:
         def both(tx: Transaction) -> R:
             with tx.atomic():
                 result = operation(tx, *args)
@@ -64,9 +65,9 @@ class GuestDatabase(_OnDatabase):
         self._transaction = host.for_guest(self.context)
 
     @override
-    def read(self, operation: Callable[..., R], *args: Any) -> R:
+    def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
         return operation(self._transaction, *args)
 
     @override
-    def write(self, operation: Callable[..., R], *args: Any, undo: Any = None) -> R:
+    def write(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: Any = None) -> R:
         return operation(self._transaction, *args)
