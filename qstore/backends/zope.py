@@ -7,23 +7,26 @@ from __future__ import annotations
 
 import sys
 from typing import Any
-from weakref import ReferenceType, WeakKeyDictionary, ref
 
-from sqlalchemy import Connection, event
-from sqlalchemy.orm import Session, SessionTransaction, scoped_session
+from sqlalchemy import Connection
+from sqlalchemy.orm import Session, scoped_session
 
 from qstore.errors import InvalidInput
 
 MODULE = "zope.sqlalchemy.datamanager"
 
-_sessions: WeakKeyDictionary[Connection, ReferenceType[Session]] = WeakKeyDictionary()
-"""The session of each connection, for callers that pass `session.connection()`."""
 
+def _session_of(connection: Connection) -> Session | None:
+    """Return the managed session that uses a connection, for callers that pass `session.connection()`.
 
-@event.listens_for(Session, "after_begin")
-def _remember_session(session: Session, _transaction: SessionTransaction, connection: Connection) -> None:
-    if MODULE in sys.modules:
-        _sessions[connection] = ref(session)
+    Neither package has a public way to it, and a listener would change all sessions when qstore is imported.
+    """
+    for reference in sys.modules[MODULE]._SESSION_STATE.keyrefs():
+        session: Session | None = reference()
+        transaction = None if session is None else session.get_transaction()
+        if transaction is not None and connection in transaction._connections:
+            return session
+    return None
 
 
 def _registration(session: Session) -> Any:
@@ -54,8 +57,7 @@ def announce_write(bind: Connection | Session | scoped_session[Any]) -> None:
     if MODULE not in sys.modules:
         return
     if isinstance(bind, Connection):
-        session = _sessions[bind]() if bind in _sessions else None
-        if session is None or not session.in_transaction():
+        if (session := _session_of(bind)) is None:
             return
     else:
         session = bind() if isinstance(bind, scoped_session) else bind
