@@ -18,7 +18,7 @@ class Dialect(dict[str, Statement]):
     `<ago :name>`: the time that is `dialect.ago(tx, seconds)` before the store's. `<minute>`: the present minute.
     `<time :name>`: a time that a statement has returned. `<bounded>`: a true condition that limits the wait for locks.
     `<in> (query)`: compares with the rows of a query. `<skip locked>`: leaves out rows that others have locked.
-    `<row id>`: the database's own address of a row.
+    `<row id>`: the database's own address of a row. `<successes up to :id>`: a condition that uses their index.
     """
 
     is_server: bool
@@ -48,6 +48,7 @@ class _SQLite(Dialect):
         "<bounded>": "1 = 1",
         "<in>": "IN",
         "<row id>": "rowid",
+        r"<successes up to (:\w+)>": r"outcome = 'succeeded' AND id <= \1",
         "<skip locked>": "",
     }
 
@@ -64,6 +65,7 @@ class _PostgreSQL(Dialect):
         r"<in> \((.*<skip locked>)\)": r"= ANY (ARRAY(\1))",
         "<skip locked>": "FOR UPDATE SKIP LOCKED",
         "<row id>": "ctid",
+        r"<successes up to (:\w+)>": r"(outcome, id) <= ('succeeded', CAST(\1 AS bigint))",
     }
 
 

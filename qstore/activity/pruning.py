@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import cache
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from qstore.activity.counting import FAILURES, SUCCESSES, Counts, Position, newest_beyond
 from qstore.activity.dialects import Dialect
 from qstore.activity.operations import ALIVE, HAS_SUCCESSOR
 from qstore.backends.database.transaction import Row, Transaction
@@ -38,31 +39,13 @@ class Queue(NamedTuple):
     key: str
 
 
-class Position(NamedTuple):
-    """The place of a failure in the order in which failures are deleted."""
-
-    started_at: Any
-    id: int
-
-
-# No outcome sorts after this one. With `=`, PostgreSQL could read the attempts of all queues in the order of their ids.
-_SUCCESSES = "{attempts} AS a WHERE queue = CAST(:queue AS text) AND outcome >= 'succeeded'"
-_FAILURES = "{attempts} AS a WHERE queue = CAST(:queue AS text) AND outcome <> 'succeeded'"
-
+_FAILURES, _NEWEST_FIRST, _UP_TO = FAILURES.rows, FAILURES.newest_first, FAILURES.up_to
 _OLDEST_FIRST = "ORDER BY started_at, id"
-_NEWEST_FIRST = "ORDER BY started_at DESC, id DESC"
-
-_UP_TO = "started_at <= <time :last_at> AND (started_at < <time :last_at> OR id <= CAST(:last_id AS bigint))"
 _AFTER = "started_at >= <time :first_at> AND (started_at > <time :first_at> OR id > CAST(:first_id AS bigint))"
 
 _BATCH = "LIMIT CAST(:batch AS bigint)"
-_BEYOND_MOST = "LIMIT 1 OFFSET CAST(:most AS bigint)"
 
-_FIRST_SUCCESSES = f"SELECT id, started_at < <ago :oldest> FROM {_SUCCESSES} ORDER BY outcome, id {_BATCH}"
-
-_SUCCESS_TOO_MANY = f"SELECT id FROM {_SUCCESSES} ORDER BY outcome DESC, id DESC {_BEYOND_MOST}"
-
-_FAILURE_TOO_MANY = f"SELECT started_at, id FROM {_FAILURES} {_NEWEST_FIRST} {_BEYOND_MOST}"
+_FIRST_SUCCESSES = f"SELECT id, started_at < <ago :oldest> FROM {SUCCESSES.rows} ORDER BY outcome, id {_BATCH}"
 
 _FAILURE_TOO_OLD = f"SELECT started_at, id FROM {_FAILURES} AND started_at < <ago :oldest> {_NEWEST_FIRST} LIMIT 1"
 
@@ -82,13 +65,14 @@ _DELETE_WORKERS = f"""
        WHERE seen_at < <ago :oldest>
           OR ((stopped_at IS NOT NULL OR seen_at < <ago :replaced>) AND {HAS_SUCCESSOR})
           OR seen_at <= (SELECT seen_at FROM {{workers}} WHERE seen_at < <ago :alive>
-                          ORDER BY seen_at DESC {_BEYOND_MOST})
+                          ORDER BY seen_at DESC LIMIT 1 OFFSET CAST(:most AS bigint))
        {_BATCH} <skip locked>)"""
 
 
-def prune(tx: Transaction, sql: Dialect, queue: Queue, history: float | None) -> int:
+def prune(tx: Transaction, sql: Dialect, queue: Queue, history: float | None, counts: Counts) -> int:
     """Delete a batch from each table. Returns the number of rows."""
-    deleted = _delete(tx, sql, _successes_to_delete(tx, sql, queue, history) + _failures_to_delete(tx, sql, queue))
+    ids = _successes_to_delete(tx, sql, queue, history, counts) + _failures_to_delete(tx, sql, queue, counts)
+    deleted = _delete(tx, sql, ids)
     oldest = sql.ago(tx, RETENTION)
     deleted += tx.change(sql[_DELETE_TOTALS], oldest=oldest, batch=BATCH)
     replaced, alive = sql.ago(tx, WORKER_RETENTION), sql.ago(tx, ALIVE)
@@ -97,28 +81,29 @@ def prune(tx: Transaction, sql: Dialect, queue: Queue, history: float | None) ->
     )
 
 
-def _successes_to_delete(tx: Transaction, sql: Dialect, queue: Queue, history: float | None) -> list[int]:
-    """Return the ids of the first successes that are too old or too many. This reads MOST_ATTEMPTS of an index."""
-    too_many = tx.rows(sql[_SUCCESS_TOO_MANY], queue=queue.name, most=MOST_ATTEMPTS)
+def _successes_to_delete(
+    tx: Transaction, sql: Dialect, queue: Queue, history: float | None, counts: Counts
+) -> list[int]:
+    """Return the ids of the first successes that are too old or too many."""
+    too_many = newest_beyond(MOST_ATTEMPTS, tx, sql, queue.name, SUCCESSES, counts)
     if history is None and not too_many:
         return []
     first = tx.rows(sql[_FIRST_SUCCESSES], queue=queue.name, oldest=sql.ago(tx, history or 0), batch=BATCH)
-    return [id for id, is_old in first if (is_old and history is not None) or (too_many and id <= too_many[0][0])]
+    return [id for id, is_old in first if (is_old and history is not None) or (too_many and id <= too_many.id)]
 
 
-def _failures_to_delete(tx: Transaction, sql: Dialect, queue: Queue) -> list[int]:
+def _failures_to_delete(tx: Transaction, sql: Dialect, queue: Queue, counts: Counts) -> list[int]:
     """Return the ids of some failures that are too old or too many, and that no message keeps.
 
     Messages can keep any number of failures, so a call cannot examine all of them. It examines those that have just
     passed the limits, and the next part of a round through the older ones, whose messages may be gone by now.
     """
-    beyond = [
-        *tx.rows(sql[_FAILURE_TOO_MANY], queue=queue.name, most=MOST_ATTEMPTS),
-        *tx.rows(sql[_FAILURE_TOO_OLD], queue=queue.name, oldest=sql.ago(tx, RETENTION)),
-    ]
+    beyond = [Position(*row) for row in tx.rows(sql[_FAILURE_TOO_OLD], queue=queue.name, oldest=sql.ago(tx, RETENTION))]
+    if too_many := newest_beyond(MOST_ATTEMPTS, tx, sql, queue.name, FAILURES, counts):
+        beyond.append(too_many)
     if not beyond:
         return []
-    last = max(Position(*row) for row in beyond)
+    last = max(beyond)
     names = replace(queue.names.naming, schema=tx.context.names.naming.schema).of(queue.names.store)
     binds = {"queue": queue.name, "last_at": last.started_at, "last_id": last.id, "batch": BATCH}
     rows: list[Row] = [*tx.rows(sql[_examine(names, queue.key, _UP_TO, _NEWEST_FIRST)], **binds)]

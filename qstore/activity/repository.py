@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Any, ClassVar, Protocol
 
 from qstore.activity import operations, pruning, rows
+from qstore.activity.counting import Counts
 from qstore.activity.dialects import DIALECTS, Dialect
 from qstore.activity.records import Attempt, Pause, Presence, Total
 from qstore.backends.aio.binds import AsyncBind
@@ -43,6 +44,7 @@ class ActivityRepository(Repository[Any]):
     def __init__(self, bind: Bind | Database, *, naming: Naming | None = None, clock: Clock | None = None) -> None:
         """Use an existing store. Without `naming`, its tables have the names that `open` gives them."""
         super().__init__(bind, naming, STORE, clock)
+        self._counts: Counts = {}
 
     @property
     def _sql(self) -> Dialect:
@@ -100,7 +102,8 @@ class ActivityRepository(Repository[Any]):
                 f"expected a queue with the prefix {own.prefix!r}, found one with {other.prefix!r}. Use queue.activity",
             )
         kept = None if history is None else seconds("history", history)
-        return self._database.write(pruning.prune, self._sql, pruned, kept)
+        counts = {} if self._database.is_callers else self._counts  # a session can roll back, or change its database
+        return self._database.write(pruning.prune, self._sql, pruned, kept, counts)
 
 
 class AsyncActivityRepository(AsyncRepository):

@@ -40,6 +40,7 @@ SECTIONS = {
     "memory": "peak memory",
     "workers": "workers with an empty handler",
     "idle": "a worker with ten idle queues",
+    "activity": "the activity store after a million messages",
     "transfer": "import against export",
     "turso": "turso against sqlite3",
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import copy
 from dataclasses import replace
 from typing import Any
 
@@ -28,7 +29,17 @@ class Watched:
             engine = create_engine(f"sqlite:///{backend.path(store)}")
             migrate.upgrade(engine, naming=backend.naming, stores=(store, "activity"))
             engine.dispose()
-        self.queue: Any = getattr(backend, store)(clock=self.clock)
+        self._open()
+
+    def again(self) -> Watched:
+        """Return the same queue as another process has it."""
+        other = copy(self)
+        other._open()
+        return other
+
+    def _open(self) -> None:
+        backend = self.backend
+        self.queue: Any = getattr(backend, self.store)(clock=self.clock)
         self.unwrapped = self.queue
         if isinstance(backend, AsyncBackend):
             self.unwrapped = self.queue.count_ready.__wrapped__.__self__

@@ -70,3 +70,16 @@ def test_failures_totals_and_workers_are_limited(shared_backend: Backend, monkey
     activity.add_totals([Total("other", "c", 1)])
     assert len(watched.rows("kind", "totals")) == 3
     assert (workers_after(13 * DAY), watched.rows("kind", "totals")) == ("", [("c",)])
+
+
+def test_the_limits_are_exact_between_two_complete_counts(
+    shared_backend: Backend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pruning, "MOST_ATTEMPTS", 40)
+    watched, last = Watched(shared_backend), 0
+    other_worker = watched.again()
+    for step, added in enumerate((35, 3, 3, 1, 0, 2, 1, 9, 2)):
+        ids, last = range(last, last + added), last + added
+        watched.activity.record_many([watched.attempt(id, end) for id in ids for end in ("succeeded", "failed")])
+        (other_worker if step == 5 else watched).prune()
+        assert [id for id, _ in watched.attempts()] == sorted([*range(last)[-40:]] * 2)
