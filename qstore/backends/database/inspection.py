@@ -214,7 +214,10 @@ class _Inspection:
     def refuse_other_application(self) -> None:
         known = {*table_names(self.names.store), self.names.naming.version_table}
         if self.format is ACTIVITY:
-            if has_native_queue(self.connection):
+            # turso reports no columns for a queue that the same upgrade has just created, so its tables count, too.
+            queues = [fmt.schemas[self.connection.dialect.name] for fmt in FORMATS.values() if fmt.is_queue]
+            has_side_tables = any({"messages", *each.extra_columns} <= set(self.tables) for each in queues)
+            if has_side_tables or has_native_queue(self.connection):
                 return
             for fmt in FORMATS.values():  # the same upgrade can complete a queue that lacks its messages
                 known.update(table_names(fmt.store) - {"messages"} if fmt.is_queue else ())
