@@ -9,6 +9,7 @@ from typing import Any
 
 from sqlalchemy import BigInteger, ColumnElement, DateTime, Float, Select, Text, column, select, table
 
+from qstore.discovery import StoreLocation
 from qstore.explore.columns import Column, Kind, Rows
 from qstore.explore.reading import Reader
 
@@ -23,7 +24,10 @@ class Table:
     def __init__(self, name: str, /, **kinds: Kind) -> None:
         self.name = name
         self.columns = tuple(Column(each, kind) for each, kind in kinds.items())
-        self.c = select(*(column(each, _TYPES.get(kind, Text)) for each, kind in kinds.items())).selected_columns
+        """The columns of its data frame."""
+        stored = (column(each, _TYPES.get(kind, Text)) for each, kind in kinds.items() if each != "is_alive")
+        self.c = select(*stored).selected_columns
+        """The stored columns, for queries."""
 
 
 ATTEMPTS = Table(
@@ -55,6 +59,7 @@ TOTALS = Table(
 WORKERS = Table(
     "workers",
     worker_id="text",
+    is_alive="truth",
     queues="texts",
     started_at="instant",
     seen_at="instant",
@@ -123,15 +128,25 @@ class Source:
 
 def sources_of(readers: Sequence[Reader]) -> list[Source]:
     """Return the activity stores of the queues among these stores."""
-    mounts: dict[object, list[Reader]] = {}
-    for reader in readers:
-        if reader.place.kind.is_queue:
-            mounts.setdefault((id(reader.place.bind), reader.place.mount), []).append(reader)
     return [
-        Source(Reader(place, queues[0].clock), {it.place.queue or it.place.store: it.place.name for it in queues})
-        for queues in mounts.values()
-        if (place := queues[0].place.activity()) is not None
+        Source(Reader(place, readers[0].clock), names_of(queues))
+        for queues in by_mount([reader.place for reader in readers])
+        if (place := queues[0].activity()) is not None
     ]
+
+
+def by_mount(places: Sequence[StoreLocation]) -> list[list[StoreLocation]]:
+    """Return the queues of each mount or native file. They share an activity store."""
+    mounts: dict[object, list[StoreLocation]] = {}
+    for place in places:
+        if place.kind.is_queue:
+            mounts.setdefault((id(place.bind), place.mount), []).append(place)
+    return list(mounts.values())
+
+
+def names_of(queues: Sequence[StoreLocation]) -> dict[str, str]:
+    """Return the name in the view of each queue of a mount, by the name of its repository."""
+    return {place.queue or place.store: place.name for place in queues}
 
 
 def utc(time: datetime | float) -> datetime:

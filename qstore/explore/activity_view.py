@@ -8,7 +8,6 @@ from qstore.errors import BackendUnsupported
 from qstore.explore import frames, timelines
 from qstore.explore.activity import Activity
 from qstore.explore.activity_tables import ATTEMPTS, PAUSES, TOTALS, WORKERS, Source
-from qstore.explore.columns import Column
 from qstore.explore.filters import Since
 from qstore.explore.frames import Library
 
@@ -75,9 +74,7 @@ class ActivityView:
 
         A worker `is_alive` if it has not stopped, and was seen within 60 seconds. `kinds` is empty if it takes any.
         """
-        first, *others = WORKERS.columns
-        columns = (first, Column("is_alive", "truth"), *others)
-        return frames.of_records(columns, self.activity.workers(queue=queue), library)
+        return frames.of_records(WORKERS.columns, self.activity.workers(queue=queue), library)
 
     def pauses(self, *, queue: str | None = None, library: Library | None = None) -> Any:
         """Return a data frame of the paused queues, with the reason and the time."""

@@ -68,6 +68,11 @@ def define(engine: Engine, views: tuple[TemporaryView, ...]) -> None:
         file.views += views
 
 
+def has_views(engine: Engine) -> bool:
+    """Whether the connections of an engine have temporary views."""
+    return isinstance(engine.get_execution_options().get("qstore_file"), _ViewedFile)
+
+
 def has_temporary_directory() -> bool:
     """Whether temporary files can be written. A container with a read-only file system has no directory for them."""
     try:

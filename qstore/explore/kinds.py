@@ -9,7 +9,6 @@ from typing import Literal
 from qstore.discovery import StoreLocation
 from qstore.explore import states
 from qstore.explore.columns import Column, Kind
-from qstore.explore.engine import TemporaryView
 from qstore.explore.states import between, microseconds
 from qstore.stores import LOCALKV, LOCALQUEUE, TRANSPORT
 
@@ -164,43 +163,6 @@ def name_column(places: Sequence[StoreLocation]) -> str | None:
     if places[0].label:
         return "queue"
     return "store" if len(places) > 1 else None
-
-
-def temporary_views(places: Sequence[StoreLocation]) -> tuple[TemporaryView, ...]:
-    """Return the views `qstore_<kind>_view` of the stores of a database. Only SQLite has them.
-
-    Times are UTC texts, and durations are seconds.
-    """
-    views = []
-    for kind, wanted in KINDS.items():
-        name = f"qstore_{kind}_view"
-        of_kind = [place for place in places if place.store == wanted.store]
-        if of_kind and (column := name_column(of_kind)):
-            views += [_view_of(place, wanted, f'"{name}:{place.name}"') for place in of_kind]
-            parts = (f"SELECT '{place.name}' AS {column}, * FROM \"{name}:{place.name}\"" for place in of_kind)
-            union = f"CREATE TEMP VIEW {name} AS {' UNION ALL '.join(parts)}"
-            views.append(TemporaryView(union, None, union))
-        else:
-            views += [_view_of(place, wanted, name) for place in of_kind]
-    return tuple(views)
-
-
-def _view_of(place: StoreLocation, wanted: _Kind, name: str) -> TemporaryView:
-    now = "((julianday('now') - 2440587.5) * 86400.0)"
-    stored_now = now if place.kind.in_seconds else f"CAST({now} * 1000 AS INTEGER)"
-    columns = ", ".join(f"{_in_view(each)} AS {each.name}" for each in wanted.columns)
-    text = f"SELECT {columns} FROM {wanted.source}"
-    text = text.replace(":now_microseconds", f"CAST({now} * 1000000 AS INTEGER)").replace(":now", stored_now)
-    names, given_back = place.naming.of(place.store), states.GIVEN_BACK["sqlite"]
-    exact, plain = (f"CREATE TEMP VIEW {name} AS {names.render(states.knowing(text, it))}" for it in (given_back, None))
-    return TemporaryView(exact, place.naming.name(place.store, given_back.stored_in) if exact != plain else None, plain)
-
-
-def _in_view(column: Column) -> str:
-    sql = column.sql or column.name
-    if column.kind == "instant":
-        return f"strftime('%Y-%m-%d %H:%M:%f', ({sql}) / 1000000.0, 'unixepoch')"
-    return f"({sql}) / 1000000.0" if column.kind == "duration" else sql
 
 
 def columns_of(kind: str, payload: Payload | None) -> list[Column]:

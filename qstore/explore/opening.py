@@ -15,7 +15,7 @@ from qstore.clock import Clock
 from qstore.discovery import StoreLocation, choose_queue, display_target, find_stores, urls_at, with_unique_names
 from qstore.errors import FormatError, InvalidType, QstoreError
 from qstore.explore import engine as viewing
-from qstore.explore.kinds import temporary_views
+from qstore.explore.sql_views import temporary_views
 from qstore.explore.view import View
 from qstore.formats import FORMATS
 from qstore.naming import NATIVE, Naming

@@ -20,6 +20,7 @@ from qstore.explore import aggregates, frames
 from qstore.explore.activity import Activity
 from qstore.explore.activity_view import ActivityView, plots
 from qstore.explore.dead_letters import DeadLetters, narrowed
+from qstore.explore.engine import has_views
 from qstore.explore.explain import explain_group, explain_key, explain_message
 from qstore.explore.explain_activity import with_activity
 from qstore.explore.explain_queued import explain_queued
@@ -27,6 +28,7 @@ from qstore.explore.explanation import Explanation
 from qstore.explore.frames import Library
 from qstore.explore.kinds import KINDS, Payload
 from qstore.explore.reading import Reader
+from qstore.explore.sql_views import define_in_queries
 from qstore.explore.summary import Summary, as_html, as_text, summarise_each
 from qstore.formats import FORMATS
 from qstore.mounting import mount
@@ -92,7 +94,13 @@ class View(ActivityView):
 
     @property
     def engines(self) -> dict[str, Engine]:
-        """The engine of each store by its name, and also by its kind if it is the only one of that kind."""
+        """The engine of each store by its name, and also by its kind if it is the only one of that kind.
+
+        Its queries can use the SQL views, such as `qstore_attempts_view`, also if it is your own engine.
+        """
+        for engine in {place.engine for place in self.places}:
+            if not has_views(engine):
+                define_in_queries(engine, [place for place in self.places if place.engine is engine])
         kinds = [place.store for place in self.places]
         by_kind = {place.store: place.engine for place in self.places if kinds.count(place.store) == 1}
         return by_kind | {place.name: place.engine for place in self.places}
@@ -352,7 +360,7 @@ class View(ActivityView):
 
     @property
     def _target(self) -> str:
-        targets = {display_name(engine) for engine in self.engines.values()}
+        targets = {display_name(place.engine) for place in self.places}
         return targets.pop() if len(targets) == 1 else os.path.commonpath(targets)
 
     def _choose(self, store: str | None, queue: str | None) -> list[Reader]:

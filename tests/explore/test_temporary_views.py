@@ -1,6 +1,6 @@
-"""Temporary SQL views on the connections of a view.
+"""The SQL views on the engines of a view.
 
-They have the columns of the DataFrames, and exist only in the connection, not in the file.
+They have the columns of the DataFrames, and are not stored in the database.
 """
 
 from __future__ import annotations
@@ -15,19 +15,17 @@ import pandas as pd
 import polars as pl
 import pytest
 
-from qstore import open_view
-from tests.backends import ManualClock
-from tests.explore.looking import filled
+from tests.backends import ManualClock, parameters
+from tests.explore.looking import PLACES, filled, view_of
 
 VIEWS = {"messages": "transport", "groups": "transport", "queue": "localqueue", "keys": "localkv"}
 
 
-@pytest.mark.parametrize("kind", ["opened", "host"])
+@pytest.mark.parametrize("kind", parameters(PLACES))
 def test_sql_views_have_the_columns_and_states_of_the_frames(kind: str, tmp_path: Path) -> None:
     clock = ManualClock(pd.Timestamp.now("UTC").timestamp() - 5)  # the leases of a second have expired by now
     with filled(kind, tmp_path, clock) as backend:
-        target = backend.path("transport") if kind == "host" else tmp_path
-        with open_view(target) as view:
+        with view_of(kind, backend) as view:
             for name, store in VIEWS.items():
                 query = f"SELECT * FROM qstore_{name}_view ORDER BY 1"
                 found = pd.read_sql(query, view.engines[store])
@@ -39,6 +37,9 @@ def test_sql_views_have_the_columns_and_states_of_the_frames(kind: str, tmp_path
             held: Any = pd.read_sql("SELECT * FROM qstore_messages_view WHERE seq = 1", view.engines["transport"])
             assert 40 < held["lease_left"][0] < 61
             wanted = view.messages(library="pandas")["lock_expiry"][0]
-            assert abs(pd.Timestamp(held["lock_expiry"][0], tz="UTC") - wanted) < timedelta(milliseconds=2)
+            assert abs(pd.to_datetime(held["lock_expiry"][0], utc=True) - wanted) < timedelta(milliseconds=2)
+        if kind == "postgres":
+            assert backend.sql("transport", "SELECT viewname FROM pg_views WHERE strpos(viewname, 'qstore') > 0") == []
+            return
         with closing(sqlite3.connect(backend.path("transport"))) as plain:
             assert plain.execute("SELECT name FROM sqlite_master WHERE type = 'view'").fetchall() == []

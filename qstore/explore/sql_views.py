@@ -1,0 +1,154 @@
+"""The SQL views `qstore_<kind>_view`. They have the columns of the data frames, and are never stored in a database.
+
+On qstore's own connections to SQLite files, they are temporary views. Other connections cannot have these: PostgreSQL
+creates none in a read-only transaction, on a replica, or reliably behind PgBouncer, and those of an application go
+back to its pool. There, a query that names a view gets its definition in a WITH clause.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, Engine, event
+
+from qstore.backends.database.dialects import has_one_writer
+from qstore.discovery import StoreLocation
+from qstore.explore import states
+from qstore.explore.activity import ALIVE_FOR
+from qstore.explore.activity_tables import ATTEMPTS, PAUSES, TOTALS, WORKERS, Table, by_mount, names_of
+from qstore.explore.columns import Column
+from qstore.explore.engine import TemporaryView
+from qstore.explore.kinds import KINDS, name_column
+from qstore.naming import Naming
+from qstore.stores import ACTIVITY
+
+_NAME = re.compile(r"\bqstore_[a-z_]+_view\b", re.IGNORECASE)
+_DEFINED = re.compile(r"\b(qstore_[a-z_]+_view)\"?\s+AS\s*\(", re.IGNORECASE)
+_START = re.compile(
+    r"(?:\s|--[^\n]*|/\*.*?\*/)*+(?:(?P<with>WITH(?:\s+RECURSIVE)?)\b|(?=(?:SELECT|VALUES|TABLE)\b|\())",
+    re.IGNORECASE | re.DOTALL,
+)
+
+_EPOCH = {
+    "sqlite": "((julianday('now') - 2440587.5) * 86400.0)",
+    "postgresql": "date_part('epoch', statement_timestamp())",
+}
+_ALIVE_SINCE = {
+    "sqlite": f"datetime('now', '-{ALIVE_FOR} seconds')",
+    "postgresql": f"statement_timestamp() - interval '{ALIVE_FOR} seconds'",
+}
+_TYPES = {"integer": "BIGINT", "number": "FLOAT", "instant": "TIMESTAMPTZ", "truth": "BOOLEAN"}
+
+
+class _Part(NamedTuple):
+    """The query for the rows of one store in a view, and the query for a store that lacks a table or column."""
+
+    naming: Naming
+    store: str
+    query: str
+    needs: str | None = None
+    fallback: str = ""
+
+    def on(self, connection: Connection) -> str:
+        """Return the query that suits the store as it is now."""
+        if self.needs is None:
+            return self.query
+        place = StoreLocation(connection, self.naming, self.store)
+        is_complete = place.activity() if self.store == ACTIVITY.name else place.has_extra(self.needs)
+        return self.query if is_complete else self.fallback
+
+
+def temporary_views(places: Sequence[StoreLocation]) -> tuple[TemporaryView, ...]:
+    """Return the statements that create the views of the stores of one SQLite file."""
+    views = []
+    for name, parts in _definitions(places).items():
+        names = [f'"{name}:{number}"' for number in range(len(parts))] if len(parts) > 1 else [name]
+        for each, part in zip(names, parts, strict=True):
+            create, needs = f"CREATE TEMP VIEW {each} AS ", part.needs and part.naming.name(part.store, part.needs)
+            views.append(TemporaryView(create + part.query, needs, create + part.fallback))
+        if len(parts) > 1:
+            union = f"CREATE TEMP VIEW {name} AS {' UNION ALL '.join(f'SELECT * FROM {each}' for each in names)}"
+            views.append(TemporaryView(union, None, union))
+    return tuple(views)
+
+
+_defined: WeakKeyDictionary[Engine, dict[str, list[_Part]]] = WeakKeyDictionary()
+
+
+def define_in_queries(engine: Engine, places: Sequence[StoreLocation]) -> None:
+    """Let the queries of an engine use the views of these stores, in place of those that it had before."""
+    is_new = engine not in _defined
+    _defined[engine] = _definitions(places)
+    if is_new:
+        event.listen(engine, "before_cursor_execute", _with_definitions, retval=True)
+
+
+def _with_definitions(connection: Connection, _: Any, statement: str, parameters: Any, *__: Any) -> tuple[str, Any]:
+    named = {name.lower() for name in _NAME.findall(statement)}
+    start = _START.match(statement) if named else None
+    if start is None:
+        return statement, parameters
+    named -= {name.lower() for name in _DEFINED.findall(statement)}
+    clauses = ", ".join(
+        f"{name} AS ({' UNION ALL '.join(part.on(connection) for part in parts)})"
+        for name, parts in _defined.get(connection.engine, {}).items()
+        if name in named
+    )
+    if not clauses:
+        return statement, parameters
+    before, after = statement[: start.end()], statement[start.end() :]
+    return f"{before} {clauses},{after}" if start["with"] else f"{before}WITH {clauses} {after}", parameters
+
+
+def _definitions(places: Sequence[StoreLocation]) -> dict[str, list[_Part]]:
+    parts = {kind: list(_of_rows(kind, places)) for kind in KINDS}
+    for table in (ATTEMPTS, TOTALS, WORKERS, PAUSES):
+        parts[table.name] = [_of_activity(table, queues) for queues in by_mount(places)]
+    return {f"qstore_{kind}_view": each for kind, each in parts.items() if each}
+
+
+def _of_rows(kind: str, places: Sequence[StoreLocation]) -> Iterator[_Part]:
+    wanted = KINDS[kind]
+    of_kind = [place for place in places if place.store == wanted.store]
+    for place in of_kind:
+        dialect, label = place.engine.name, name_column(of_kind)
+        now, given_back = _EPOCH[dialect], states.GIVEN_BACK[dialect]
+        stored_now = now if place.kind.in_seconds else f"CAST({now} * 1000 AS BIGINT)"
+        columns = [f"CAST('{place.name}' AS TEXT) AS {label}"] if label else []
+        columns += [f"{_in_view(each, has_one_writer(place.engine.dialect))} AS {each.name}" for each in wanted.columns]
+        text = f"SELECT {', '.join(columns)} FROM {wanted.source}"
+        text = text.replace(":now_microseconds", f"CAST({now} * 1000000 AS BIGINT)").replace(":now", stored_now)
+        exact, plain = (place.naming.of(place.store).render(states.knowing(text, it)) for it in (given_back, None))
+        yield _Part(place.naming, place.store, exact, given_back.stored_in if exact != plain else None, plain)
+
+
+def _in_view(column: Column, is_sqlite: bool) -> str:
+    """Durations become seconds. Times become texts in UTC on SQLite, and timestamps on PostgreSQL."""
+    sql = column.sql or column.name
+    if column.kind not in ("instant", "duration"):
+        return sql
+    seconds = f"CAST({sql} AS FLOAT) / 1000000"
+    if column.kind == "duration":
+        return seconds
+    return f"strftime('%Y-%m-%d %H:%M:%f', {seconds}, 'unixepoch')" if is_sqlite else f"to_timestamp({seconds})"
+
+
+def _of_activity(table: Table, queues: Sequence[StoreLocation]) -> _Part:
+    """The rows of the queues of one mount. Without an activity store, the view has no rows."""
+    mount, names = queues[0].mount, names_of(queues)
+    computed = {
+        "is_alive": f"stopped_at IS NULL AND seen_at >= {_ALIVE_SINCE[queues[0].engine.name]}",
+        "queue": f"'{queues[0].name}'",
+    }
+    where = ""
+    if table is not WORKERS and not mount.native:
+        cases = " ".join(f"WHEN '{stored}' THEN '{name}'" for stored, name in names.items())
+        computed["queue"] = "queue" if list(names) == list(names.values()) else f"CASE queue {cases} END"
+        where = f" WHERE queue IN ({', '.join(map(repr, names))})"
+    columns = ", ".join(f"{computed.get(each.name, each.name)} AS {each.name}" for each in table.columns)
+    nulls = ", ".join(f"CAST(NULL AS {_TYPES.get(each.kind, 'TEXT')}) AS {each.name}" for each in table.columns)
+    query = f"SELECT {columns} FROM {mount.of(ACTIVITY.name)[table.name]}{where}"
+    return _Part(mount, ACTIVITY.name, query, table.name, f"SELECT {nulls} WHERE 1 = 0")
