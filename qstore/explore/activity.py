@@ -10,14 +10,13 @@ from typing import Any
 
 from sqlalchemy import ColumnElement
 
+from qstore.activity.records import OUTCOMES
 from qstore.errors import InvalidInput, InvalidType
 from qstore.explore.activity_tables import ATTEMPTS, PAUSES, TOTALS, WORKERS, Record, Source, sources_of, utc
 from qstore.explore.filters import Since, check_since, contains
 from qstore.explore.pages import PAGE
 from qstore.explore.reading import Reader
 from qstore.validation import HIGHEST_INTEGER, check_choice, check_int, check_text
-
-OUTCOMES = ("succeeded", "failed", "dead-lettered")
 
 ALIVE_FOR = 60
 """Seconds after its last sign of life for which a worker counts as alive."""

@@ -11,6 +11,7 @@ from sqlalchemy import BigInteger, ColumnElement, DateTime, Float, Select, Text,
 
 from qstore.discovery import StoreLocation
 from qstore.explore.columns import Column, Kind, Rows
+from qstore.explore.filters import start_of
 from qstore.explore.reading import Reader
 
 Record = dict[str, Any]
@@ -115,10 +116,7 @@ class Source:
 
     def time(self, since: float | datetime) -> datetime:
         """Return the time some seconds before the store's current time. A datetime is returned as it is."""
-        if isinstance(since, datetime):
-            return since
-        with self.reader.place.reading() as connection:
-            return utc(max(self.reader.now(connection) - since, 0))
+        return start_of(self.reader, since)
 
     @property
     def _has_one_queue(self) -> bool:

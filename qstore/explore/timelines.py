@@ -57,9 +57,9 @@ class _Window:
             last = max(*times, sources[0].time(0).timestamp())
             step = next((each for each in STEPS if last - first <= each * MOST_PERIODS), STEPS[-1])
             end = int(last // step + 1) * step
-            self.timeline = Timeline(
-                step, range(min(int(first // step) * step, end - FEWEST_PERIODS * step), end, step)
-            )
+            if start is None:  # with `since`, earlier periods would wrongly look empty
+                first = min(first, end - FEWEST_PERIODS * step)
+            self.timeline = Timeline(step, range(int(first // step) * step, end, step))
 
     def rows(self, keys: Sequence[ColumnElement[Any]], *figures: ColumnElement[Any]) -> Iterator[tuple[Source, Any]]:
         """Yield the keys and figures of each group of rows, with their store."""

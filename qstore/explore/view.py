@@ -25,6 +25,7 @@ from qstore.explore.explain import explain_group, explain_key, explain_message
 from qstore.explore.explain_activity import with_activity
 from qstore.explore.explain_queued import explain_queued
 from qstore.explore.explanation import Explanation
+from qstore.explore.filters import Since, of_localqueue, of_transport
 from qstore.explore.frames import Library
 from qstore.explore.kinds import KINDS, Payload
 from qstore.explore.reading import Reader
@@ -144,6 +145,8 @@ class View(ActivityView):
         library: Library | None = None,
         payload: Text | None = "text",
         chunk: int | None = None,
+        state: str | None = None,
+        group_id: str | None = None,
     ) -> Any:
         """Return the messages of the transport in order of `seq`, as a data frame of pandas or polars.
 
@@ -153,8 +156,10 @@ class View(ActivityView):
 
         The column `state` is ready (it can be claimed now), waiting (another message of its group comes first), in
         flight, delayed, stuck (locked without an expiry), or orphaned (its group has no row in the groups table).
+        `state=` and `group_id=` choose rows in SQL.
         """
-        return self._frame("messages", queue, library, payload, chunk)
+        readers = [of_transport(each, state, group_id) for each in self._choose(TRANSPORT.name, queue)]
+        return _frame_of("messages", readers, library, payload, chunk)
 
     def groups(self, *, queue: str | None = None, library: Library | None = None, chunk: int | None = None) -> Any:
         """Return the groups of the transport, with their number of messages, next message, worker and last claim.
@@ -170,13 +175,16 @@ class View(ActivityView):
         library: Library | None = None,
         payload: Text | None = "text",
         chunk: int | None = None,
+        state: str | None = None,
+        since: Since | None = None,
     ) -> Any:
-        """Return the messages of the queue in order of `id`. The arguments are those of `messages`.
+        """Return the messages of the queue in order of `id`. See `messages`. `since`: only those sent since then.
 
         The column `state` is ready (it can be received now), in flight (a worker has it), or delayed (it was sent with
         a delay, or waits for its next attempt).
         """
-        return self._frame("queue", queue, library, payload, chunk)
+        readers = [of_localqueue(each, state, since) for each in self._choose(LOCALQUEUE.name, queue)]
+        return _frame_of("queue", readers, library, payload, chunk)
 
     def keys(
         self,

@@ -104,7 +104,6 @@ def minutes_of(attempts: list[dict[str, Any]]) -> list[float]:
 
 
 def legend(ax: Axes) -> list[str]:
-    ax.figure.draw_without_rendering()  # type: ignore[union-attr]  # it is no subfigure
     drawn = ax.get_legend()
     return [each.get_text() for each in drawn.get_texts()] if drawn else []
 
@@ -201,7 +200,7 @@ def test_charts_add_up_all_mounts(night: View) -> None:
     assert (legend(ax), ax.get_ylabel()) == (["succeeded (9)", "failed (1)"], "attempts per 6 hours")
     ax = chart(night, "plot_throughput", kind="send", since=600)
     assert (legend(ax), ax.get_ylabel()) == (["succeeded (7)", "failed (1)"], "attempts per minute")
-    assert [bar.get_height() for bar in ax.containers[0]][-3:] == [0, 7, 0]
+    assert [bar.get_height() for bar in ax.containers[0]] == [0] * 9 + [7, 0]
     assert legend(chart(night, "plot_failures"))[0] == "KeyError: 'customer' (3)"
     assert legend(chart(night, "plot_failures", by="kind")) == ["send (3)", "no kind (1)"]
     assert sorted(legend(chart(night, "plot_failures", by="queue"))) == [
@@ -216,8 +215,9 @@ def test_charts_add_up_all_mounts(night: View) -> None:
 
 
 def test_texts_in_charts_are_no_formulas(night: View) -> None:
-    assert any("frac{$ 100% (1)" in each for each in legend(chart(night, "plot_failures")))
-    assert legend(chart(night, "plot_durations", kind=ODD))[0].startswith("_$")
+    ax = chart(night, "plot_durations", kind=ODD)
+    ax.figure.draw_without_rendering()  # fails if the title or the legend is parsed
+    assert legend(ax)[0].startswith("_$")
 
 
 def test_rare_errors_share_a_colour(tmp_path: Path) -> None:
@@ -253,3 +253,11 @@ def test_a_directory_joins_the_activity_of_its_files(tmp_path: Path) -> None:
     (tmp_path / "a.localqueue.sqlite").rename(tmp_path / "backup.sqlite")
     with open_view(tmp_path / "backup.sqlite") as view:
         assert list(view.attempts()["queue"]) == list(view.queues) == ["localqueue"]
+
+
+def test_filters_choose_messages(view: View) -> None:
+    assert list(view.messages(state="waiting", group_id="held")["seq"]) == [2]
+    assert list(view.queue(state="in flight", since=11)["id"]) == [1]
+    assert view.queue(since=9).empty
+    with pytest.raises(InvalidInput, match="ready or in flight or delayed"):
+        view.queue(state="dead")

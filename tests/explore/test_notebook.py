@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,11 @@ def test_the_example_notebook_runs_from_top_to_bottom(tmp_path: Path) -> None:
     texts = "\n".join(str(each.get("text", each.get("data", {}).get("text/plain", ""))) for each in outputs)
     for state in ("in flight", "is delayed", "worker-that-died", "is ready", "does not exist", "is live"):
         assert state in texts
-    assert sum("image/png" in each.get("data", {}) for each in outputs) == 3
+    assert sum("image/png" in each.get("data", {}) for each in outputs) == 7
     tables = [each.data["text/html"] for each in outputs if "text/html" in each.get("data", {})]
+    assert 'return order["customer"]' in texts
+    assert re.search(r"\b([1-9]\d*) of \1 messages are back", texts)
+    assert "Still dead: {'ValueError: the card has expired'}" in texts
+    assert any("ada" in table and "alan" in table and "grace" not in table for table in tables)
     assert any("View of " in table for table in tables)
     assert list(tmp_path.iterdir()) == []
