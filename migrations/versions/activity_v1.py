@@ -1,7 +1,7 @@
 """activity.v1: attempts, totals, workers and pauses."""
 
 from qstore.formats import ACTIVITY
-from qstore.migrate.steps import Migration, step
+from qstore.migrate.steps import Migration, optional_step
 
 revision = "activity.v1"
 down_revision = None
@@ -9,13 +9,13 @@ branch_labels = ("activity",)
 depends_on = None
 
 
-@step
+@optional_step
 def upgrade(migration: Migration) -> None:
     """Create what is missing."""
     migration.complete(ACTIVITY)
 
 
-@step
+@optional_step
 def downgrade(migration: Migration) -> None:
     """Drop the tables, unless a native file keeps their rows."""
     migration.drop_store(ACTIVITY)

@@ -194,6 +194,17 @@ def step(function: Callable[[Migration], None]) -> Callable[..., None]:
     return run
 
 
+def optional_step(function: Callable[[Migration], None]) -> Callable[..., None]:
+    """As `step`, but an application's branch skips it: `alembic upgrade heads` must add no optional store."""
+
+    @wraps(function)
+    def run(migration: Migration | None = None, **_: Any) -> None:
+        if migration is not None:
+            function(migration)
+
+    return run
+
+
 def in_application(context: MigrationContext, naming: Naming, *, drop_data: bool) -> Migration:
     """The migration for the Alembic environment of an application."""
     if not context.as_sql and context.connection is not None:

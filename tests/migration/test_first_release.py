@@ -163,6 +163,7 @@ def test_the_revisions_run_as_a_branch_of_the_application(tmp_path: Path, empty_
     command.upgrade(config, "heads")
     revisions.check(empty_engine)
     first_release.assert_upgraded(empty_engine, naming)
+    assert not inspect(empty_engine).has_table("app_activity_attempts")
     with pytest.raises(InvalidInput, match="drop_data"):
         command.downgrade(config, "base")
 

@@ -284,10 +284,10 @@ def test_worker_of_tasks_keeps_successes_and_says_what_it_knows(tmp_path: Path) 
     engine = create_engine(f"sqlite:///{tmp_path / 'app.sqlite'}")
     Base.metadata.create_all(engine)
     app, sessions = Shop(engine, "sqlite", "localqueue", awaited=False), sessionmaker(engine)
-    for options in ({}, {"history": None}):
+    for worker in (tasks.worker(sessions, worker_id="w"), tasks.worker(sessions, worker_id="w", history=None)):
         with sessions.begin() as session:
             greet.send(session)
-        assert tasks.worker(sessions, worker_id="w", **options).drain() == 1
+        assert worker.drain() == 1
     assert attempts(app, "kind, outcome") == [("greet", "succeeded")]
     assert app.rows("SELECT kinds, schedules FROM qstore_activity_workers") == [('["greet"]', '["hourly"]')]
     engine.dispose()
