@@ -1,4 +1,4 @@
-"""Which tests a plain `pytest` runs, and which ones `pytest --ci` adds. A test that is not mentioned here runs."""
+"""Which tests `pytest tests` runs, and which ones `pytest --ci` adds. A test that is not mentioned here runs."""
 
 from __future__ import annotations
 
@@ -37,6 +37,9 @@ SESSIONS = ("session", "async session", "postgres session", "asyncpg session")
 SAMPLE_SIZE = 1
 """The number of cases of one test in a sample."""
 
+QUICK_SIZE = 3
+"""The number of cases of one test in a `pytest` without a path, which has 5 minutes. `pytest tests` runs all."""
+
 
 def name_of(item: pytest.Item) -> str:
     """Return the name of a test without its parameters, such as `unit/test_demo.py::test_demo`."""
@@ -55,16 +58,16 @@ def guaranteed() -> set[str]:
     return names
 
 
-def sample(items: Iterable[pytest.Item]) -> set[pytest.Item]:
+def sample(items: Iterable[pytest.Item], size: int = SAMPLE_SIZE) -> set[pytest.Item]:
     """Return some cases of each test. They are the same in every run, and differ from test to test."""
     cases = defaultdict(list)
     for item in sorted(items, key=lambda item: crc32(item.nodeid.encode())):
         cases[name_of(item)].append(item)
-    return {item for of_test in cases.values() for item in of_test[:SAMPLE_SIZE]}
+    return {item for of_test in cases.values() for item in of_test[:size]}
 
 
 def for_ci(items: Iterable[pytest.Item]) -> set[pytest.Item]:
-    """Return the cases that CI runs in addition to a plain `pytest`."""
+    """Return the cases that CI runs in addition to `pytest tests`."""
     named = guaranteed()
     rest = [item for item in items if not _runs_by_default(item) and name_of(item).split("::")[-1] not in EXHAUSTIVE]
     whole = {item for item in rest if name_of(item) in named or not _is_sampled(item)}

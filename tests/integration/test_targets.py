@@ -218,7 +218,7 @@ def test_a_session_with_binds_leads_to_the_engine_of_the_stores(tmp_path: Path) 
         binds: list[Any] = [sessions, session, other]
         for bind in binds:
             assert not migrate.check(bind, naming=stores.naming)
-            assert "cannot" not in str(doctor(bind, naming=stores.naming))
+            assert not [each for each in doctor(bind, naming=stores.naming) if each.kind.startswith("cannot")]
             with open_view(bind, naming=stores.naming) as view:
                 assert set(view.engines.values()) == {engine}
         with pytest.raises(InvalidInput, match=r"naming=stores\.naming"):

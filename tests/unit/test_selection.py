@@ -1,4 +1,4 @@
-"""CI runs a plain `pytest` and `pytest --ci`. Together they leave out no file and no guarantee."""
+"""CI runs `pytest tests` and `pytest --ci`. Together they leave out no file and no guarantee."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def collected(*arguments: str) -> set[str]:
 
 def test_ci_selects_every_guarantee_every_file_and_the_contract_in_a_session() -> None:
     """One test, because each process of a parallel run would collect again."""
-    selected = collected() | collected("--ci")
+    selected = collected("tests") | collected("--ci")
 
     assert len(guaranteed()) > 10
     assert guaranteed() - {case.partition("[")[0] for case in selected} == set()
