@@ -134,7 +134,7 @@ def check_commands(place: str) -> None:
     assert run("migrate", "current", place, "--queue", "new").startswith("new: transport.v")
     upgraded = run("migrate", "upgrade", place).splitlines()
     assert [line.split(":")[0] for line in upgraded if ":" in line] == sorted([*QUEUES, "new"])
-    assert len(upgraded) == 6  # no unnamed queue was created
+    assert not [line for line in upgraded if line.startswith(("transport", "localqueue"))]  # no unnamed queue
     assert run("migrate", "check", place) == "No problems found.\n"
     assert run("repair", place, "--queue", "new") == "new: nothing to repair\n"
 
