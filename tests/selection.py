@@ -25,8 +25,11 @@ NEEDS_TEST_ALL = {
 EXHAUSTIVE = {"test_each_message_takes_effect_once_although_workers_are_killed_200_times"}
 """Longer runs of other tests. Only `--all` runs them."""
 
-SAMPLED = ("concurrency/", "contract/", "integration/", "transfer/", "worker/")
-"""Folders with so many cases that `--ci` runs a sample of each test."""
+SAMPLED = (
+    *("concurrency/", "contract/", "explore/", "integration/", "tasks/", "transfer/", "worker/"),
+    *("migration/test_killed.py", "releases/test_installation.py"),
+)
+"""Folders and files with so many cases, or such long ones, that `--ci` runs a sample of each test."""
 
 NOT_SAMPLED = ("concurrency/test_kill.py", "concurrency/test_sequences.py", "transfer/test_layouts.py")
 """Files in these folders whose cases all run."""

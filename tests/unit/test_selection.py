@@ -1,4 +1,4 @@
-"""CI runs `pytest tests` and `pytest --ci`. Together they leave out no file and no guarantee."""
+"""CI runs `pytest`, the whole contract and `pytest --ci`. Together they leave out no file and no guarantee."""
 
 from __future__ import annotations
 
@@ -22,13 +22,14 @@ def collected(*arguments: str) -> set[str]:
 
 def test_ci_selects_every_guarantee_every_file_and_the_contract_in_a_session() -> None:
     """One test, because each process of a parallel run would collect again."""
-    selected = collected("tests") | collected("--ci")
+    selected = collected() | collected("tests/contract") | collected("--ci")
 
     assert len(guaranteed()) > 10
     assert guaranteed() - {case.partition("[")[0] for case in selected} == set()
 
     files = {path.relative_to(TESTS).as_posix() for path in TESTS.rglob("test_*.py")}
     files = {file for file in files if not re.match(r"applications/\w+/", file)}  # test_applications.py runs these
+    files.remove("applications/test_zope.py")  # it has cases only with the extra `applications`
     assert files - {case.partition("::")[0] for case in selected} == set()
 
     in_a_session = re.compile(r"[\[-](\w+ )?session[\]-]")
