@@ -139,7 +139,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if config.option.sample:
         chosen = selection.sample(item for item in items if item in chosen)
     elif not (config.option.all or config.option.ci or config.option.file_or_dir):
-        chosen = selection.sample((item for item in items if item in chosen), selection.QUICK_SIZE)
+        chosen = selection.quick([item for item in items if item in chosen])
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = [item for item in items if item in chosen]
 

@@ -69,6 +69,12 @@ def sample(items: Iterable[pytest.Item], size: int = SAMPLE_SIZE) -> set[pytest.
     return {item for of_test in cases.values() for item in of_test[:size]}
 
 
+def quick(items: list[pytest.Item]) -> set[pytest.Item]:
+    """Return the cases of a `pytest` without a path: some of each test, and all of a guarantee."""
+    named = guaranteed()
+    return sample(items, QUICK_SIZE) | {item for item in items if name_of(item) in named}
+
+
 def for_ci(items: Iterable[pytest.Item]) -> set[pytest.Item]:
     """Return the cases that CI runs in addition to `pytest tests`."""
     named = guaranteed()
