@@ -92,7 +92,7 @@ def test_both_ways_of_migrating_go_up_and_down_on_both_databases(
     assert stores(first) == set()
 
     project.migrate(f"{project.application.generate} -m qstore --rev-id 0002", first)
-    assert operations(project.revision("0002")) == expected
+    assert sorted(operations(project.revision("0002"))) == sorted(expected)  # the stores do not depend on each other
     project.migrate("upgrade head", second)
     project.migrate("check", second)
     assert stores(second) == everything
