@@ -40,7 +40,7 @@ SESSIONS = ("session", "async session", "postgres session", "asyncpg session")
 SAMPLE_SIZE = 1
 """The number of cases of one test in a sample."""
 
-QUICK_SIZE = 3
+QUICK_SIZE = 2
 """The number of cases of one test in a `pytest` without a path, which has 5 minutes. `pytest tests` runs all."""
 
 
