@@ -194,7 +194,7 @@ def display_target(target: Target) -> str:
     try:
         url = of_file(target)
     except QstoreError:
-        return "the target"  # nobody can tell which part of an invalid URL is the password
+        return "the target"  # qstore cannot find the password in an invalid URL, so it shows no part
     return url.database or "" if url.get_backend_name() == "sqlite" else without_passwords(url)
 
 

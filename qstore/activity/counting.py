@@ -66,8 +66,8 @@ def newest_beyond(
 ) -> Position | None:
     """Return the newest row that is not among the newest `most`.
 
-    Each new row brings the mark one place closer to the limit, whoever deletes older rows. So a call only counts the
-    new rows, and goes the rest of the way from the mark.
+    Each new row brings the mark one place closer to the limit, also if another worker deletes older rows. So a call
+    only counts the new rows, and goes the rest of the way from the mark.
     """
     margin = most // 10
     overlap = most // 100  # on PostgreSQL, an attempt can be committed after one with a higher id

@@ -53,7 +53,7 @@ class Claims:
         self.latest = object()
         """Stands for the last claim that has found messages."""
         self.suspect = threading.Lock()
-        """Held while a message is handled that may crash the process. Nobody waits for it."""
+        """A thread holds it while it handles a message that may crash the process. Other threads do not wait for it."""
 
     @property
     def is_quiet(self) -> bool:

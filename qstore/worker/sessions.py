@@ -182,6 +182,7 @@ class HandlerTransaction:
     def _after_create(self, _session: Session, transaction: SessionTransaction) -> None:
         if transaction.parent is None and not self._is_closed:
             # No statement can run here: an AsyncSession also begins a transaction in `add`, which is not awaited.
+            # The docstring of the module says why this uses a private attribute.
             transaction._connections = _JoinedAtFirstUse(self._engine, lambda: self._go_on(transaction))
 
     def _go_on(self, transaction: SessionTransaction) -> None:
@@ -246,7 +247,7 @@ def _after_end(session: Session, transaction: SessionTransaction) -> None:
 
 
 def _connections(transaction: SessionTransaction) -> dict[Any, Any]:
-    return transaction._connections
+    return transaction._connections  # there is no public way: see the docstring of the module
 
 
 def _has_snapshot(bind: Engine | Connection) -> bool:

@@ -1,4 +1,4 @@
-"""Schedules: which ticks are sent, by whom, and what is stored about them."""
+"""Schedules: which worker sends which tick, and what it stores in the localkv."""
 
 from __future__ import annotations
 
