@@ -9,7 +9,7 @@ import typer
 
 from qstore import View, open_view
 from qstore.cli.history import show_attempts
-from qstore.cli.input import confirm, parse_duration
+from qstore.cli.input import confirm
 from qstore.cli.operators import Store, chosen_queues, only_queue
 from qstore.cli.output import (
     MOST_ROWS,
@@ -30,6 +30,7 @@ from qstore.cli.repositories import meant_by_prefix, open_repository
 from qstore.discovery import StoreLocation, display_target
 from qstore.errors import InvalidInput
 from qstore.explore.dead_letters import DeadLetters
+from qstore.explore.durations import parse_duration
 from qstore.validation import check_text
 
 BATCH = 1000

@@ -7,7 +7,6 @@ from typing import Annotated, Any
 
 import typer
 
-from qstore.cli.input import parse_duration
 from qstore.cli.inspect import viewing
 from qstore.cli.operators import Store, chosen_queues, only_queue
 from qstore.cli.output import (
@@ -27,7 +26,7 @@ from qstore.cli.output import (
 )
 from qstore.cli.workers import say_that_nothing_is_recorded
 from qstore.errors import InvalidInput
-from qstore.explore.durations import format_duration
+from qstore.explore.durations import format_duration, parse_duration
 
 Record = dict[str, Any]
 

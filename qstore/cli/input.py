@@ -5,7 +5,6 @@ from __future__ import annotations
 import codecs
 import json
 import os
-import re
 import sys
 from contextlib import suppress
 from typing import IO, Any
@@ -13,14 +12,10 @@ from typing import IO, Any
 import typer
 
 from qstore.cli.output import echo
-from qstore.errors import InvalidInput, short_repr
+from qstore.errors import InvalidInput
 from qstore.transfer.reading import binary_format
-from qstore.validation import seconds
 
 _MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
-
-_SECONDS_OF = {"s": 1, "m": 60, "min": 60, "h": 3_600, "d": 86_400, "w": 604_800}
-_PART = r"([0-9]+(?:\.[0-9]+)?) *(min|[smhdw]) *"
 
 
 def stdin(field: str) -> IO[bytes]:
@@ -71,14 +66,6 @@ def parse_json(field: str, text: str) -> Any:
         raise InvalidInput(field, f"expected JSON: {error}{advice}") from error
     except ValueError as error:
         raise InvalidInput(field, "expected JSON, found a number with thousands of digits. Pass it as text") from error
-
-
-def parse_duration(field: str, text: str) -> float:
-    """Return the seconds of a text such as `12h` or `1h30m`. A number without a unit is refused."""
-    if not re.fullmatch(f"(?:{_PART})+", text):
-        expected = "a duration with a unit, such as 90s, 30m, 12h, 7d or 2w"
-        raise InvalidInput(field, f"expected {expected}, found {short_repr(text)}")
-    return seconds(field, sum(float(number) * _SECONDS_OF[unit] for number, unit in re.findall(_PART, text)))
 
 
 def confirm(question: str, otherwise: str) -> None:

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from qstore import Event, InvalidInput, LocalQueueRepository, open_view
 from qstore.cli import app
-from qstore.cli.input import parse_duration
+from qstore.explore.durations import parse_duration
 from tests.backends import ManualClock, backend_of, parameters
 from tests.explore.looking import view_of
 from tests.explore.test_operators import run
