@@ -1,0 +1,123 @@
+"""The shop of `qstore demo --web`: an application with tasks, and with faults that the dashboard helps to find."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import time
+from collections.abc import Iterator
+from decimal import Decimal
+from functools import lru_cache
+
+from sqlalchemy import delete, func, select
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+
+from qstore import Tasks
+
+CREDIT_LIMIT = Decimal(5000)
+VAT = {"DE": Decimal("0.19"), "GB": Decimal("0.20"), "NL": Decimal("0.21")}
+"""The rate of Switzerland is missing, so `write_invoice` fails for one customer."""
+
+RECEIPT_ATTEMPTS = 3
+
+
+class Base(DeclarativeBase):
+    """The tables of the shop."""
+
+
+class Order(Base):
+    """An order of a customer."""
+
+    __tablename__ = "orders"
+    __table_args__ = ({"sqlite_autoincrement": True},)
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    customer: Mapped[str]
+    email: Mapped[str]
+    country: Mapped[str]
+    paid: Mapped[bool] = mapped_column(default=False)
+
+
+class PaymentDeclined(Exception):
+    """The bank has refused a payment."""
+
+
+tasks = Tasks(Base, queues=["mails", "accounting"], ordered_queues=["orders"])
+
+
+def place_order(session: Session, customer: str, email: str, country: str, amount: Decimal) -> None:
+    """Write an order and its message in one transaction."""
+    order = Order(customer=customer, email=email, country=country)
+    session.add(order)
+    session.flush()
+    charge.send(session, customer=customer, order_id=order.id, amount=amount)
+    summary = json.dumps({"order_id": order.id, "amount": str(amount)})
+    tasks.stores.localkv(session).put(f"last-order:{customer}", summary.encode(), ttl=600)
+
+
+@tasks.task(queue="orders", group="customer", max_attempts=10, retry_delay=60)
+def charge(session: Session, customer: str, order_id: int, amount: Decimal) -> None:
+    """Charge an order. While this fails, the later orders of the customer wait."""
+    ask_bank(customer, amount)
+    order = session.get_one(Order, order_id)
+    order.paid = True
+    send_receipt.send(session, to=order.email, order_id=order_id)
+    write_invoice.send(session, order_id=order_id, country=order.country, amount=amount)
+    if amount > 90:
+        ask_for_review.options(delay=120).send(session, customer=customer, order_id=order_id)
+
+
+@tasks.task(queue="mails", max_attempts=RECEIPT_ATTEMPTS, retry_delay=1, retry_on=OSError)
+def send_receipt(to: str, order_id: int) -> None:
+    """Send a receipt. An error of the mail server is tried again, and a wrong address is not."""
+    send_mail(to, f"Your receipt for order {order_id}")
+
+
+@tasks.task(queue="mails")
+def ask_for_review(customer: str, order_id: int) -> None:
+    """Send a mail some minutes after a large order."""
+    send_mail(f"{customer}@example.org", f"How was order {order_id}?")
+
+
+@tasks.task(queue="accounting", max_attempts=2, retry_delay=2)
+def write_invoice(session: Session, order_id: int, country: str, amount: Decimal) -> None:
+    """Keep the invoice of an order for a minute."""
+    invoice = json.dumps({"amount": str(amount), "vat": f"{amount * VAT[country]:.2f}"})
+    tasks.stores.localkv(session).put(f"invoice:{order_id}", invoice.encode(), ttl=60)
+
+
+@tasks.task(queue="accounting", every=10)
+def count_unpaid_orders(session: Session) -> None:
+    """Keep the number of unpaid orders in a key."""
+    unpaid = session.scalar(select(func.count(Order.id)).where(~Order.paid))
+    tasks.stores.localkv(session).put("report:unpaid-orders", str(unpaid).encode())
+
+
+@tasks.task(queue="accounting", cron="0 4 * * *")
+def tidy_up(session: Session) -> None:
+    """Delete the paid orders and the dead letters, so that the file does not grow without limit."""
+    session.execute(delete(Order).where(Order.paid))
+    tasks.stores.transport(session, name="orders").delete_dead_letters()
+    for name in ("mails", "accounting"):
+        tasks.stores.localqueue(session, name=name).delete_dead_letters()
+
+
+def ask_bank(customer: str, amount: Decimal) -> None:
+    """Act as a bank, which declines a payment above the credit limit."""
+    time.sleep(0.05)
+    if amount > CREDIT_LIMIT:
+        raise PaymentDeclined(f"the order is above the credit limit of {customer}")
+
+
+def send_mail(to: str, subject: str) -> None:
+    """Act as a mail server. That of example.net accepts a mail only after the task has given up: a redrive helps."""
+    if "@" not in to:
+        raise ValueError(f"{to!r} is not a mail address")
+    time.sleep(0.1)
+    if to.endswith("@example.net") and next(_deliveries(subject)) <= RECEIPT_ATTEMPTS:
+        raise ConnectionRefusedError("mail.example.net is busy, try again later")
+
+
+@lru_cache(maxsize=10_000)
+def _deliveries(_subject: str) -> Iterator[int]:
+    return itertools.count(1)
