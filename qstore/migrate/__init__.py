@@ -11,26 +11,25 @@ from sqlalchemy import Connection, Engine
 
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.aio.database import run_sync
-from qstore.backends.binds import Bind, engine_of, reading, resolve, write_for
-from qstore.backends.database.errors import display_name, opened_path, translating_errors
-from qstore.backends.database.inspection import find_earlier_naming, inspect_store
+from qstore.backends.binds import Bind, engine_of, reading, write_for
+from qstore.backends.database.errors import display_name, translating_errors
+from qstore.backends.database.inspection import inspect_store
 from qstore.backends.database.schema import (
-    count_differences,
     create_missing,
     create_tables,
     lost_revisions,
     repair_store,
 )
-from qstore.backends.files import store_in_file
-from qstore.backends.sqlite.probe import on_turso
 from qstore.deprecated import store_of, version_location
-from qstore.errors import FormatError, InvalidInput, InvalidType
-from qstore.formats import ALL_FORMATS, FORMATS, Revision, later_tables, newest, revisions_by_id
+from qstore.errors import FormatError, InvalidInput
+from qstore.formats import ALL_FORMATS, FORMATS, Revision, newest, revisions_by_id
 from qstore.migrate.activity import refuse_misplaced, with_activity
+from qstore.migrate.faults import faults_of
 from qstore.migrate.lock import run_locked
+from qstore.migrate.parts import Parts, check_naming, check_stores, default_parts, naming_for, parts_of, translated
 from qstore.migrate.renaming import add_prefix
-from qstore.naming import NATIVE, SERVER, Naming, default_naming
-from qstore.validation import check_choice, check_list
+from qstore.naming import SERVER, Naming
+from qstore.validation import check_choice
 
 __all__ = [
     "AsyncBind",
@@ -56,9 +55,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-_Parts = dict[Naming, Sequence[str]]
-"""The stores that a call means, by their naming. Each named queue has its own."""
-
 
 def upgrade(
     bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None, to: str | None = None
@@ -82,7 +78,7 @@ def upgrade(
             chosen = with_activity(connection, naming, chosen, by_default=stores is None, create=True)
         _upgrade(connection, naming, [goal or newest(store) for store in chosen], may_rename=may_rename)
 
-    _change(bind, _parts(bind, naming, stores, goal), work)
+    _change(bind, parts_of(bind, naming, stores, goal), work)
 
 
 def _upgrade(connection: Connection, naming: Naming, goals: Sequence[Revision], *, may_rename: bool = False) -> None:
@@ -130,12 +126,12 @@ def downgrade(
             chosen = with_activity(connection, naming, chosen, by_default=False)
         _runner().downgrade(connection, naming, chosen, goal, drop_data=drop_data)
 
-    _change(bind, _parts(bind, naming, stores, goal), work)
+    _change(bind, parts_of(bind, naming, stores, goal), work)
 
 
 def current(bind: Bind, *, naming: Naming | None = None) -> tuple[str, ...]:
     """The revisions in the version table, sorted."""
-    naming = _translated(bind, _naming(bind, naming))
+    naming = translated(bind, naming_for(bind, naming))
 
     def look(connection: Connection) -> Iterator[str]:
         for store in ALL_FORMATS:
@@ -154,12 +150,12 @@ def check(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | N
 
     This reads all messages, to compare the side tables with them.
     """
-    parts = _parts(bind, naming, stores)
+    parts = parts_of(bind, naming, stores)
 
     def look(connection: Connection) -> Iterator[str]:
         for each, chosen in parts.items():
             meant = with_activity(connection, each, chosen, by_default=stores is None)
-            yield from (_about(each, wrong) for store in meant for wrong in _faults(connection, each, store))
+            yield from (_about(each, wrong) for store in meant for wrong in faults_of(connection, each, store))
 
     return tuple(_read(bind, next(iter(parts)), look))
 
@@ -174,7 +170,7 @@ def repair(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | 
         chosen = with_activity(connection, naming, chosen, by_default=stores is None)
         return [_about(naming, done) for store in chosen for done in repair_store(connection, naming, store)]
 
-    return tuple(done for part in _change(bind, _parts(bind, naming, stores), work) for done in part)
+    return tuple(done for part in _change(bind, parts_of(bind, naming, stores), work) for done in part)
 
 
 def stamp(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> None:
@@ -195,7 +191,7 @@ def stamp(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | N
         chosen = with_activity(connection, naming, chosen, by_default=stores is None, create=True)
         _upgrade(connection, naming, [newest(store) for store in chosen])
 
-    _change(bind, _parts(bind, naming, stores), work)
+    _change(bind, parts_of(bind, naming, stores), work)
 
 
 def sql(dialect: str = "sqlite", *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> str:
@@ -205,11 +201,11 @@ def sql(dialect: str = "sqlite", *, naming: Naming | None = None, stores: Iterab
     native file, whose tables have no prefix.
     """
     check_choice("dialect", dialect, ("sqlite", "postgresql"))
-    stores = None if stores is None else _check_stores(stores)
+    stores = None if stores is None else check_stores(stores)
     if naming is None and (stores is None or len(stores) != 1):
         naming = SERVER
-    naming = _check_naming(naming, dialect)
-    parts = _by_default(naming) if stores is None else {naming: stores}
+    naming = check_naming(naming, dialect)
+    parts = default_parts(naming) if stores is None else {naming: stores}
     if naming.native and (not parts[naming] or sum(store in FORMATS for store in parts[naming]) > 1):
         raise InvalidInput("stores", f"expected one of {', '.join(FORMATS)} (a native file contains one store)")
     if dialect == "sqlite" and naming.schema is not None:
@@ -250,69 +246,11 @@ def _runner() -> ModuleType:
     return runner
 
 
-def _faults(connection: Connection, naming: Naming, store: str) -> Iterator[str]:
-    try:
-        state = inspect_store(connection, naming, store)
-    except FormatError as error:
-        yield str(error)
-        return
-    if not state.exists:
-        if find_earlier_naming(connection, naming, store) == NATIVE:
-            yield f"{store}: its tables have no prefix; migrate.upgrade without `naming` renames them"
-        else:
-            yield f"{store}: its tables do not exist; migrate.upgrade creates them"
-    elif state.leftovers:
-        old = ", ".join(sorted(state.leftovers))
-        yield f"{store}: it still has {old} of an earlier release; migrate.upgrade replaces them"
-    elif (lost := later_tables(lost_revisions(state))) or not state.is_complete:
-        missing = ", ".join(sorted({*state.missing, *state.missing_extras, *(naming.name(store, it) for it in lost)}))
-        yield f"{store}: the tables, indexes or triggers {missing} are missing; migrate.upgrade creates them"
-    elif differences := count_differences(connection, naming, store):
-        yield (
-            f"{store}: the side tables differ from the messages in {differences}, so messages can be delivered late or"
-            " not at all; migrate.repair rebuilds the side tables"
-        )
-    if state.revision not in (None, *revisions_by_id()):
-        yield f"{store}: the version table contains the unknown revision {state.revision}"
-
-
 def _check_revision(to: str | None) -> Revision | None:
     return None if to is None else revisions_by_id()[check_choice("to", to, revisions_by_id())]
 
 
-def _parts(bind: Bind, naming: Naming | None, stores: Iterable[str] | None, goal: Revision | None = None) -> _Parts:
-    """The stores that a call with these arguments means. `goal`: the revision of its argument `to`."""
-    naming = _naming(bind, naming)
-    if goal is not None:
-        if stores is not None and goal.store not in check_list("stores", stores, goal.store):
-            raise InvalidInput("stores", f"expected {goal.store}, to which the revision {goal.id} belongs")
-        of_kind = [each for each, chosen in _mounted(naming).items() if goal.store in chosen and stores is None]
-        parts: _Parts = dict.fromkeys(of_kind or [naming], (goal.store,))
-    elif stores is not None:
-        parts = {naming: _check_stores(stores)}
-    elif naming.native:
-        return {naming: (_native_store(bind),)}
-    else:
-        parts = _by_default(naming)
-    return {_translated(bind, each): chosen for each, chosen in parts.items()}
-
-
-def _mounted(naming: Naming) -> _Parts:
-    """The stores and named queues that are mounted under a naming."""
-    parts: _Parts = {naming: stores} if (stores := naming.mounted_stores()) else {}
-    parts.update((each, (store,)) for each, store in naming.mounted_queues())
-    return parts
-
-
-def _by_default(naming: Naming) -> _Parts:
-    """What is mounted under a naming, or else all stores."""
-    parts = _mounted(naming)
-    if not parts and naming.queue is not None:
-        raise InvalidInput("stores", f"expected the store of the queue {naming.queue!r}, because it is not mounted")
-    return parts or {naming: tuple(FORMATS)}
-
-
-def _change(bind: Bind, parts: _Parts, work: Callable[[Connection, Naming, Sequence[str]], T]) -> list[T]:
+def _change(bind: Bind, parts: Parts, work: Callable[[Connection, Naming, Sequence[str]], T]) -> list[T]:
     """Call `work` for each naming, all in one transaction."""
     first = next(iter(parts))
     return run_locked(bind, first, parts[first], lambda it: [work(it, *part) for part in parts.items()])
@@ -321,44 +259,6 @@ def _change(bind: Bind, parts: _Parts, work: Callable[[Connection, Naming, Seque
 def _about(naming: Naming, sentence: str) -> str:
     """Add the name of its queue to a sentence about a store."""
     return sentence if naming.queue is None else f"queue {naming.queue}, {sentence}"
-
-
-def _native_store(bind: Bind) -> str:
-    """The store of a native file."""
-    engine = engine_of(bind)
-    path = opened_path(engine) or engine.url.database or ""
-    store = store_in_file(path, turso=on_turso(engine.url))
-    if store is None:
-        raise InvalidInput(
-            "stores",
-            f"expected one of {', '.join(FORMATS)}: a native file contains one store, and neither the tables nor the"
-            f" name of {display_name(engine)} tell which",
-        )
-    return store
-
-
-def _naming(bind: Bind, naming: Naming | None) -> Naming:
-    return _check_naming(naming, engine_of(bind, naming).dialect.name)
-
-
-def _translated(bind: Bind, naming: Naming) -> Naming:
-    """The naming in the schema to which the `schema_translate_map` of the bind moves it."""
-    return naming.translated(resolve(bind, naming).get_execution_options())
-
-
-def _check_naming(naming: Naming | None, dialect: str) -> Naming:
-    if naming is None:
-        return default_naming(dialect)
-    if not isinstance(naming, Naming):
-        raise InvalidType.of("naming", naming, "a Naming")
-    return naming
-
-
-def _check_stores(stores: Iterable[str]) -> list[str]:
-    return [
-        check_choice("stores", store, ALL_FORMATS)
-        for store in check_list("stores", stores, f"some of {', '.join(ALL_FORMATS)}")
-    ]
 
 
 def _read(bind: Bind, naming: Naming, look: Callable[[Connection], Iterable[T]]) -> list[T]:

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, overload
 
 from pydantic import BaseModel, TypeAdapter
-from sqlalchemy import Connection, Engine, MetaData, Table, delete
-from sqlalchemy.orm import Session, registry, scoped_session, sessionmaker
+from sqlalchemy import Connection, Engine, MetaData, delete
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore import autogenerate, models
 from qstore.activity import ActivityRepository, AsyncActivityRepository
@@ -20,27 +20,19 @@ from qstore.backends.binds import Bind
 from qstore.backends.database.transaction import StoreContext
 from qstore.clock import Clock
 from qstore.errors import InvalidInput, InvalidType, short_repr
-from qstore.formats import ALL_FORMATS, table_names
+from qstore.formats import ALL_FORMATS
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.migrate.create_all import follow_metadata
-from qstore.naming import Naming, check_queue_name
-from qstore.stores import ACTIVITY, ALL_STORES, LOCALKV, LOCALQUEUE, QUEUES, STORES, TRANSPORT, Store
+from qstore.mounting.arguments import check_names, check_prefixes, check_tables, wanted_stores
+from qstore.mounting.classes import map_classes
+from qstore.naming import Naming
+from qstore.stores import ACTIVITY, ALL_STORES, LOCALKV, LOCALQUEUE, TRANSPORT, Store
 from qstore.transport import AsyncTransportRepository, Event, TransportRepository
 from qstore.transport.records import EventT
-from qstore.validation import check_int, check_list
+from qstore.validation import check_int
 
 SYNC_BINDS = (Session, Connection, Engine, scoped_session, sessionmaker)
-
-
-class _WithoutSubclassHook:
-    """Keeps `__init_subclass__` of the application's base from running for the classes of the stores.
-
-    It can require arguments, or expect a class of the application.
-    """
-
-    def __init_subclass__(cls, **_: Any) -> None:
-        pass
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,15 +201,15 @@ class MountedStores:
             )
         return self._contexts[store, None]
 
+    def _namings(self) -> list[Naming]:
+        return [self.naming, *(queue.naming for queue in self._queues.values())]
+
     def _add(self, naming: Naming, store: str, metadata: MetaData, base: type | None) -> None:
-        kind, name, classes = ALL_STORES[store], naming.queue, registry(metadata=metadata)
-        mapped = []
-        for native in kind.mapped:
-            table = _copy_table(native.__table__, store, naming, metadata)  # type: ignore[arg-type]  # it is a Table
-            mapped.append(_new_class(native, name, base))
-            classes.map_imperatively(mapped[-1], table)
-            if name is None:
-                setattr(self, native.__name__, mapped[-1])
+        kind, name = ALL_STORES[store], naming.queue
+        mapped = map_classes(kind, naming, metadata, base)
+        if name is None:
+            for native, each in zip(kind.mapped, mapped, strict=True):
+                setattr(self, native.__name__, each)
         follow_metadata(metadata, naming, store)
         context = self._contexts[store, name] = StoreContext(naming, store, None)
         context.write_to_store = delete(mapped[-1])
@@ -267,13 +259,15 @@ def mount(
     if not isinstance(prefix, str):
         raise InvalidType.of("prefix", prefix, "str")
     naming = Naming(prefix, metadata.schema if schema is None else schema, metadata)
-    wanted = _wanted(naming, stores, queues, ordered_queues)
+    wanted = wanted_stores(naming, stores, queues, ordered_queues)
     mounts: dict[Naming, MountedStores] = metadata.info.setdefault("qstore_mounts", {})
     mounted = mounts.get(naming, MountedStores(naming))
     new = [(each, store) for each, store in wanted if (store, each.queue) not in mounted._contexts]
-    _check_names(mounted, new)
-    _check_prefixes(naming, new, mounts.values())
-    _check_tables(metadata, new)
+    check_names({name: queue.store for name, queue in mounted._queues.items()}, new)
+    check_prefixes(
+        naming, new, (each for other in mounts.values() if other is not mounted for each in other._namings())
+    )
+    check_tables(metadata, new)
     if max_payload is not None:
         _set_max_payload(mounted, metadata, [each for each, store in wanted if store == LOCALQUEUE.name], max_payload)
     mounts[naming] = mounted
@@ -284,65 +278,6 @@ def mount(
     if "alembic" in sys.modules:  # perhaps an Alembic command has imported the application's models
         autogenerate.register()
     return mounted
-
-
-def _wanted(
-    naming: Naming, stores: Iterable[str] | None, queues: Iterable[str] | None, ordered_queues: Iterable[str] | None
-) -> list[tuple[Naming, str]]:
-    """Return the naming and the store of everything that the arguments of `mount` ask for."""
-    named: dict[str, tuple[Naming, str]] = {}
-    for field, names, kind in (("queues", queues, LOCALQUEUE), ("ordered_queues", ordered_queues, TRANSPORT)):
-        for name in () if names is None else check_list(field, names, "names"):
-            if check_queue_name(field, name) in named:
-                raise InvalidInput(field, f"expected a different name for each queue, found {name!r} twice")
-            named[name] = naming.for_queue(name), kind.name
-    if stores is None:
-        stores = tuple(STORES) if queues is None and ordered_queues is None else (LOCALKV.name, ACTIVITY.name)
-    chosen = (stores,) if isinstance(stores, str) else check_list("stores", stores, f"{', '.join(ALL_FORMATS)}")
-    if not (chosen or named) or not all(isinstance(store, str) and store in ALL_FORMATS for store in chosen):
-        raise InvalidInput("stores", f"expected some of {', '.join(ALL_FORMATS)}, found {short_repr(stores)}")
-    return [*((naming, store) for store in ALL_FORMATS if store in chosen), *named.values()]
-
-
-def _check_names(mounted: MountedStores, new: list[tuple[Naming, str]]) -> None:
-    """Refuse a second queue of a name. A queue without a name is called like its store."""
-    taken = {name: queue.store for name, queue in mounted._queues.items()}
-    for naming, store in new:
-        name = naming.queue or store
-        if store in QUEUES and name in taken:
-            field = "stores" if naming.queue is None else "ordered_queues" if STORES[store].has_groups else "queues"
-            raise InvalidInput(field, f"this mount already has a {taken[name]} called {name!r}. Use another name")
-        if store in QUEUES:
-            taken[name] = store
-
-
-def _check_prefixes(naming: Naming, new: list[tuple[Naming, str]], mounts: Iterable[MountedStores]) -> None:
-    """Refuse a prefix that belongs to another mount, or to one of its queues."""
-    ours = {str(each.prefix).lower(): each for each in (naming, *(each for each, _ in new))}
-    for mounted in mounts:
-        if mounted.naming == naming:
-            continue
-        for other in (mounted.naming, *(queue.naming for queue in mounted._queues.values())):
-            if (same := ours.get(str(other.prefix).lower())) is None:
-                continue
-            if same.queue or other.queue:
-                raise InvalidInput(
-                    "prefix",
-                    f"the queue {same.queue or other.queue!r} has the prefix {same.prefix!r}, which another mount uses"
-                    " too. Use another prefix, or another name",
-                )
-            reason = (
-                "in another schema" if other.prefix == same.prefix else f"as {other.prefix!r}, and SQLite ignores case"
-            )
-            raise InvalidInput("prefix", f"{same.prefix!r} is already mounted {reason}. Use another prefix")
-
-
-def _check_tables(metadata: MetaData, new: list[tuple[Naming, str]]) -> None:
-    taken = {table.fullname for table in metadata.tables.values()}
-    for naming, store in new:
-        for name in (naming.name(store, table) for table in table_names(store)):
-            if (name if naming.schema is None else f"{naming.schema}.{name}") in taken:
-                raise InvalidInput("prefix", f"your metadata already has a table {name}. Use another prefix")
 
 
 def _set_max_payload(mounted: MountedStores, metadata: MetaData, namings: list[Naming], max_payload: int) -> None:
@@ -367,25 +302,3 @@ def _renewed(context: StoreContext, clock: Clock) -> StoreContext:
     renewed = StoreContext(context.naming, context.names.store, clock)
     renewed.write_to_store = context.write_to_store
     return renewed
-
-
-def _new_class(native: type, queue: str | None, base: type | None) -> type:
-    """Return a class to map in place of a class of the stores."""
-    name = native.__name__ if queue is None else f"{native.__name__}_{queue}"
-    attributes = {"__doc__": native.__doc__, "__module__": native.__module__}
-    if base is None:
-        return type(name, (), attributes)
-    # A subclass of the application's base: a session with `binds={Base: engine}` chooses the engine by it. The class is
-    # abstract for the base, because it belongs to a registry of its own.
-    subclass: type = type(base)(name, (_WithoutSubclassHook, base), {**attributes, "__abstract__": True})
-    return subclass
-
-
-def _copy_table(native: Table, store: str, naming: Naming, metadata: MetaData) -> Table:
-    """Copy a table of a store to the application's metadata, with the prefix in its name."""
-    name = naming.name(store, native.name)
-    table = native.to_metadata(metadata, name=name, schema=naming.schema)  # type: ignore[arg-type]  # None is allowed
-    table.primary_key.name = f"{name}_pkey"  # PostgreSQL's default, whatever the metadata's naming convention
-    table.indexes.clear()  # they are created with the side tables, and with the prefix
-    table.info["qstore"] = naming, store  # for Alembic. Copies of the table have it too
-    return table

@@ -1,0 +1,71 @@
+"""Reads what the arguments of `mount` ask for, and refuses names that are taken."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from sqlalchemy import MetaData
+
+from qstore.errors import InvalidInput, short_repr
+from qstore.formats import ALL_FORMATS, table_names
+from qstore.naming import Naming, check_queue_name
+from qstore.stores import ACTIVITY, LOCALKV, LOCALQUEUE, QUEUES, STORES, TRANSPORT
+from qstore.validation import check_list
+
+
+def wanted_stores(
+    naming: Naming, stores: Iterable[str] | None, queues: Iterable[str] | None, ordered_queues: Iterable[str] | None
+) -> list[tuple[Naming, str]]:
+    """Return the naming and the store of everything that the arguments of `mount` ask for."""
+    named: dict[str, tuple[Naming, str]] = {}
+    for field, names, kind in (("queues", queues, LOCALQUEUE), ("ordered_queues", ordered_queues, TRANSPORT)):
+        for name in () if names is None else check_list(field, names, "names"):
+            if check_queue_name(field, name) in named:
+                raise InvalidInput(field, f"expected a different name for each queue, found {name!r} twice")
+            named[name] = naming.for_queue(name), kind.name
+    if stores is None:
+        stores = tuple(STORES) if queues is None and ordered_queues is None else (LOCALKV.name, ACTIVITY.name)
+    chosen = (stores,) if isinstance(stores, str) else check_list("stores", stores, f"{', '.join(ALL_FORMATS)}")
+    if not (chosen or named) or not all(isinstance(store, str) and store in ALL_FORMATS for store in chosen):
+        raise InvalidInput("stores", f"expected some of {', '.join(ALL_FORMATS)}, found {short_repr(stores)}")
+    return [*((naming, store) for store in ALL_FORMATS if store in chosen), *named.values()]
+
+
+def check_names(queues: Mapping[str, str], new: list[tuple[Naming, str]]) -> None:
+    """Refuse a second queue of a name. A queue without a name is called like its store.
+
+    `queues`: the store of each queue that the mount has already, by its name.
+    """
+    taken = dict(queues)
+    for naming, store in new:
+        name = naming.queue or store
+        if store in QUEUES and name in taken:
+            field = "stores" if naming.queue is None else "ordered_queues" if STORES[store].has_groups else "queues"
+            raise InvalidInput(field, f"this mount already has a {taken[name]} called {name!r}. Use another name")
+        if store in QUEUES:
+            taken[name] = store
+
+
+def check_prefixes(naming: Naming, new: list[tuple[Naming, str]], others: Iterable[Naming]) -> None:
+    """Refuse a prefix that is taken. `others`: the namings of the other mounts, and of their queues."""
+    ours = {str(each.prefix).lower(): each for each in (naming, *(each for each, _ in new))}
+    for other in others:
+        if (same := ours.get(str(other.prefix).lower())) is None:
+            continue
+        if same.queue or other.queue:
+            raise InvalidInput(
+                "prefix",
+                f"the queue {same.queue or other.queue!r} has the prefix {same.prefix!r}, which another mount uses"
+                " too. Use another prefix, or another name",
+            )
+        reason = "in another schema" if other.prefix == same.prefix else f"as {other.prefix!r}, and SQLite ignores case"
+        raise InvalidInput("prefix", f"{same.prefix!r} is already mounted {reason}. Use another prefix")
+
+
+def check_tables(metadata: MetaData, new: list[tuple[Naming, str]]) -> None:
+    """Refuse a table whose name the metadata has already."""
+    taken = {table.fullname for table in metadata.tables.values()}
+    for naming, store in new:
+        for name in (naming.name(store, table) for table in table_names(store)):
+            if (name if naming.schema is None else f"{naming.schema}.{name}") in taken:
+                raise InvalidInput("prefix", f"your metadata already has a table {name}. Use another prefix")

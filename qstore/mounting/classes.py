@@ -1,0 +1,53 @@
+"""Copies the tables of a store to an application's metadata, and maps new classes to them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from sqlalchemy import MetaData, Table
+from sqlalchemy.orm import registry
+
+from qstore.naming import Naming
+from qstore.stores import Store
+
+
+class _WithoutSubclassHook:
+    """Keeps `__init_subclass__` of the application's base from running for the classes of the stores.
+
+    It can require arguments, or expect a class of the application.
+    """
+
+    def __init_subclass__(cls, **_: Any) -> None:
+        pass
+
+
+def map_classes(kind: Store, naming: Naming, metadata: MetaData, base: type | None) -> list[type]:
+    """Add the tables of a store to the metadata. Returns a new class for each of `kind.mapped`."""
+    classes, mapped = registry(metadata=metadata), []
+    for native in kind.mapped:
+        table = _copy_table(native.__table__, kind.name, naming, metadata)  # type: ignore[arg-type]  # it is a Table
+        mapped.append(_new_class(native, naming.queue, base))
+        classes.map_imperatively(mapped[-1], table)
+    return mapped
+
+
+def _new_class(native: type, queue: str | None, base: type | None) -> type:
+    """Return a class to map in place of a class of the stores."""
+    name = native.__name__ if queue is None else f"{native.__name__}_{queue}"
+    attributes = {"__doc__": native.__doc__, "__module__": native.__module__}
+    if base is None:
+        return type(name, (), attributes)
+    # A subclass of the application's base: a session with `binds={Base: engine}` chooses the engine by it. The class is
+    # abstract for the base, because it belongs to a registry of its own.
+    subclass: type = type(base)(name, (_WithoutSubclassHook, base), {**attributes, "__abstract__": True})
+    return subclass
+
+
+def _copy_table(native: Table, store: str, naming: Naming, metadata: MetaData) -> Table:
+    """Copy a table of a store to the application's metadata, with the prefix in its name."""
+    name = naming.name(store, native.name)
+    table = native.to_metadata(metadata, name=name, schema=naming.schema)  # type: ignore[arg-type]  # None is allowed
+    table.primary_key.name = f"{name}_pkey"  # PostgreSQL's default, whatever the metadata's naming convention
+    table.indexes.clear()  # they are created with the side tables, and with the prefix
+    table.info["qstore"] = naming, store  # for Alembic. Copies of the table have it too
+    return table
