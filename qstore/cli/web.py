@@ -1,0 +1,234 @@
+"""The command `qstore web`."""
+
+from __future__ import annotations
+
+import logging
+import signal
+import socket
+import threading
+from base64 import b64decode
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from hmac import compare_digest
+from importlib.util import find_spec
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import TYPE_CHECKING, Annotated
+from urllib.parse import urlsplit
+
+import typer
+
+from qstore import open_view
+from qstore.cli.output import Place, Prefix, Schema, echo, naming_of
+from qstore.discovery import display_target
+from qstore.errors import BackendUnsupported, InvalidInput, short_repr
+from qstore.naming import Naming
+
+if TYPE_CHECKING:
+    from starlette.requests import Request
+
+    from qstore.dashboard import Access, AsgiDashboard
+
+PORT = 8765
+
+GRACE = 3
+"""Seconds for which running requests can delay the end."""
+
+
+def add_to(app: typer.Typer) -> None:
+    """Register the command."""
+    app.command()(web)
+
+
+def web(
+    place: Place,
+    host: Annotated[
+        str, typer.Option(help="The address to listen on. Any other than loopback needs a password.", metavar="ADDRESS")
+    ] = "127.0.0.1",
+    port: Annotated[int, typer.Option(help="The port. With 0, the system chooses a free one.", min=0, max=65535)] = PORT,
+    allow_changes: Annotated[
+        bool, typer.Option("--allow-changes", help="Allow redrive, delete, release, pause and resume.")
+    ] = False,
+    hide_payloads: Annotated[
+        bool, typer.Option("--hide-payloads", help="Hide payloads, values and tracebacks.")
+    ] = False,
+    password: Annotated[
+        str | None,
+        typer.Option(
+            envvar="QSTORE_WEB_PASSWORD",
+            help="Let the browser ask for this password, with any user name. Prefer the variable: other users of this"
+            " machine can see arguments.",
+            metavar="TEXT",
+        ),
+    ] = None,
+    allowed_host: Annotated[
+        list[str] | None,
+        typer.Option(help="Another name under which browsers reach the dashboard. You can repeat this.", metavar="NAME"),
+    ] = None,
+    prefix: Prefix = None,
+    schema: Schema = None,
+) -> None:
+    """Show the dashboard in a browser, until Ctrl-C. It is read-only unless you pass --allow-changes.
+
+    It speaks plain HTTP. In a network that you do not trust, use an SSH tunnel or a proxy with HTTPS.
+    """
+    serve(
+        place,
+        host=host,
+        port=port,
+        allow_changes=allow_changes,
+        show_payloads=not hide_payloads,
+        password=password,
+        allowed_hosts=allowed_host or (),
+        naming=naming_of(prefix, schema),
+    )
+
+
+def serve(
+    place: str,
+    *,
+    host: str = "127.0.0.1",
+    port: int = PORT,
+    allow_changes: bool = False,
+    show_payloads: bool = True,
+    password: str | None = None,
+    allowed_hosts: Sequence[str] = (),
+    naming: Naming | None = None,
+) -> None:
+    """Print the URL of the dashboard and serve it. Returns after SIGINT or SIGTERM."""
+    app = application(
+        place,
+        host=host,
+        allow_changes=allow_changes,
+        show_payloads=show_payloads,
+        password=password,
+        allowed_hosts=allowed_hosts,
+        naming=naming,
+    )
+    import uvicorn  # noqa: PLC0415  needs the extra
+
+    open_view(place, naming=naming).close()  # a misspelled place is an error now, and not a page
+    server = uvicorn.Server(
+        uvicorn.Config(
+            app, lifespan="off", ws="none", log_config=None, access_log=False, timeout_graceful_shutdown=GRACE
+        )
+    )
+    with _listen(host, port) as listener, _logging_actions(), _on_signals(lambda: setattr(server, "should_exit", True)):
+        echo(f"The dashboard of {display_target(place)} is at {_url(host, listener.getsockname()[1])}")
+        echo(f"{'It can make changes' if allow_changes else 'It is read-only, without --allow-changes'}. Ctrl-C ends it.")
+        server.run([listener])
+        app.close(GRACE)
+
+
+def application(
+    place: str,
+    *,
+    host: str,
+    allow_changes: bool = False,
+    show_payloads: bool = True,
+    password: str | None = None,
+    allowed_hosts: Sequence[str] = (),
+    naming: Naming | None = None,
+) -> AsgiDashboard:
+    """Create the dashboard for an address, with the checks of the header Host and of the password."""
+    if not password and not _is_loopback(host):
+        raise InvalidInput(
+            "--host",
+            f"expected a loopback address such as 127.0.0.1, found {short_repr(host)} without a password. Set"
+            " QSTORE_WEB_PASSWORD",
+        )
+    if find_spec("uvicorn") is None:
+        raise BackendUnsupported("the dashboard needs uvicorn, which is not installed: pip install 'qstore[web]'")
+    from qstore import dashboard  # noqa: PLC0415  needs the extra, and names it if it is missing
+
+    # isort: split
+    from starlette.exceptions import HTTPException  # noqa: PLC0415  needs the extra
+
+    names = {host.lower(), *map(_allowed_name, allowed_hosts)}
+
+    def authorize(request: Request) -> Access:
+        # Another site can point its name at this address (DNS rebinding). It cannot do that with an IP address.
+        name = _name_in(request.headers.get("host", ""))
+        if not (name and (name in names or _is_loopback(name) or (not _is_loopback(host) and _as_ip(name)))):
+            raise HTTPException(400, "The header Host has an unknown name. To allow it, pass --allowed-host NAME.")
+        if password and not _has_password(request.headers.get("authorization", ""), password):
+            challenge = {"WWW-Authenticate": 'Basic realm="qstore", charset="UTF-8"'}
+            raise HTTPException(401, "Enter the password of `qstore web`, with any user name.", challenge)
+        return "write" if allow_changes else "read"
+
+    return dashboard.asgi(place, authorize=authorize, naming=naming, show_payloads=show_payloads)
+
+
+def _as_ip(name: str) -> IPv4Address | IPv6Address | None:
+    try:
+        return ip_address(name)
+    except ValueError:
+        return None
+
+
+def _is_loopback(name: str) -> bool:
+    return name.lower() == "localhost" or ((address := _as_ip(name)) is not None and address.is_loopback)
+
+
+def _name_in(host: str) -> str | None:
+    """Return the name or IP address in the value of a header Host. The port can differ, for example in a tunnel."""
+    try:
+        parts = urlsplit(f"//{host}")
+    except ValueError:
+        return None
+    return parts.hostname if parts.netloc == host and "@" not in host else None
+
+
+def _allowed_name(given: str) -> str:
+    if "*" in given or not (name := given.lower() if _as_ip(given) else _name_in(given)):
+        raise InvalidInput("--allowed-host", f"expected a name such as queues.example.com, found {short_repr(given)}")
+    return name
+
+
+def _has_password(authorization: str, password: str) -> bool:
+    scheme, _, encoded = authorization.partition(" ")
+    try:
+        given = b64decode(encoded).partition(b":")[2]
+    except ValueError:
+        return False
+    return scheme.lower() == "basic" and compare_digest(given, password.encode(errors="surrogateescape"))
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    try:
+        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    except OSError as error:
+        reason = (error.strerror or str(error)).partition(" (while")[0]
+        raise OSError(f"cannot listen on port {port} of {host}: {reason}. Pass another --port or --host") from error
+
+
+def _url(host: str, port: int) -> str:
+    address = _as_ip(host)
+    if not host or (address is not None and address.is_unspecified):
+        host = "::1" if ":" in host else "127.0.0.1"
+    return f"http://[{host}]:{port}/" if ":" in host else f"http://{host}:{port}/"
+
+
+@contextmanager
+def _logging_actions() -> Iterator[None]:
+    log, handler = logging.getLogger("qstore.dashboard"), logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+    level = log.level
+    log.addHandler(handler)
+    log.setLevel(logging.INFO)
+    try:
+        yield
+    finally:
+        log.removeHandler(handler)
+        log.setLevel(level)
+
+
+@contextmanager
+def _on_signals(stop: Callable[[], None]) -> Iterator[None]:
+    """Uvicorn raises a signal again after it has stopped. The default handlers would then end the process at once."""
+    numbers = (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
+    before = {number: signal.signal(number, lambda *_: stop()) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)

@@ -1,0 +1,54 @@
+"""Runs `doctor` in the background, because it reads all messages."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from time import monotonic
+
+from qstore.backends.database.errors import hide_passwords, in_one_line
+from qstore.dashboard.source import Source
+from qstore.dashboard.visit import Checkup
+from qstore.explore import Finding, doctor
+
+INTERVAL = 60.0
+"""The least number of seconds between the end of one run and the start of the next."""
+
+_log = logging.getLogger("qstore.dashboard")
+
+
+class Checkups:
+    """The runs of `doctor` for one dashboard. Only a request starts one."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._last: tuple[list[Finding], float] | None = None
+
+    def latest(self) -> Checkup | None:
+        """Return the last result, and start another run if it is old."""
+        with self._lock:
+            is_running = self._thread is not None and self._thread.is_alive()
+            last = self._last
+            checkup = None if last is None else Checkup(last[0], monotonic() - last[1])
+            if not is_running and (checkup is None or checkup.age >= INTERVAL):
+                self._thread = threading.Thread(target=self._run, name="qstore-dashboard-doctor", daemon=True)
+                self._thread.start()
+        return checkup
+
+    def wait(self, timeout: float | None) -> None:
+        """Wait until the current run has ended."""
+        with self._lock:
+            thread = self._thread
+        if thread is not None:
+            thread.join(timeout)
+
+    def _run(self) -> None:
+        try:
+            findings = self._source.run(lambda target: doctor(target, naming=self._source.naming))
+        except Exception as error:
+            _log.exception("doctor has failed")
+            sentence = f"the checks have failed: {hide_passwords(in_one_line(error))}"
+            findings = [Finding("doctor", "cannot be checked", sentence, "doctor PLACE")]
+        self._last = findings, monotonic()

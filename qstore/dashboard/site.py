@@ -1,0 +1,223 @@
+"""Answers requests. The ASGI and the WSGI application both use it."""
+
+from __future__ import annotations
+
+import logging
+import posixpath
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cache
+from importlib.resources import files
+from typing import TypeVar
+from urllib.parse import parse_qsl, quote, urlencode
+
+from werkzeug import Response
+from werkzeug.exceptions import (
+    Conflict,
+    Forbidden,
+    HTTPException,
+    InternalServerError,
+    MethodNotAllowed,
+    NotFound,
+    RequestEntityTooLarge,
+    ServiceUnavailable,
+    UnsupportedMediaType,
+)
+from werkzeug.http import HTTP_STATUS_CODES, generate_etag, parse_etags
+
+from qstore.backends.database.errors import ERRORS, hide_passwords, in_one_line
+from qstore.dashboard import pages
+from qstore.dashboard.access import is_same_origin
+from qstore.dashboard.actions import Action
+from qstore.dashboard.checkup import Checkups
+from qstore.dashboard.source import Reachable, Source, describe
+from qstore.dashboard.visit import Visit
+from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, short_repr
+from qstore.explore import View, open_view
+
+T = TypeVar("T")
+
+LARGEST_FORM = 64 * 1024
+"""The most bytes in the body of a request."""
+
+HEADERS = {
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self';"
+        " form-action 'self'; frame-ancestors 'none'; base-uri 'none'"
+    ),
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "same-origin",
+    "Cache-Control": "no-store",
+}
+
+# The module `mimetypes` depends on the machine, and with nosniff a browser ignores a file of the wrong type.
+_TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml", ".png": "image/png"}
+
+_log = logging.getLogger("qstore.dashboard")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Call:
+    """A request, in the same form for ASGI and WSGI."""
+
+    method: str
+    address: str
+    """The path below the mount, without slashes at its ends."""
+    full_path: str
+    """The path with that of the mount. Its end is as the browser has sent it."""
+    query: bytes
+    headers: Mapping[str, str]
+    """With names in lower case."""
+    body: bytes
+    """Cut somewhere after `LARGEST_FORM` bytes."""
+    client: str
+
+
+class Site:
+    """The pages and actions for some stores."""
+
+    def __init__(self, source: Source, *, show_payloads: bool) -> None:
+        self._source = source
+        self._show_payloads = show_payloads
+        self.checkups = Checkups(source)
+
+    def respond(self, call: Call, access: object) -> Response:
+        """Answer a request. `access`: what `authorize` has returned for it. This blocks."""
+        try:
+            return self._route(call, can_write=_can_write(access))
+        except HTTPException as error:
+            allowed = {name: value for name, value in error.get_headers() if name == "Allow"}
+            return error_response(error.code or 500, error.description or "", allowed)
+        except InvalidInput as error:
+            return error_response(400, str(error))
+        except (QstoreError, OSError, *ERRORS) as error:
+            return error_response(503, _reason(error))
+        except Exception:
+            _log.exception("the page %r has failed", call.address)
+            return error_response(500, "The dashboard has failed. The log of the server has the error.")
+
+    def _route(self, call: Call, *, can_write: bool) -> Response:
+        address = call.address
+        if address not in pages.PAGES and address != "act" and address not in _static_files():
+            raise NotFound("The dashboard has no page at this address.")
+        methods = ["POST"] if address == "act" else ["GET", "HEAD"]
+        if call.method not in methods:
+            raise MethodNotAllowed(methods, f"This address takes only {' and '.join(methods)}.")
+        if address in ("act", "confirm") and not can_write:
+            raise Forbidden("You may only read. Nothing was changed.")
+        if address == "act":
+            return self._act(call)
+        if address in _static_files():
+            return _static(call)
+        if call.full_path.endswith("/") == bool(address):  # the relative links of the page would be wrong
+            path = f"../{address}" if address else f"./{quote(posixpath.basename(call.full_path))}/"
+            return _redirect(307, path, _fields(call.query))
+        args = {name: text for name, text in _fields(call.query).items() if text or name in ("exact_reason", "key")}
+
+        def render(view: View, target: Reachable) -> str:
+            visit = Visit(view, args, can_write, self._show_payloads, self.checkups.latest(), describe(target))
+            return pages.PAGES[address](visit)
+
+        return _html(200, self._with_view(render))
+
+    def _act(self, call: Call) -> Response:
+        if not is_same_origin(call.headers):
+            raise Forbidden(
+                "The request does not come from a page of this dashboard. Nothing was changed. If it does, let your"
+                " proxy pass on the header Host, with its port."
+            )
+        if len(call.body) > LARGEST_FORM:
+            raise RequestEntityTooLarge(f"Expected a form of at most {LARGEST_FORM:,} bytes. Nothing was changed.")
+        if call.body and not call.headers.get("content-type", "").startswith("application/x-www-form-urlencoded"):
+            raise UnsupportedMediaType("Expected a form as application/x-www-form-urlencoded. Nothing was changed.")
+        form = _fields(call.query + b"&" + call.body)
+        path, query = _own_address(form.pop("back", ""))
+        action = Action.parse(form)
+        try:
+            count = self._with_view(lambda view, target: action.run(view, target, call.client))
+        except (FormatError, BackendUnsupported) as error:
+            raise Conflict(_reason(error)) from error
+        return _redirect(303, path, query | {"done": action.name, "count": str(count)})
+
+    def _with_view(self, work: Callable[[View, Reachable], T]) -> T:
+        def opened(target: Reachable) -> T:
+            try:
+                view = open_view(target, naming=self._source.naming)
+            except FormatError as error:
+                advice = "Start your application or run its migrations, or check the path or URL."
+                raise ServiceUnavailable(f"No store was found. {advice} {_reason(error)}") from error
+            except (QstoreError, OSError, *ERRORS) as error:
+                advice = "Check that the database is running, and then load this page again."
+                raise ServiceUnavailable(f"{describe(target)} cannot be read. {advice} {_reason(error)}") from error
+            with view:
+                return work(view, target)
+
+        return self._source.run(opened)
+
+
+def error_response(status: int, text: str, headers: Mapping[str, str] | None = None) -> Response:
+    """Return the page for an error."""
+    response = _html(status, pages.error_page(status, HTTP_STATUS_CODES.get(status, "Error"), text))
+    response.headers.update(headers or {})
+    return response
+
+
+def _can_write(access: object) -> bool:
+    if access is None:
+        raise Forbidden("You have no access to this dashboard.")
+    if not isinstance(access, str) or access not in ("read", "write"):
+        # The value can be a user or a token, so only the log gets it.
+        problem = 'authorize: expected "read", "write" or None as its result, found'
+        _log.error("%s %s", problem, short_repr(access))
+        raise InternalServerError(f"{problem} another {type(access).__qualname__}. The request was refused.")
+    return access == "write"
+
+
+def _fields(encoded: bytes) -> dict[str, str]:
+    try:
+        pairs = parse_qsl(encoded.decode(), keep_blank_values=True, errors="strict")
+    except UnicodeDecodeError as error:
+        raise InvalidInput("query", "expected UTF-8, found other bytes") from error
+    fields: dict[str, str] = {}
+    for name, value in pairs:
+        if name in fields:
+            raise InvalidInput("query", f"expected each field once, found {short_repr(name)} again")
+        fields[name] = value
+    return fields
+
+
+def _own_address(back: str) -> tuple[str, dict[str, str]]:
+    """Split the address to which an action returns. Only a page of the dashboard is possible."""
+    path, _, query = back.partition("#")[0].partition("?")
+    page = path.removeprefix("./")
+    if page not in pages.PAGES:
+        raise InvalidInput("back", f"expected a page of the dashboard, found {short_repr(back)}")
+    return page or "./", _fields(query.encode())
+
+
+def _redirect(status: int, path: str, query: Mapping[str, str]) -> Response:
+    return Response(b"", status, {**HEADERS, "Location": f"{path}?{urlencode(query)}" if query else path})
+
+
+def _html(status: int, page: str) -> Response:
+    # Text that another program has stored can have lone surrogates.
+    return Response(page.encode(errors="backslashreplace"), status, HEADERS, mimetype="text/html")
+
+
+@cache
+def _static_files() -> dict[str, bytes]:
+    return {f"static/{each.name}": each.read_bytes() for each in (files("qstore.dashboard") / "static").iterdir()}
+
+
+def _static(call: Call) -> Response:
+    content = _static_files()[call.address]
+    tag = generate_etag(content)
+    headers = {**HEADERS, "Cache-Control": "private, no-cache", "ETag": f'"{tag}"'}
+    if parse_etags(call.headers.get("if-none-match")).contains_weak(tag):
+        return Response(None, 304, headers)
+    mimetype = _TYPES.get(posixpath.splitext(call.address)[1], "application/octet-stream")
+    return Response(content, 200, headers, mimetype=mimetype)
+
+
+def _reason(error: Exception) -> str:
+    return hide_passwords(str(error) if isinstance(error, QstoreError) else in_one_line(error))

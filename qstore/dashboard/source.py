@@ -1,0 +1,111 @@
+"""Opens the stores for one request.
+
+Nothing stays open between two requests. So new queues appear, and neither a fork nor an outage needs any care.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from sqlalchemy import URL, Engine
+from sqlalchemy.orm import sessionmaker
+from sqlalchemy.util import greenlet_spawn
+
+from qstore.backends.aio.binds import is_async, sync_bind
+from qstore.backends.binding import in_memory
+from qstore.backends.binds import engine_of, write_for
+from qstore.backends.database.engine_watcher import with_new_pool
+from qstore.backends.database.errors import display_name
+from qstore.backends.engines import open_application
+from qstore.backends.urls import Target, of_file
+from qstore.discovery import StoreLocation, display_target
+from qstore.errors import BackendUnsupported, InvalidType
+from qstore.naming import Naming
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
+
+    Place = Target | Engine | sessionmaker[Any] | AsyncEngine | async_sessionmaker[Any]
+else:
+    Place = Any  # the async classes need the extra `async`
+
+T = TypeVar("T")
+
+Reachable = Target | Engine
+"""A target that sync code can use in the current thread."""
+
+
+class Source:
+    """The stores that a dashboard shows."""
+
+    def __init__(self, target: Place, naming: Naming | None) -> None:
+        if isinstance(target, (str, os.PathLike, URL)):
+            of_file(target)  # refuses an invalid URL now, and not at the first request
+        elif not (isinstance(target, (Engine, sessionmaker)) or _makes_async_connections(target)):
+            raise InvalidType.of("target", target, "an engine or a sessionmaker (sync or async), a path or a URL")
+        if naming is not None and not isinstance(naming, Naming):
+            raise InvalidType.of("naming", naming, "a Naming")
+        self._target: Any = target
+        self.naming = naming
+
+    def run(self, work: Callable[[Reachable], T]) -> T:
+        """Call a function with the target. This blocks, so the thread must have no running event loop."""
+        target = self._target
+        if isinstance(target, (str, os.PathLike, URL)):
+            return work(target)
+        bind = sync_bind(target, write_for(self.naming)) if is_async(target) else target
+        engine = engine_of(bind, self.naming)
+        if in_memory(engine):
+            raise BackendUnsupported("expected a file or a server, found a database in memory, which threads cannot share")
+        if not engine.dialect.is_async:
+            return work(engine)
+        # The application's connections belong to its event loop. In that loop, pages and `doctor` would delay it.
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # psycopg needs this one on Windows
+            return runner.run(greenlet_spawn(_on_new_pool, engine, work))
+
+
+def _makes_async_connections(target: object) -> bool:
+    if not is_async(target):
+        return False
+    from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker  # noqa: PLC0415  needs the extra
+
+    return isinstance(target, (AsyncEngine, async_sessionmaker))
+
+
+def _on_new_pool(engine: Engine, work: Callable[[Reachable], T]) -> T:
+    own = with_new_pool(engine)
+    try:
+        return work(own)
+    finally:
+        own.dispose()
+
+
+def describe(target: Reachable) -> str:
+    """Return a target as the commands take it, without its password."""
+    if not isinstance(target, Engine):
+        return display_target(target)
+    return target.url.database or "" if target.name == "sqlite" else display_name(target)
+
+
+@contextmanager
+def repository_of(queue: StoreLocation, target: Reachable) -> Iterator[Any]:
+    """Open the repository of a queue that a view of the target has found."""
+    kind, naming = queue.kind.repository, queue.naming
+    if isinstance(target, Engine):
+        with kind(target, naming=replace(naming, queue=queue.queue) if naming.native else naming) as repository:
+            yield repository
+    elif naming.native and queue.engine.name != "postgresql":
+        with kind.open(queue.engine.url, name=queue.queue, create=False) as repository:
+            yield repository
+    else:
+        engine = open_application(target if queue.engine.name == "postgresql" else queue.engine.url)
+        try:
+            with repository_of(queue, engine) as repository:
+                yield repository
+        finally:
+            engine.dispose()
