@@ -25,6 +25,7 @@ from qstore.cli import (
     pauses,
     schedules,
     transfer,
+    web,
     work,
     workers,
 )
@@ -58,7 +59,7 @@ def commands(
     """
 
 
-_LOOKING, _CHANGING = (inspect, history, workers), (messages, dead_letters, pauses, operators, keys)
+_LOOKING, _CHANGING = (inspect, history, workers, web), (messages, dead_letters, pauses, operators, keys)
 for module in (*_LOOKING, *_CHANGING, work, schedules, transfer, migrate, demo):
     module.add_to(app)
 

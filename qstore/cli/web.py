@@ -44,7 +44,9 @@ def web(
     host: Annotated[
         str, typer.Option(help="The address to listen on. Any other than loopback needs a password.", metavar="ADDRESS")
     ] = "127.0.0.1",
-    port: Annotated[int, typer.Option(help="The port. With 0, the system chooses a free one.", min=0, max=65535)] = PORT,
+    port: Annotated[
+        int, typer.Option(help="The port. With 0, the system chooses a free one.", min=0, max=65535)
+    ] = PORT,
     allow_changes: Annotated[
         bool, typer.Option("--allow-changes", help="Allow redrive, delete, release, pause and resume.")
     ] = False,
@@ -62,7 +64,9 @@ def web(
     ] = None,
     allowed_host: Annotated[
         list[str] | None,
-        typer.Option(help="Another name under which browsers reach the dashboard. You can repeat this.", metavar="NAME"),
+        typer.Option(
+            help="Another name under which browsers reach the dashboard. You can repeat this.", metavar="NAME"
+        ),
     ] = None,
     prefix: Prefix = None,
     schema: Schema = None,
@@ -114,7 +118,9 @@ def serve(
     )
     with _listen(host, port) as listener, _logging_actions(), _on_signals(lambda: setattr(server, "should_exit", True)):
         echo(f"The dashboard of {display_target(place)} is at {_url(host, listener.getsockname()[1])}")
-        echo(f"{'It can make changes' if allow_changes else 'It is read-only, without --allow-changes'}. Ctrl-C ends it.")
+        echo(
+            f"{'It can make changes' if allow_changes else 'It is read-only, without --allow-changes'}. Ctrl-C ends it."
+        )
         server.run([listener])
         app.close(GRACE)
 

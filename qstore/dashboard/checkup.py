@@ -47,7 +47,7 @@ class Checkups:
     def _run(self) -> None:
         try:
             findings = self._source.run(lambda target: doctor(target, naming=self._source.naming))
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001  it becomes a finding
             _log.exception("doctor has failed")
             sentence = f"the checks have failed: {hide_passwords(in_one_line(error))}"
             findings = [Finding("doctor", "cannot be checked", sentence, "doctor PLACE")]

@@ -92,7 +92,7 @@ class Site:
             return error_response(400, str(error))
         except (QstoreError, OSError, *ERRORS) as error:
             return error_response(503, _reason(error))
-        except Exception:
+        except Exception:  # noqa: BLE001  it is logged
             _log.exception("the page %r has failed", call.address)
             return error_response(500, "The dashboard has failed. The log of the server has the error.")
 

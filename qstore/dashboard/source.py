@@ -61,7 +61,9 @@ class Source:
         bind = sync_bind(target, write_for(self.naming)) if is_async(target) else target
         engine = engine_of(bind, self.naming)
         if in_memory(engine):
-            raise BackendUnsupported("expected a file or a server, found a database in memory, which threads cannot share")
+            raise BackendUnsupported(
+                "expected a file or a server, found a database in memory, which threads cannot share"
+            )
         if not engine.dialect.is_async:
             return work(engine)
         # The application's connections belong to its event loop. In that loop, pages and `doctor` would delay it.
