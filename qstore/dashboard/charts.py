@@ -1,0 +1,90 @@
+"""The numbers of the last hour, as the geometry of bar charts. The templates draw them in SVG."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any
+
+MINUTES = 60
+
+HEIGHT = 100
+"""The height of a chart in the units of its SVG."""
+
+_LEAST_HEIGHT = 3
+"""One failure must be visible beside thousands of successes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Minute:
+    """The attempts of one minute. `backlog` is None if no worker has counted it."""
+
+    start: datetime
+    succeeded: int = 0
+    failed: int = 0
+    backlog: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Hour:
+    """The last hour of a queue. The last minute is not over yet."""
+
+    minutes: list[Minute]
+
+    @property
+    def succeeded(self) -> int:
+        """The number of attempts that succeeded."""
+        return sum(each.succeeded for each in self.minutes)
+
+    @property
+    def failed(self) -> int:
+        """The number of attempts that failed."""
+        return sum(each.failed for each in self.minutes)
+
+    @property
+    def most_attempts(self) -> int:
+        """The largest number of attempts in one minute."""
+        return max(each.succeeded + each.failed for each in self.minutes)
+
+    @property
+    def largest_backlog(self) -> int:
+        """The largest backlog that a worker has counted."""
+        return max(each.backlog or 0 for each in self.minutes)
+
+    def attempt_bars(self) -> tuple[str, str]:
+        """Return the SVG paths of the successes and of the failures. Failures are at the bottom of each bar."""
+        most = self.most_attempts
+        failed = [_height(each.failed, most) for each in self.minutes]
+        succeeded = [_height(each.succeeded, most) for each in self.minutes]
+        return _bars(succeeded, failed), _bars(failed)
+
+    def backlog_bars(self) -> str:
+        """Return the SVG path of the backlog."""
+        most = self.largest_backlog
+        return _bars([_height(each.backlog or 0, most) for each in self.minutes])
+
+
+def last_hour(rows: Iterable[Mapping[str, Any]], queue: str, now: datetime) -> Hour:
+    """Choose the rows of one queue from `browse.minutes`, and add the minutes in which nothing happened."""
+    known = {
+        row["minute"]: Minute(row["minute"], row["succeeded"], row["failed"], row["backlog"])
+        for row in rows
+        if row["queue"] == queue
+    }
+    last = now.replace(second=0, microsecond=0)
+    starts = (last - timedelta(minutes=ago) for ago in reversed(range(MINUTES)))
+    return Hour([known.get(start) or Minute(start) for start in starts])
+
+
+def _height(value: int, most: int) -> float:
+    return max(value / most * (HEIGHT - _LEAST_HEIGHT), _LEAST_HEIGHT) if value else 0
+
+
+def _bars(heights: list[float], bases: list[float] | None = None) -> str:
+    """Return a path with one bar in each unit of width."""
+    return "".join(
+        f"M{x}.1 {HEIGHT - base:.1f}h.8v-{height:.1f}h-.8z"
+        for x, (height, base) in enumerate(zip(heights, bases or [0] * len(heights), strict=True))
+        if height
+    )

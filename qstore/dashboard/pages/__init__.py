@@ -1,0 +1,29 @@
+"""The pages of the dashboard. Each one is a function that reads from a view and returns HTML."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from qstore.dashboard.pages.confirm import confirm
+from qstore.dashboard.pages.failures import dead_letters, failures
+from qstore.dashboard.pages.keys import key, keys
+from qstore.dashboard.pages.overview import overview
+from qstore.dashboard.pages.queues import message, queue
+from qstore.dashboard.pages.workers import schedules, workers
+from qstore.dashboard.rendering import error_page
+from qstore.dashboard.visit import Visit
+
+PAGES: dict[str, Callable[[Visit], str]] = {
+    "": overview,
+    "queue": queue,
+    "message": message,
+    "failures": failures,
+    "dead-letters": dead_letters,
+    "workers": workers,
+    "schedules": schedules,
+    "keys": keys,
+    "key": key,
+    "confirm": confirm,
+}
+
+__all__ = ["PAGES", "error_page"]

@@ -1,0 +1,33 @@
+"""The page that says what an action will change, before it runs."""
+
+from __future__ import annotations
+
+from werkzeug.exceptions import NotFound
+
+from qstore.dashboard.actions import dead_filters
+from qstore.dashboard.pages.arguments import chosen_queue, given_filters, integer, required
+from qstore.dashboard.rendering import render, url
+from qstore.dashboard.visit import Visit
+from qstore.errors import InvalidInput, short_repr
+
+_ACTIONS = ("redrive", "delete-dead", "delete")
+
+
+def confirm(visit: Visit) -> str:
+    """Count the messages of an action, and show its form."""
+    action, queue, filters = required(visit, "action"), chosen_queue(visit).name, given_filters(visit)
+    if action not in _ACTIONS:
+        raise InvalidInput("action", f"expected one of {', '.join(_ACTIONS)}, found {short_repr(action)}")
+    listing = url("queue", name=queue) if action == "delete" else url("dead-letters", filters, queue=queue)
+    values = {"action": action, "queue": queue, "filters": filters, "message": None, "matches": None}
+    if action == "delete" or "id" in visit.args:
+        id = integer(visit, "id")
+        message = visit.view.browse.message(queue, id)
+        if message is None or (message["state"] == "dead") == (action == "delete"):
+            noun = "message" if action == "delete" else "dead letter"
+            raise NotFound(f"The queue {queue} no longer has the {noun} {id}. Nothing was changed.")
+        values |= {"message": message, "fields": {"id": id}, "back": listing}
+        return render("confirm.html", visit, "confirm", cancel=url("message", queue=queue, id=id), **values)
+    matches = visit.view.browse.dead_matches(queue, **dead_filters(visit.args))
+    values |= {"matches": matches, "fields": {**filters, "up_to": matches.up_to}}
+    return render("confirm.html", visit, "confirm", cancel=listing, back=url("dead-letters", queue=queue), **values)

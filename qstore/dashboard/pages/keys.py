@@ -1,0 +1,39 @@
+"""The pages of the keys of a localkv."""
+
+from __future__ import annotations
+
+from werkzeug.exceptions import NotFound
+
+from qstore.dashboard.pages.arguments import required
+from qstore.dashboard.pages.payloads import indented
+from qstore.dashboard.rendering import render
+from qstore.dashboard.visit import Visit
+from qstore.errors import short_repr
+from qstore.stores import LOCALKV
+
+
+def keys(visit: Visit) -> str:
+    """List the keys that start with a prefix."""
+    args, stores, page = visit.args, _stores(visit), None
+    if stores:
+        page = visit.view.browse.keys(args.get("prefix", ""), store=_chosen(visit, stores), after=args.get("after"))
+    return render("keys.html", visit, "keys", stores=stores, page=page)
+
+
+def key(visit: Visit) -> str:
+    """Show the value of a key, and when it expires."""
+    name, store = required(visit, "key"), _chosen(visit, _stores(visit))
+    found = visit.view.browse.key(name, store=store)
+    value = indented(found["value"]) if found and visit.show_payloads else None
+    return render("key.html", visit, "key", name=name, entry=found, value=value)
+
+
+def _stores(visit: Visit) -> list[str]:
+    return [place.name for place in visit.view.places if place.store == LOCALKV.name]
+
+
+def _chosen(visit: Visit, stores: list[str]) -> str:
+    wanted = visit.args.get("store", stores[0] if stores else LOCALKV.name)
+    if wanted not in stores:
+        raise NotFound(f"There is no store of keys with the name {short_repr(wanted)}.")
+    return wanted

@@ -1,0 +1,55 @@
+"""The state of each queue at this moment."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from qstore.dashboard.charts import Hour, last_hour
+from qstore.discovery import StoreLocation
+from qstore.explore import View
+
+if TYPE_CHECKING:
+    from qstore.explore.browse import Counts
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """The counts of a queue, and what its activity store knows. `workers` also has those that have ended."""
+
+    place: StoreLocation
+    counts: Counts
+    has_activity: bool
+    pause: dict[str, Any] | None
+    workers: list[dict[str, Any]]
+    hour: Hour
+
+    @property
+    def name(self) -> str:
+        """The name of the queue."""
+        return self.place.name
+
+    @property
+    def alive(self) -> int:
+        """The number of living workers."""
+        return sum(each["is_alive"] for each in self.workers)
+
+
+def read_statuses(view: View, now: datetime, queue: str | None = None) -> list[Status]:
+    """Read the state of all queues, or of one."""
+    places = {place.name: place for place in view.places}
+    recorded = {name for source in view.activity.sources(queue) for name in source.names.values()}
+    pauses = {each["queue"]: each for each in view.activity.pauses(queue=queue)}
+    workers, minutes = view.activity.workers(queue=queue), view.browse.minutes(queue)
+    return [
+        Status(
+            places[counts.name],
+            counts,
+            counts.name in recorded,
+            pauses.get(counts.name),
+            [each for each in workers if counts.name in each["queues"]],
+            last_hour(minutes, counts.name, now),
+        )
+        for counts in view.browse.counts(queue)
+    ]

@@ -1,0 +1,35 @@
+"""The pages of workers and of their schedules."""
+
+from __future__ import annotations
+
+from qstore.dashboard.rendering import render
+from qstore.dashboard.visit import Visit
+
+MOST_ENDED = 50
+"""The number of stopped and lost workers that the page lists."""
+
+
+def workers(visit: Visit) -> str:
+    """Show the living workers, and then those that were seen last."""
+    view = visit.view
+    found = view.activity.workers()
+    alive = [each for each in found if each["is_alive"]]
+    ended = sorted((each for each in found if not each["is_alive"]), key=lambda each: each["seen_at"], reverse=True)
+    served = {name for each in alive for name in each["queues"]}
+    return render(
+        "workers.html",
+        visit,
+        "workers",
+        workers=alive + ended[:MOST_ENDED],
+        left_out=len(ended[MOST_ENDED:]),
+        unserved=[name for name in view.queues if name not in served],
+        has_activity=view.activity.exists,
+    )
+
+
+def schedules(visit: Visit) -> str:
+    """Show the schedules, with their last and next tick."""
+    view = visit.view
+    return render(
+        "schedules.html", visit, "schedules", schedules=view.browse.schedules(), has_activity=view.activity.exists
+    )

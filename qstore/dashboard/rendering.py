@@ -1,0 +1,119 @@
+"""Render the templates. Each text is escaped, and its control characters are made visible."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping
+from urllib.parse import urlencode
+
+from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup
+from markupsafe import escape as as_html
+
+from qstore.dashboard.visit import Visit
+from qstore.escaping import escape
+from qstore.explore.durations import format_duration
+
+_DONE = {
+    "redrive": "Redrove {dead_letters}.",
+    "delete-dead": "Deleted {dead_letters}.",
+    "release": "Released {messages}.",
+    "delete": "Deleted {messages}.",
+    "pause": "Paused the queue.",
+    "resume": "Resumed the queue.",
+}
+
+_CAN_BE_EMPTY = ("exact_reason", "key")
+
+
+def render(template: str, visit: Visit, address: str, /, **values: object) -> str:
+    """Render a page. `address`: its path, without the query."""
+    args = {name: value for name, value in visit.args.items() if name not in ("done", "count")}
+    return _TEMPLATES.get_template(template).render(
+        visit=visit,
+        address=address,
+        args=args,
+        here=url(address, args),
+        done=_describe_result(visit.args),
+        **{"now": visit.view.browse.now(), **values},
+    )
+
+
+def error_page(status: int, title: str, text: str) -> str:
+    """Render an error. This needs no view."""
+    return _TEMPLATES.get_template("error.html").render(
+        visit=None, address=None, done=None, status=status, title=title, text=text
+    )
+
+
+def url(address: str, args: Mapping[str, object] | None = None, /, **changes: object) -> str:
+    """Return a relative address with a query. Arguments without a value are left out."""
+    query = {
+        name: value
+        for name, value in {**(args or {}), **changes}.items()
+        if value is not None and (value != "" or name in _CAN_BE_EMPTY)
+    }
+    return (address or "./") + (f"?{urlencode(query, errors='replace')}" if query else "")
+
+
+def counted(count: int, noun: str) -> str:
+    """Format a number of things: `1 message`, `1,200 messages`."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def _describe_result(args: Mapping[str, str]) -> str | None:
+    """Say what the last action has changed. Any site can link here, so no text of the address is shown."""
+    action, digits = args.get("done", ""), args.get("count", "")
+    if action not in _DONE or not re.fullmatch(r"[0-9]{1,18}", digits):
+        return None
+    count = int(digits)
+    if count == 0 and action not in ("pause", "resume"):
+        return "Nothing was changed: a worker or another operator was faster."
+    return _DONE[action].format(dead_letters=counted(count, "dead letter"), messages=counted(count, "message"))
+
+
+def _visible(value: object) -> object:
+    return escape(value) if isinstance(value, str) and not isinstance(value, Markup) else value
+
+
+def _lines(text: str) -> Markup:
+    """Keep the line breaks and tabs of a text."""
+    return as_html("".join(part if part in "\n\t" else escape(part) for part in re.split(r"([\n\t])", text)))
+
+
+def _cut(text: object, most: int) -> str:
+    text = str(text)
+    return text if len(text) <= most else f"{text[: most - 1]}…"
+
+
+def _number(value: object) -> str:
+    return f"{value:,}" if isinstance(value, int) else str(value)  # another program can store anything
+
+
+def _span(seconds: float) -> str:
+    """Format the time between two events. Fractions of a second would only flicker."""
+    return f"{max(seconds, 0):.0f} s" if seconds < 10 else format_duration(seconds)
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds * 1000:.0f} ms" if seconds < 1 else format_duration(seconds)
+
+
+def _commands(command: str, place: str) -> list[str]:
+    return [f"qstore {line.replace('PLACE', shlex.quote(place), 1)}" for line in command.splitlines()]
+
+
+_TEMPLATES = Environment(
+    loader=PackageLoader("qstore.dashboard"),
+    autoescape=True,
+    finalize=_visible,
+    undefined=StrictUndefined,
+    trim_blocks=True,
+    lstrip_blocks=True,
+    auto_reload=False,
+)
+_TEMPLATES.globals["url"] = url
+_TEMPLATES.filters.update(
+    commands=_commands, counted=counted, cut=_cut, duration=_duration, lines=_lines, number=_number, span=_span
+)

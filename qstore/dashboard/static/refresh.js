@@ -1,0 +1,96 @@
+// Fetches the open page every few seconds, and replaces its <main>. All pages also work without this script.
+"use strict";
+
+const EVERY = 3000;
+const TIMEOUT = 15000;
+const SETTING = "qstore-refresh";
+const FOCUSABLE = "a, button, summary";
+
+const main = document.querySelector("main");
+const offline = document.getElementById("offline");
+const toggle = document.querySelector("#refresh input");
+
+// The result of an action is shown once, and not again after a reload.
+const query = new URLSearchParams(location.search);
+if (query.has("done")) {
+  query.delete("done");
+  query.delete("count");
+  history.replaceState(null, "", `${location.origin}${location.pathname}?${query}`.replace(/\?$/, ""));
+}
+
+let shownAt = new Date();
+let isPressed = false;
+let isFetching = false;
+
+function isInUse() {
+  const selection = getSelection();
+  const hasSelection = !selection.isCollapsed && selection.containsNode(main, true);
+  return isPressed || hasSelection || document.activeElement.matches("main input, main select");
+}
+
+// What a link, button or summary does. Its position and its text can change with each refresh.
+function purpose(element) {
+  return element.getAttribute("href") ?? element.form?.getAttribute("action") ?? element.parentElement.id;
+}
+
+function withPurpose(wanted) {
+  return [...main.querySelectorAll(FOCUSABLE)].filter((element) => purpose(element) === wanted);
+}
+
+function show(page) {
+  for (const old of main.querySelectorAll("details[id], input[id], select[id]")) {
+    const fresh = page.getElementById(old.id);
+    const property = old.matches("details") ? "open" : "value";
+    if (fresh) fresh[property] = old[property];
+  }
+  const focused = document.activeElement;
+  const wanted = main.contains(focused) && focused.matches(FOCUSABLE) ? purpose(focused) : null;
+  const position = withPurpose(wanted).indexOf(focused);
+  const { scrollX, scrollY } = window;
+  main.replaceChildren(...page.querySelector("main").childNodes);
+  document.title = page.title;
+  if (wanted !== null) (withPurpose(wanted)[position] ?? main).focus({ preventScroll: true });
+  scrollTo(scrollX, scrollY);
+  shownAt = new Date();
+}
+
+function warn(problem) {
+  const text = `${problem} This page is from ${shownAt.toLocaleTimeString()}.`;
+  if (offline.textContent !== text) offline.textContent = text; // a screen reader announces each change
+  offline.hidden = false;
+}
+
+async function refresh() {
+  if (!toggle.checked || document.hidden || isFetching) return;
+  isFetching = true;
+  try {
+    // `fetch` refuses an address with a password, which `location.href` can have.
+    const address = location.origin + location.pathname + location.search;
+    const response = await fetch(address, { cache: "no-store", redirect: "manual", signal: AbortSignal.timeout(TIMEOUT) });
+    if (!response.ok) {
+      const problem = response.status ? `The server answers with error ${response.status}.` : "The server redirects: reload the page.";
+      if (!main.querySelector(".dialog")) warn(problem);
+      return;
+    }
+    const page = new DOMParser().parseFromString(await response.text(), "text/html");
+    offline.hidden = true;
+    if (toggle.checked && !isInUse()) show(page);
+  } catch {
+    warn("The server does not answer.");
+  } finally {
+    isFetching = false;
+  }
+}
+
+toggle.checked = localStorage.getItem(SETTING) !== "off";
+toggle.parentElement.hidden = false;
+toggle.addEventListener("change", () => {
+  localStorage.setItem(SETTING, toggle.checked ? "on" : "off");
+  refresh();
+});
+
+// A click is lost if its element is replaced between the press and the release.
+addEventListener("pointerdown", (event) => (isPressed = event.button === 0));
+for (const name of ["pointerup", "pointercancel", "blur"]) addEventListener(name, () => (isPressed = false));
+document.addEventListener("visibilitychange", refresh);
+setInterval(refresh, EVERY);
