@@ -6,11 +6,10 @@ import re
 
 from werkzeug.exceptions import NotFound
 
+from qstore.dashboard.actions import FILTERS
 from qstore.dashboard.visit import Visit
 from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput, short_repr
-
-DEAD_FILTERS = ("reason", "exact_reason", "kind", "older_than")
 
 
 def required(visit: Visit, name: str) -> str:
@@ -43,4 +42,4 @@ def chosen_queue(visit: Visit, name: str = "queue") -> StoreLocation:
 
 def given_filters(visit: Visit) -> dict[str, str]:
     """Return the filters of dead letters as the address has them, to pass them on."""
-    return {name: visit.args[name] for name in DEAD_FILTERS if name in visit.args}
+    return {name: visit.args[name] for name in FILTERS if name in visit.args}
