@@ -69,12 +69,13 @@ class Listener(EngineWatcher):
             # With psycopg, applications that connect through PgBouncer turn prepared statements off.
             if getattr(self._driver, "prepare_threshold", 0) is None:
                 self._only_polls = True
-            if not self._only_polls and not self._has_own_session():
-                self._only_polls = self._needs_transactions = True
-            if self._needs_transactions:
-                self._connection.execution_options(isolation_level="READ COMMITTED")
-            if not self._only_polls:
-                self._listen()
+            with self._awaiting_answer():
+                if not self._only_polls and not self._has_own_session():
+                    self._only_polls = self._needs_transactions = True
+                if self._needs_transactions:
+                    self._connection.execution_options(isolation_level="READ COMMITTED")
+                if not self._only_polls:
+                    self._listen()
             yield
 
     def _has_own_session(self) -> bool:
