@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -24,7 +24,7 @@ from qstore.repository import end_silent_calls, engine_behind, with_own_pool
 from tests import postgres
 from tests.awaiting import EventLoop
 from tests.backends import MOUNTED, HostBackend
-from tests.plans.proxy import start_proxy
+from tests.plans.proxy import Proxy, start_proxy
 
 ONE_CONNECTION = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.1}
 
@@ -113,16 +113,26 @@ def listeners(url: URL) -> set[int]:
         return {pid for (pid,) in connection.execute(query)}
 
 
-@pytest.mark.parametrize("kind", ["opened", "psycopg", "psycopg2", "asyncpg", "async psycopg"])
-def test_silent_call_fails_and_later_calls_use_new_connections(url: URL, kind: str) -> None:
+@contextmanager
+def threads_behind(proxy: Proxy, calls: Any) -> Iterator[ThreadPoolExecutor]:
+    """Run calls in threads. If the test fails, end the calls that still wait for an answer or for a message."""
+    with ThreadPoolExecutor() as pool:
+        try:
+            yield pool
+        except BaseException:
+            proxy.close()
+            calls.close()
+            raise
+
+
+@contextmanager
+def queue_behind(proxy: Proxy, kind: str) -> Iterator[tuple[Any, Any]]:
+    """Return a queue with two connections in its pool, and an object with its methods as sync calls."""
+    target = proxy.url.set(drivername=f"postgresql+{kind.rsplit(maxsplit=1)[-1]}")
+    queue: Any
     with ExitStack() as stack:
-        pool = stack.enter_context(ThreadPoolExecutor())
-        proxy = stack.enter_context(start_proxy(url))
-        target = proxy.url.set(drivername=f"postgresql+{kind.rsplit(maxsplit=1)[-1]}")
-        queue: Any
-        calls: Any
         if kind == "opened":
-            queue = calls = stack.enter_context(LocalQueueRepository.open(proxy.url))
+            queue = calls = LocalQueueRepository.open(proxy.url)
         elif kind.startswith("async"):
             loop = stack.enter_context(closing(EventLoop()))
             awaited = create_async_engine(target)
@@ -133,38 +143,70 @@ def test_silent_call_fails_and_later_calls_use_new_connections(url: URL, kind: s
             engine: Engine = create_engine(target)
             stack.callback(engine.dispose)
             queue = calls = LocalQueueRepository(engine, naming=MOUNTED)
+        stack.callback(calls.close)
         calls.purge()
         if kind.startswith("async"):
             loop.run(greenlet_spawn(fill_pool, engine_behind(queue)))
         else:
             fill_pool(engine_behind(queue))
-        waiting = pool.submit(calls.receive, wait=20)
+        yield queue, calls
+
+
+@pytest.mark.parametrize("kind", ["opened", "psycopg", "psycopg2", "asyncpg", "async psycopg"])
+def test_silent_call_fails_and_later_calls_use_new_connections(url: URL, kind: str) -> None:
+    with start_proxy(url) as proxy, queue_behind(proxy, kind) as (queue, calls), threads_behind(proxy, calls) as pool:
+        waiting = pool.submit(calls.receive, wait=60)
         wait_until(lambda: Listener.of(engine_behind(queue))._driver)
         wait_until(lambda: kind == "psycopg2" or listeners(url))
-        assert end_silent_calls(queue, 30) == 0
         old_listeners = listeners(url)
         proxy.silence()
         hanging = pool.submit(calls.send, "lost")
-        wait_until(lambda: end_silent_calls(queue, 0.2) and hanging.exception(5))
-        assert isinstance(hanging.exception(), DBAPIError)
+        # Earlier, only the listener could be silent. Its end would make `receive` use a silent connection, too.
+        wait_until(lambda: any(b"INSERT" in said for said in proxy.dropped.copy().values()))
+        assert end_silent_calls(queue, 60) == 0
+        assert end_silent_calls(queue, 0) == 1
+        assert isinstance(hanging.exception(20), DBAPIError)
         pool.submit(calls.send, "text").result(20)
         assert [message.payload for message in waiting.result(20)] == ["text"]
-        assert not listeners(url) & old_listeners
-        calls.close()
+        wait_until(lambda: not listeners(url) & old_listeners)
+
+
+@pytest.mark.parametrize(("kind", "step"), [("opened", "_look"), ("async psycopg", "_listen")])
+def test_silent_listener_makes_the_waiting_call_try_its_own_connection(
+    url: URL, kind: str, step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original = getattr(Listener, step)
+
+    def in_silence(*args: Any) -> Any:
+        monkeypatch.undo()
+        proxy.silence()
+        return original(*args)
+
+    with start_proxy(url) as proxy, queue_behind(proxy, kind) as (queue, calls), threads_behind(proxy, calls) as pool:
+        monkeypatch.setattr(Listener, step, in_silence)
+        waiting = pool.submit(calls.receive, wait=60)
+        wait_until(lambda: proxy.dropped)
+        assert end_silent_calls(queue, 0) == 0
+        wait_until(lambda: len(proxy.dropped) == 2)
+        assert end_silent_calls(queue, 0) == 1
+        assert isinstance(waiting.exception(20), DBAPIError)
+        pool.submit(calls.send, "text").result(20)
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_call_goes_on_after_a_silent_ping(url: URL, driver: str) -> None:
-    with ThreadPoolExecutor() as pool, start_proxy(url) as proxy, closing(EventLoop()) as loop:
+    with start_proxy(url) as proxy, closing(EventLoop()) as loop:
         engine = create_async_engine(proxy.url.set(drivername=f"postgresql+{driver}"), pool_pre_ping=True)
         queue = AsyncLocalQueueRepository(engine, naming=MOUNTED)
         calls = loop.sync(queue)
         calls.send("first")
         assert end_silent_calls(queue, 0) == 0
         proxy.silence()
-        sending = pool.submit(calls.send, "second")
-        wait_until(lambda: end_silent_calls(queue, 0.2))
-        sending.result(20)
+        with threads_behind(proxy, calls) as pool:
+            sending = pool.submit(calls.send, "second")
+            wait_until(lambda: proxy.dropped)
+            assert end_silent_calls(queue, 0) == 1
+            sending.result(20)
         assert len(calls.receive(10)) == 2
         loop.run(engine.dispose())
 

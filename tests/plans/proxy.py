@@ -24,6 +24,8 @@ class Proxy:
     def __init__(self, server: URL, listening: socket.socket, url: URL) -> None:
         self.url = url
         self.trips = 0
+        self.dropped: dict[socket.socket, bytes] = {}
+        """What the clients have sent on each silent connection."""
         self._server = server
         self._silent: set[socket.socket] = set()
         self._sockets: list[socket.socket] = []
@@ -68,7 +70,9 @@ class Proxy:
     def _to_server(self, client: socket.socket, server: socket.socket) -> None:
         with suppress(OSError):
             while said := client.recv(65536):
-                if client not in self._silent:
+                if client in self._silent:
+                    self.dropped[client] = self.dropped.get(client, b"") + said
+                else:
                     server.sendall(said)
             server.shutdown(socket.SHUT_WR)
 
