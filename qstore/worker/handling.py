@@ -124,6 +124,7 @@ class Handling:
 
     def _attempt(self, delivery: Delivery, *, may_repeat: bool) -> bool:
         """Run the handler, and tell the store the result. Returns False after a conflict: then run it again."""
+        is_repeated = False
         try:
             self._surround(delivery)
         except BaseException as error:  # noqa: BLE001  a SystemExit of the handler must not end the thread
@@ -131,14 +132,15 @@ class Handling:
                 text = "%s was handled, but a listener or `around` has failed after the commit"
                 log(logging.ERROR, text, delivery, error=error)
             elif isinstance(error, NotRecorded) and delivery.repeat():
-                delivery.is_unrecorded = True
-                return self._attempt(delivery, may_repeat=may_repeat)
+                delivery.is_unrecorded = is_repeated = True
             elif may_repeat and is_conflict(error) and time.monotonic() < delivery.ends_at and delivery.repeat():
                 log(logging.INFO, "%s: running the handler again: %s", delivery, in_one_line(error))
                 return False
             else:
                 self._fail(delivery, error)
                 return True
+        if is_repeated:  # not in `except`: during an exception, the handler's `session.close()` drops its changes
+            return self._attempt(delivery, may_repeat=may_repeat)
         self._succeed(delivery)
         return True
 
@@ -212,6 +214,7 @@ class Handling:
         cancel = delivery.interrupt
         delivery.interrupt = cancel or transaction.abort  # Python cannot stop a thread
         try:
+            transaction.begin()
             try:
                 self._runtime.run_handler(self._settings.handler, session, delivery.message)
             except BaseException as error:

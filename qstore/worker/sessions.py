@@ -68,8 +68,12 @@ class HandlerTransaction:
         _open[self._session] = self
         for each in {session, self._session}:
             each.close = partial(self._close_by_handler, each)
+
+    def begin(self) -> None:
+        """Prepare for the handler. Call `close` also if this fails."""
+        engine = self._engine
         if engine.name == "postgresql" and _has_snapshot(engine):  # a listener can run the first statement
-            before_snapshot()
+            self._before_snapshot()
         # `around` can have used a scoped session already.
         if (begun := self._session.get_transaction()) is not None and engine in _connections(begun):
             self._after_begin(self._session, begun, _connections(begun)[engine][0])

@@ -206,6 +206,38 @@ def test_code_that_uses_a_scoped_session_gets_that_of_the_handler(own_shop: Shop
     assert seen == ["no mail server", [], [1, 2]]
 
 
+def test_a_conflict_after_a_read_in_around_holds_up_no_later_attempt(tmp_path: Path) -> None:
+    attempts: list[int] = []
+
+    async def main(shop: Shop) -> int:
+        engine = async_engine(shop.engine.url, shop.database)
+        event.listen(engine.sync_engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
+        scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+
+        @asynccontextmanager
+        async def around(message: Any) -> Any:
+            attempts.append(message.attempt)
+            await scoped.execute(select(Effect))
+            if len(attempts) == 1:  # SQLite refuses the write lock to a transaction that has read older data
+                with Session(shop.engine) as other, other.begin():
+                    add(other, 1)
+            yield
+
+        async def handle(session: Any, _message: Any) -> None:
+            add(session, 2)
+
+        try:
+            return await AsyncWorker(
+                STORES.localqueue(engine), handle, session=scoped, around=around, timeout=5
+            ).drain()
+        finally:
+            await engine.dispose()
+
+    with shop_on("sqlite", tmp_path, "localqueue") as shop:
+        shop.send("a")
+        assert (asyncio.run(main(shop)), attempts, shop.effects()) == (1, [1, 1], [1, 2])
+
+
 def test_an_async_handler_can_use_a_scoped_session_and_close_it(own_shop: Shop) -> None:
     seen: list[list[int]] = []
 
