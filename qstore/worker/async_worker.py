@@ -116,8 +116,8 @@ class AsyncWorker(BaseWorker):
     def stop(self) -> None:
         """As `Worker.stop`."""
         self._is_stopped = True
-        if self._run is not None:
-            self._run.stop()
+        if (run := self._run) is not None:
+            run.stop()
             with suppress(RuntimeError):  # the event loop has just been closed
                 self._loop.call_soon_threadsafe(self._wake)
 

@@ -82,6 +82,8 @@ class Claiming:
         """Whether to claim only one message, because the last one was handled alone."""
         self._expects_last_attempts = settings.max_attempts == 1
         """Whether to claim only for free threads. After a crash, each message at its last attempt is a dead letter."""
+        self.alone: Delivery | None = None
+        """The message that is being handled alone. The other threads wait until its handler ends."""
         self._was_empty = False
         self.empty_after: object = None
         """The `latest` claim, if this queue was empty after all of its messages were handled."""
@@ -94,7 +96,7 @@ class Claiming:
         return self._was_empty and not self._store.held
 
     def next(self) -> list[Delivery]:
-        """Return the next messages for a thread: one, or several if the handlers are quick. None if the run ends."""
+        """Return the next messages for a thread: one, or several if the handlers are quick. Empty at the end."""
         with self._lock:
             while not self._ready:
                 if self._store.is_stopped or self._claims.is_drained:
@@ -173,7 +175,7 @@ class Claiming:
             if delivery not in kept:
                 store.give_back(store.queue, delivery.message)  # this does not count as an attempt
         store.held.update(kept)
-        self._claims.latest = object()  # last: who sees it must also see the held messages
+        self._claims.latest = object()  # last: a thread that sees it must also see the held messages
         if suspect:
             self._handle_alone(suspect)
         else:
@@ -197,9 +199,11 @@ class Claiming:
         while len(store.held) > 1 and not store.is_stopped:
             self._runtime.pause(POLL_INTERVAL)
         if not store.is_stopped and suspect.acquire(blocking=False):
+            self.alone = delivery
             try:
                 self._handling.handle([delivery])
             finally:
+                self.alone = None
                 suspect.release()
             return
         if delivery.decide():

@@ -42,7 +42,7 @@ class Lane:
         self.report = Reporter(settings.worker_id, settings.queue.name, settings.on_event, runtime)
         pool = next((each.side for each in earlier if each.engine is self.engine), None)
         self.side: Any = with_own_pool(settings.queue, shared_with=pool)
-        """The queue for the bookkeeper, who must not take a connection that a renewal needs."""
+        """The queue for the bookkeeper, which must not take a connection that a renewal needs."""
         self.place: object = place_of(settings.queue.activity)
         activity = next((each.journal.activity for each in earlier if each.place == self.place), None)
         self.journal: Journal = Journal(settings, runtime, activity or Activity(runtime, self.side.activity))
@@ -52,8 +52,8 @@ class Lane:
         self.claiming = Claiming(settings, runtime, self.store, self.handling, claims)
 
     def is_stuck(self, threads: int) -> bool:
-        """Whether all threads or tasks that the lane still has are in handlers whose messages were taken from them."""
-        return len(self.store.abandoned) >= threads
+        """Whether all threads or tasks that the lane still has are in abandoned handlers, or wait for one."""
+        return len(self.store.abandoned) >= threads or self.claiming.alone in self.store.abandoned
 
     def overrun(self, seconds: float) -> str | None:
         """Return the text for an error if all abandoned handlers are some seconds beyond their timeouts."""

@@ -35,7 +35,9 @@ class Leases:
     def take_from_late_handlers(self) -> None:
         """Take the messages from handlers that run beyond `timeout`, or beyond the grace period."""
         store, now = self._store, time.monotonic()
-        late = [each for each in tuple(store.held) if now >= min(each.ends_at, store.stops_at)]
+        # The state first: a delivery that waits gets a new `ends_at` when its handler starts.
+        running = [each for each in tuple(store.held) if each.state is State.RUNNING]
+        late = [each for each in running if now >= min(each.ends_at, store.stops_at)]
         self._taken += [(each, now < store.stops_at) for each in late if self._take_from_handler(each)]
 
     def retry_late_messages(self) -> None:

@@ -108,7 +108,7 @@ class Run:
                 if not lane.store.is_stopped:
                     self._runtime.pause(1)
             except BaseException as error:  # noqa: BLE001  the same
-                self._error = error
+                self._error = self._error or error
                 self.stop()
                 return
 

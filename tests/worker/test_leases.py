@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from sqlalchemy import NullPool, create_engine, insert, select, text
@@ -15,6 +17,9 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from qstore import Event, QstoreError, StoreBusy, WorkerEvent
+from qstore.worker.delivery import Delivery, State
+from qstore.worker.leases import Leases
+from qstore.worker.rules import Rules
 from qstore.worker.runtime import Greenlets, Threads
 from tests.worker.shop import DATABASES, STORES, Effect, Shop, id_of, join_handlers, shop_on
 
@@ -184,6 +189,29 @@ def test_message_whose_lease_has_expired_before_its_last_attempt_is_handled_alon
     assert file_shop.worker(work, in_session=False, concurrency=4, max_attempts=2).drain() == len(sent)
     assert beside == dict.fromkeys(suspects, 0)
     assert file_shop.dead_letters() == []
+
+
+def test_worker_ends_if_a_message_that_is_handled_alone_hangs(tmp_path: Path) -> None:
+    """The other threads claim nothing until that handler ends."""
+    may_end = threading.Event()
+    with shop_on("sqlite", tmp_path, "localqueue") as shop:
+        shop.send("a")
+        shop.lose(1)
+        worker = shop.worker(lambda _: may_end.wait(10), in_session=False, concurrency=2, timeout=0.1, max_attempts=2)
+        with pytest.raises(QstoreError, match="Python cannot stop threads"):
+            worker.drain()
+        may_end.set()
+        assert [attempts for attempts, _ in shop.dead_letters()] == [2]
+
+
+def test_handler_that_starts_while_the_worker_looks_for_late_ones_keeps_its_message() -> None:
+    late, waiting = (Delivery(Mock(attempt=1), Rules(None, float, 60), threading.Lock(), 30, None) for _ in range(2))
+    late.start()
+    late.ends_at = waiting.ends_at = 0  # the second one has waited too long in a batch
+    late.interrupt = waiting.start
+    store = Mock(stops_at=math.inf, held=MagicMock(__iter__=lambda _: iter([late, waiting])))
+    Leases(Mock(), store, Mock(), Mock(), Mock()).take_from_late_handlers()
+    assert (late.state, waiting.state) == (State.ABANDONED, State.RUNNING)
 
 
 def test_message_is_taken_from_a_handler_that_runs_longer_than_its_timeout(file_shop: Shop) -> None:
