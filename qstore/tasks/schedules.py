@@ -20,9 +20,8 @@ from qstore.backends.database.errors import in_one_line
 from qstore.errors import InvalidInput, InvalidType, QstoreError, StoreBusy, short_repr
 from qstore.tasks.timetable import Cron, Interval, timetable
 from qstore.validation import Seconds, check_text
+from qstore.worker.reports import log
 from qstore.write_session import write_session
-
-logger = logging.getLogger("qstore.worker")
 
 KEY_PREFIX = "qstore:schedule:"
 """With the name of a schedule, the key of its `State` in the localkv."""
@@ -153,10 +152,10 @@ class Ticker:
             try:
                 self._look(engine, schedule, schedule.state(stored), now)
             except StoreBusy as error:  # the other schedules would wait just as long
-                logger.info("schedule %s: trying again soon: %s", schedule.name, in_one_line(error))
+                log(logging.INFO, "schedule %s: trying again soon: %s", schedule.name, in_one_line(error))
                 return min(pause, PAUSE_AFTER_CONFLICT)
-            except Exception:  # the other schedules go on
-                logger.exception("schedule %s has failed", schedule.name)
+            except Exception as error:  # noqa: BLE001  it is logged, and the other schedules go on
+                log(logging.ERROR, "schedule %s has failed", schedule.name, error=error)
                 pause = min(pause, PAUSE_AFTER_ERROR)
             pause = min(pause, (schedule.timetable.around(now)[1] - now).total_seconds())
         return max(0.0, pause - (time.monotonic() - began))
@@ -213,7 +212,7 @@ class Ticker:
                 return True
             if old.last_sent is not None and self._is_queued(session, old.last_sent):
                 skipped = "schedule %s: skipped the tick of %s, because the message of %s is still in the queue"
-                logger.info(skipped, schedule.name, tick, old.last_sent.tick)
+                log(logging.INFO, skipped, schedule.name, tick, old.last_sent.tick)
                 return True
             sent = schedule.task.message(schedule.arguments, scheduled_for=tick).send(session)
             new.last_sent = SentTick(queue=sent.queue, id=sent.id, tick=tick)

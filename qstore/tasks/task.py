@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, o
 
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.binds import Bind
-from qstore.errors import InvalidInput, InvalidType
+from qstore.errors import InvalidInput
 from qstore.tasks.parameters import Parameters
 from qstore.tasks.sending import Outgoing, SendOptions, Sent, check_bind, in_transaction
-from qstore.validation import Seconds, check_int, check_list, check_text, seconds
+from qstore.validation import Seconds, check_list, check_text, seconds
 from qstore.worker import MessageOptions
+from qstore.worker.rules import check_max_attempts, check_retry_on, check_timeout
 
 if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks
@@ -175,18 +176,14 @@ def _message_options(options: TaskOptions) -> MessageOptions:
     """Check the options that replace the settings of the worker."""
     checked = MessageOptions()
     if "max_attempts" in options:
-        most = options["max_attempts"]
-        checked["max_attempts"] = None if most is None else check_int("max_attempts", most, at_least=1)
+        checked["max_attempts"] = check_max_attempts(options["max_attempts"])
     if (timeout := options.get("timeout")) is not None:
-        checked["timeout"] = seconds("timeout", timeout, above_zero=True)
+        checked["timeout"] = check_timeout(timeout)
     if callable(delay := options.get("retry_delay")):
         checked["retry_delay"] = delay
     elif delay is not None:
         fixed = seconds("retry_delay", delay)
         checked["retry_delay"] = lambda _attempt: fixed
     if (kinds := options.get("retry_on")) is not None:
-        for kind in kinds if isinstance(kinds, tuple) else (kinds,):
-            if not (isinstance(kind, type) and issubclass(kind, BaseException)):
-                raise InvalidType.of("retry_on", kinds, "a class of exceptions, or a tuple of them")
-        checked["retry_on"] = kinds
+        checked["retry_on"] = check_retry_on(kinds)
     return checked

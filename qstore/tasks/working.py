@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections.abc import AsyncIterator, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from inspect import isawaitable
@@ -19,7 +20,7 @@ from qstore.errors import InvalidInput, InvalidType, QstoreError, StoreBusy, sho
 from qstore.tasks.calls import Call, current_call, fields_of, id_of, read_call
 from qstore.validation import check_list
 from qstore.worker import AsyncWorker, MessageOptions, Reject, Retry, Worker
-from qstore.worker.arguments import check_callbacks, new_worker_id
+from qstore.worker.arguments import check_callbacks, check_periodic, new_worker_id
 from qstore.worker.reports import log
 
 if TYPE_CHECKING:
@@ -40,6 +41,11 @@ UNKNOWN_TASK = MessageOptions(max_attempts=None)
 
 NO_KIND = 'expected a message such as {"kind": "name of a task", "data": {…}}, found one without a kind'
 
+NO_ENGINE = (
+    "expected sessions that know their engine by now. With Flask, create the worker in `with app.app_context():`, and"
+    " pass `around=lambda message: app.app_context()`, so that each task has a context too"
+)
+
 
 def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, options: dict[str, Any]) -> Any:
     """Check the arguments of `Tasks.worker`, and return the worker."""
@@ -58,8 +64,10 @@ def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, op
     for task in tasks.registered.values():
         if task.queue in names and (reason := task.why_unfit(is_async=awaited)):
             raise InvalidInput("sessions", f"{reason}, or leave its queue {task.queue!r} to another worker (queues=)")
-    shared = {"worker_id": new_worker_id(), "history": HISTORY, **options}
-    periodic = shared.pop("periodic", ())
+    shared = {"history": HISTORY, **options}
+    if shared.get("worker_id") is None:
+        shared["worker_id"] = new_worker_id()
+    periodic = check_periodic(shared.pop("periodic", ()))
     workers = []
     for name in names:
         own = [*tasks.schedules.periodic(name), *(periodic if name == names[0] else ())]
@@ -78,8 +86,7 @@ class _QueueOfTasks:
         try:
             queue, self._localkv = tasks.repository(factory, name), tasks.localkv(factory)
         except RuntimeError as error:  # as Flask-SQLAlchemy raises
-            advice = "With Flask, create the worker in `with app.app_context():`"
-            raise InvalidInput("sessions", f"expected sessions that know their engine by now. {advice}") from error
+            raise InvalidInput("sessions", NO_ENGINE) from error
         kind: Any = AsyncWorker if self._is_async else Worker
         handler, around = (
             (self._await_task, self._surround_async) if self._is_async else (self._call_task, self._surround)
@@ -110,10 +117,7 @@ class _QueueOfTasks:
         call = current_call.get()
         if call.task.is_async:
             return await call.run(session)
-        thread = ThreadPoolExecutor(1, "qstore-task")  # the few threads of the event loop would limit the concurrency
-        result = thread.submit(copy_context().run, call.run, None)
-        thread.shutdown(wait=False)
-        return await asyncio.wrap_future(result)
+        return await asyncio.wrap_future(_run_in_thread(call))
 
     @contextmanager
     def _surround(self, message: Any) -> Iterator[None]:
@@ -195,6 +199,21 @@ class _QueueOfTasks:
 
     def _postponement_key(self, message: Any) -> str:
         return f"qstore:postponed:{self._name}:{id_of(message)}"
+
+
+def _run_in_thread(call: Call) -> Future[Any]:
+    """Start a sync task. An executor would limit the concurrency, and a task that hangs would block the exit."""
+    result: Future[Any] = Future()
+    result.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            result.set_result(call.run(None))
+        except BaseException as error:  # noqa: BLE001  the handler raises it
+            result.set_exception(error)
+
+    threading.Thread(target=copy_context().run, args=(run,), name="qstore-task", daemon=True).start()
+    return result
 
 
 def _result(value: Any) -> Any:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import qstore
 from qstore import InvalidInput
@@ -79,6 +79,7 @@ def test_wrong_arguments_of_a_worker_are_refused(app: Application) -> None:
         ({"concurrency": {"mails": 2}}, "mails"),
         ({"concurrency": {"default": 0}}, "concurrency"),
         ({"visibility": -1}, "visibility"),
+        ({"periodic": print}, "periodic"),
     ]
     for options, word in wrong:
         with pytest.raises(InvalidInput, match=word):
@@ -86,6 +87,19 @@ def test_wrong_arguments_of_a_worker_are_refused(app: Application) -> None:
     engine: Any = app.engine
     with pytest.raises(InvalidInput, match="sessionmaker"):
         app.tasks.worker(engine)
+
+
+def test_all_queues_of_a_worker_have_the_same_worker_id(app: Application) -> None:
+    assert len({each.worker_id for each in app.tasks.worker(app.sessions, worker_id=None).all_settings}) == 1
+
+
+def test_sessions_that_need_an_application_context_are_refused_with_advice(app: Application) -> None:
+    class FlaskSession(Session):
+        def __init__(self, **_: Any) -> None:
+            raise RuntimeError("Working outside of application context.")
+
+    with pytest.raises(InvalidInput, match=r"with app.app_context\(\).*around="):
+        app.tasks.worker(scoped_session(sessionmaker(class_=FlaskSession)))
 
 
 def test_a_task_that_a_worker_cannot_run_is_refused_when_the_worker_is_created(app: Application) -> None:
@@ -158,6 +172,7 @@ def test_an_async_worker_awaits_async_tasks_and_runs_sync_ones_in_threads(app: A
 
     asyncio.run(run())
     assert threads["async"] is threading.current_thread() is not threads["sync"]
+    assert threads["sync"].daemon  # as in a sync worker, a task that hangs must not keep the process from ending
     assert app.notes() == ["a"]
 
 
