@@ -127,9 +127,9 @@ class Source:
 def sources_of(readers: Sequence[Reader]) -> list[Source]:
     """Return the activity stores of the queues among these stores."""
     return [
-        Source(Reader(place, readers[0].clock), names_of(queues))
+        Source(activity, names_of(queues))
         for queues in by_mount([reader.place for reader in readers])
-        if (place := queues[0].activity()) is not None
+        if (activity := Reader(queues[0], readers[0].clock).activity()) is not None
     ]
 
 

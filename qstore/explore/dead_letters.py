@@ -9,6 +9,8 @@ from typing import Any
 from qstore.backends.database.dialects import has_one_writer
 from qstore.explore import frames
 from qstore.explore.columns import Column, Rows, to_dicts
+from qstore.explore.filters import check_id
+from qstore.explore.message_kinds import kind_in_sql
 from qstore.explore.pages import fetch
 from qstore.explore.reading import Reader
 from qstore.explore.states import microseconds
@@ -34,28 +36,13 @@ def narrowed(
         values["reason"] = check_text("exact_reason", exact_reason, or_empty=True)
     if kind is not None:
         values["kind"] = check_text("kind", kind)
-        conditions.append(f"{_kind(reader)} = :kind")
+        conditions.append(f"{kind_in_sql(reader)} = :kind")
     if older_than is not None:
         age = seconds("older_than", older_than)
         with reader.place.reading() as connection:
             values["before"] = reader.to_store_time(reader.now(connection) - age)
         conditions.append("dead_at <= :before")
     return replace(reader, conditions=tuple(conditions), values=values)
-
-
-def _kind(reader: Reader) -> str:
-    """Return the SQL for the field `kind` of a payload. It is null unless the payload is an object with such a text."""
-    place = reader.place
-    payload, is_json = ("event", "") if place.kind.has_groups else ("payload_data", "payload_type = 'json' AND ")
-    if has_one_writer(place.engine.dialect):
-        text = f"CASE json_type({payload}, '$.kind') WHEN 'text' THEN json_extract({payload}, '$.kind') END"
-        return f"CASE WHEN {is_json}json_valid({payload}) THEN {text} END"
-    can_test = (place.engine.dialect.server_version_info or ()) >= (16,)
-    is_object = "IS JSON OBJECT" if can_test else r"~ '^\s*[{{].*[}}]\s*$'"
-    # PostgreSQL cannot take any field from an object that has an escaped NUL somewhere.
-    parsed = f"CAST(replace({payload}, chr(92) || 'u0000', chr(92) || 'ufffd') AS json)"
-    text = f"CASE json_typeof({parsed} -> 'kind') WHEN 'string' THEN {parsed} ->> 'kind' END"
-    return f"CASE WHEN {is_json}{payload} {is_object} THEN {text} END"
 
 
 class DeadLetters:
@@ -79,19 +66,21 @@ class DeadLetters:
     def rows(self, most: int = 20, *, after: int | None = None) -> list[dict[str, Any]]:
         """Return the first ones, or those after an id, as `View.peek` does."""
         if after is not None:
-            after = check_int("after", after, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
+            after = check_id("after", after)
         return frames.records(self._reader.place.kind.dead_kind, [self._reader], _limit(most), "", after)
 
-    def batches(self, size: int = 1000, *, most: int | None = None) -> Iterator[list[int]]:
+    def batches(self, size: int = 1000, *, most: int | None = None, up_to: int | None = None) -> Iterator[list[int]]:
         """Yield their ids in ascending order, in lists for `redrive` or `delete_dead_letters`. No list is empty.
 
-        Each id comes once, also if its message becomes a dead letter again meanwhile.
+        Each id comes once, also if its message becomes a dead letter again meanwhile. `up_to`: the highest id.
         """
         key, size, after = self._reader.place.kind.key, check_int("size", size, at_least=1), -HIGHEST_INTEGER
+        last, among = (
+            HIGHEST_INTEGER if up_to is None else check_id("up_to", up_to),
+            f"{key} > :after AND {key} <= :last",
+        )
         for left in range(_limit(most), 0, -size):
-            rows = self._select(
-                key, f"ORDER BY {key} LIMIT :size", f"{key} > :after", size=min(left, size), after=after
-            )
+            rows = self._select(key, f"ORDER BY {key} LIMIT :size", among, size=min(left, size), after=after, last=last)
             if rows:
                 yield [id for (id,) in rows]
             if len(rows) < size:
@@ -99,7 +88,7 @@ class DeadLetters:
             after = rows[-1][0]
 
     def _select(self, columns: str, rest: str = "", /, *conditions: str, **values: object) -> Rows:
-        if not self._reader.place.has_dead_letters():
+        if not self._reader.has("dead_letters"):
             return []
         where = " AND ".join((*conditions, *self._reader.conditions)) or "1 = 1"
         return fetch(self._reader, f"SELECT {columns} FROM {{dead_letters}} WHERE {where} {rest}", **values)[1]

@@ -65,7 +65,7 @@ def to_seconds(stored: object, per_second: int = 1) -> float:
 
 def explain_dead_letter(reader: Reader, key: str, id: int, now: float) -> Explanation | None:
     """Explain why a message is no longer in its queue, if it is a dead letter."""
-    if not reader.place.has_dead_letters():
+    if not reader.has("dead_letters"):
         return None
     statement = Statement(f"SELECT attempts, reason, dead_at FROM {{dead_letters}} WHERE {key} = :id")
     _, row = fetch_row(reader, statement, id=id)

@@ -1,60 +1,64 @@
-"""Read the `kind` of messages, to compare it with the kinds that workers know."""
+"""The `kind` of messages: the text in that field of a payload that is a JSON object."""
 
 from __future__ import annotations
 
-import json
-import re
 from collections import Counter
+from functools import reduce
 
 from qstore.backends.database.dialects import has_one_writer
-from qstore.explore.columns import as_text
-from qstore.explore.pages import fetch
+from qstore.explore.columns import Column, as_text
+from qstore.explore.pages import fetch, selected
 from qstore.explore.reading import Reader
-from qstore.stores import QUEUES
 
 SAMPLE = 500
 """How many of the oldest messages, and of the newest ones, are read. Those of an unknown kind become the oldest."""
 
-_BEGINNING = 4096
-"""The number of characters that are read of each message in the sample."""
+DEEPEST = 10
+"""On PostgreSQL, a kind is not found behind a field with more levels of objects and arrays than this."""
 
-_FIRST_FIELD = re.compile(r'\{\s*"kind"\s*:\s*("(?:[^"\\]|\\.)*")')
+# PostgreSQL's JSON functions raise an error for a NUL or half a surrogate pair anywhere in a payload, and before
+# version 16 no function tests whether a text is JSON. So regular expressions find the field, and only it is parsed.
+_FLAT = r'[^]["{}]|"(?:[^"\\]|\\.)*"'
+_FIELDS = reduce(lambda inner, _: f"(?:{_FLAT}|[[{{]{inner}[]}}])*", range(DEEPEST), f"(?:{_FLAT})*")
+_BEFORE_KIND = rf'^\s*[{{]{_FIELDS}"kind"\s*:\s*'
+_TEXT = (
+    r'^"(?:[^"\\\x01-\x1f]|\\["\\/bfnrt]|\\u(?!0000|[dD][89a-fA-F])[0-9a-fA-F]{4}'
+    r'|\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2})*"'
+)
+# Tasks and events have the kind near the start, before any other object or escape. They need no regular expression.
+_BEFORE, _AFTER = (f"""split_part(substr(<payload>, 1, 200), '"kind":', {part})""" for part in (1, 2))
+_ON_SERVER = f"""CASE
+    WHEN ltrim({_AFTER}) LIKE '"%"%' AND translate({_BEFORE}, '{{' || chr(92), '') = substr({_BEFORE}, 2)
+      AND starts_with(<payload>, '{{') AND strpos(split_part({_AFTER}, '"', 2), chr(92)) = 0
+      THEN split_part({_AFTER}, '"', 2)
+    WHEN strpos(<payload>, '"kind"') > 0 THEN
+      CAST(substring(nullif(regexp_replace(<payload>, '{_BEFORE_KIND}', ''), <payload>), '{_TEXT}') AS json) #>> '{{}}'
+    END""".replace("{", "{{").replace("}", "}}")
+
+_IN_FILE = """CASE WHEN json_valid(CAST(<payload> AS TEXT)) THEN CASE json_type(CAST(<payload> AS TEXT), '$.kind')
+    WHEN 'text' THEN json_extract(CAST(<payload> AS TEXT), '$.kind') END END"""
+
+
+def kind_in_sql(reader: Reader) -> str:
+    """Return the SQL for the kind of a message or dead letter, or null. No payload makes it fail."""
+    sql = _IN_FILE if has_one_writer(reader.place.engine.dialect) else _ON_SERVER
+    if reader.place.kind.has_groups:
+        return sql.replace("<payload>", "event")
+    return f"CASE WHEN payload_type = 'json' THEN {sql.replace('<payload>', 'payload_data')} END"
 
 
 def kind_of_message(reader: Reader, id: int) -> str | None:
     """Return the kind of a message, or None if it has none."""
-    key = QUEUES[reader.place.store].key
-    rows = fetch(reader, f"SELECT {_payload(reader, '{}')} FROM {{messages}} WHERE {key} = :id", id=id)[1]
-    return _kind(rows[0][0]) if rows else None
+    return _kinds(reader, f"WHERE {reader.place.kind.key} = :id", id=id).get(id)
 
 
 def sample_of_kinds(reader: Reader) -> Counter[str]:
     """Count the kinds of the oldest and the newest messages."""
-    key, payload = QUEUES[reader.place.store].key, _payload(reader, f"substr({{}}, 1, {_BEGINNING})")
-    kinds = {
-        id: _kind(text)
-        for order in ("ASC", "DESC")
-        for id, text in fetch(
-            reader, f"SELECT {key}, {payload} FROM {{messages}} ORDER BY {key} {order} LIMIT {SAMPLE}"
-        )[1]
-    }
-    return Counter(kind for kind in kinds.values() if kind is not None)
+    oldest, newest = (_kinds(reader, f"ORDER BY {reader.place.kind.key} {to} LIMIT {SAMPLE}") for to in ("ASC", "DESC"))
+    return Counter((oldest | newest).values())
 
 
-def _payload(reader: Reader, part: str) -> str:
-    column = "event" if reader.place.kind.has_groups else "CASE WHEN payload_type = 'json' THEN payload_data END"
-    sql = part.format(f"CAST({column} AS TEXT)")
-    # On SQLite, a single text that is not UTF-8 would make the query fail.
-    return f"CAST({sql} AS BLOB)" if has_one_writer(reader.place.engine.dialect) else sql
-
-
-def _kind(stored: str | bytes | None) -> str | None:
-    """Find the kind in a JSON object, or in its beginning. Tasks and events have it as their first field."""
-    text = as_text(stored) or ""
-    try:
-        first = _FIRST_FIELD.match(text)
-        fields = {"kind": json.loads(first[1])} if first else json.loads(text)
-    except (ValueError, RecursionError):
-        return None
-    kind = fields.get("kind") if isinstance(fields, dict) else None
-    return kind if isinstance(kind, str) and kind else None
+def _kinds(reader: Reader, rest: str, **binds: object) -> dict[int, str]:
+    kind = selected(Column("kind", "text", kind_in_sql(reader)), has_one_writer(reader.place.engine.dialect))
+    rows = fetch(reader, f"SELECT {reader.place.kind.key}, {kind} FROM {{messages}} {rest}", **binds)[1]
+    return {id: as_text(kind) for id, kind in rows if kind}

@@ -69,7 +69,7 @@ def first_rows(kind: str, reader: Reader, most: int, prefix: str, after: int | N
 def select(kind: str, reader: Reader, payload: Payload | None) -> str:
     """Return the query for all rows of a kind, in no order."""
     one_writer = has_one_writer(reader.place.engine.dialect)
-    columns = ", ".join(_selected(each, one_writer) for each in columns_of(kind, payload))
+    columns = ", ".join(selected(each, one_writer) for each in columns_of(kind, payload))
     return reader.completed(f"SELECT {columns} FROM {KINDS[kind].source}")
 
 
@@ -85,7 +85,8 @@ def fetch(reader: Reader, query: str, now: float | None = None, /, **binds: obje
     return now, rows
 
 
-def _selected(column: Column, one_writer: bool) -> str:
+def selected(column: Column, one_writer: bool) -> str:
+    """Return the SQL that selects a column."""
     sql = column.sql or column.name
     if one_writer and column.kind in ("text", "payload", "bytes"):
         sql = f"CAST({sql} AS BLOB)"  # as text, a single value that is not UTF-8 would make the query fail

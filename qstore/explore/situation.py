@@ -126,10 +126,9 @@ class Situation:
 
 def read_situation(reader: Reader) -> Situation | None:
     """Read the pause and the workers of a queue. None if it has no activity store."""
-    place = reader.place.activity()
-    if place is None:
+    if (activity := reader.activity()) is None:
         return None
-    activity, queue = Reader(place, reader.clock), name_in_activity(reader.place)
+    queue = name_in_activity(reader.place)
     now, pauses = fetch(activity, "SELECT reason, paused_at FROM {pauses} WHERE queue = :queue", queue=queue)
     workers = [
         SeenWorker(

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+OF_TRANSPORT = ("ready", "waiting", "in flight", "delayed", "stuck", "orphaned")
+OF_LOCALQUEUE = ("ready", "in flight", "delayed")
+
 STORED = """CASE WHEN locked_by IS NULL THEN 'ready' WHEN lock_expiry IS NULL THEN 'stuck'
       WHEN lock_expiry < :now THEN 'ready' WHEN locked_by = '__parked__' THEN 'delayed' ELSE 'in flight' END"""
 """The state of a message in the transport, without its group. stuck: locked without an expiry, so no worker can claim
 it."""
 
-MESSAGE = f"""CASE WHEN {STORED} <> 'ready' THEN {STORED}
-      WHEN EXISTS (SELECT 1 FROM {{messages}} AS o WHERE o.group_id = m.group_id AND o.seq <> m.seq
+WAITS = """EXISTS (SELECT 1 FROM {messages} AS o WHERE o.group_id = m.group_id AND o.seq <> m.seq
         AND (o.locked_by IS NULL OR o.lock_expiry IS NOT NULL)
-        AND (o.seq < m.seq OR o.locked_by IS NOT NULL AND o.lock_expiry >= :now)) THEN 'waiting'
+        AND (o.seq < m.seq OR o.locked_by IS NOT NULL AND o.lock_expiry >= :now))"""
+
+MESSAGE = f"""CASE WHEN {STORED} <> 'ready' THEN {STORED} WHEN {WAITS} THEN 'waiting'
       WHEN EXISTS (SELECT 1 FROM {{groups}} AS g WHERE g.group_id = m.group_id) THEN 'ready' ELSE 'orphaned' END"""
 """The state of a message in `{messages} AS m`. ready: it can be claimed now. waiting: another message of its group
 comes first, or is in flight or delayed. orphaned: its group has no row in the groups table, so no worker can claim

@@ -19,6 +19,7 @@ from qstore.escaping import escape
 from qstore.explore import aggregates, frames
 from qstore.explore.activity import Activity
 from qstore.explore.activity_view import ActivityView, plots
+from qstore.explore.browse import Browse
 from qstore.explore.dead_letters import DeadLetters, narrowed
 from qstore.explore.engine import has_views
 from qstore.explore.explain import explain_group, explain_key, explain_message
@@ -62,6 +63,8 @@ class View(ActivityView):
         self._owned = owned
         self._is_closed = False
         self.activity = Activity(lambda queue: self._choose(None, queue))
+        self.browse = Browse(self._choose, self.activity)
+        """Capped counts and pages of rows, which are quick also in a large store."""
 
     @property
     def stores(self) -> tuple[str, ...]:
