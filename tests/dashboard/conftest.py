@@ -1,0 +1,32 @@
+"""Stores and dashboards for the tests of the server."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from qstore import LocalQueueRepository, dashboard
+
+
+@pytest.fixture
+def queue(tmp_path: Path) -> Iterator[LocalQueueRepository]:
+    """A queue in the data directory `tmp_path`."""
+    with LocalQueueRepository.open(tmp_path) as queue:
+        yield queue
+
+
+@pytest.fixture
+def create(tmp_path: Path) -> Iterator[Callable[..., Any]]:
+    """Create dashboards, by default of `tmp_path` and for writers. They are closed after the test."""
+    apps = []
+
+    def create(target: Any = tmp_path, *, kind: str = "wsgi", authorize: Any = lambda _: "write", **named: Any) -> Any:
+        apps.append(getattr(dashboard, kind)(target, authorize=authorize, **named))
+        return apps[-1]
+
+    yield create
+    for app in apps:
+        app.close()
