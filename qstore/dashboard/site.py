@@ -33,7 +33,7 @@ from qstore.dashboard.checkup import Checkups
 from qstore.dashboard.source import Reachable, Source, describe
 from qstore.dashboard.visit import Visit
 from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, short_repr
-from qstore.explore import View, open_view
+from qstore.explore import View
 
 T = TypeVar("T")
 
@@ -142,7 +142,7 @@ class Site:
     def _with_view(self, work: Callable[[View, Reachable], T]) -> T:
         def opened(target: Reachable) -> T:
             try:
-                view = open_view(target, naming=self._source.naming)
+                view = self._source.open_view(target)
             except FormatError as error:
                 advice = "Start your application or run its migrations, or check the path or URL."
                 raise ServiceUnavailable(f"No store was found. {advice} {_reason(error)}") from error

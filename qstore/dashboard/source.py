@@ -8,23 +8,25 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from sqlalchemy import URL, Engine
+from sqlalchemy import URL, Engine, inspect
 from sqlalchemy.orm import sessionmaker
 from sqlalchemy.util import greenlet_spawn
 
 from qstore.backends.aio.binds import is_async, sync_bind
 from qstore.backends.binding import in_memory
-from qstore.backends.binds import engine_of, write_for
+from qstore.backends.binds import engine_of, reading, write_for
 from qstore.backends.database.engine_watcher import with_new_pool
-from qstore.backends.database.errors import display_name
+from qstore.backends.database.errors import display_name, translating_errors
 from qstore.backends.engines import open_application
-from qstore.backends.urls import Target, of_file
-from qstore.discovery import StoreLocation, display_target
+from qstore.backends.urls import Target, is_directory, of_file
+from qstore.discovery import StoreLocation, display_target, find_stores, urls_at
 from qstore.errors import BackendUnsupported, InvalidType
+from qstore.explore import View, open_view
+from qstore.explore import engine as viewing
 from qstore.naming import Naming
 
 if TYPE_CHECKING:
@@ -52,6 +54,7 @@ class Source:
             raise InvalidType.of("naming", naming, "a Naming")
         self._target: Any = target
         self.naming = naming
+        self._known: tuple[set[str], list[StoreLocation]] | None = None
 
     def run(self, work: Callable[[Reachable], T]) -> T:
         """Call a function with the target. This blocks, so the thread must have no running event loop."""
@@ -68,7 +71,29 @@ class Source:
             return work(engine)
         # The application's connections belong to its event loop. In that loop, pages and `doctor` would delay it.
         with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # psycopg needs this one on Windows
-            return runner.run(greenlet_spawn(_on_new_pool, engine, work))
+            return cast("T", runner.run(greenlet_spawn(_on_new_pool, engine, work)))
+
+    def open_view(self, target: Reachable) -> View:
+        """Open a view of the stores that the target has now."""
+        if isinstance(target, Engine):
+            return View(self._stores_in(target))
+        if is_directory(target) or not urls_at(target):
+            return open_view(target, naming=self.naming)
+        engine = viewing.create(of_file(target))
+        with ExitStack() as closing:
+            closing.callback(engine.dispose)
+            view = View(self._stores_in(engine), owned=(engine,))
+            closing.pop_all()
+        return view
+
+    def _stores_in(self, engine: Engine) -> list[StoreLocation]:
+        """Finding the stores takes many statements for each queue, so it is repeated only if the tables change."""
+        with translating_errors(engine), reading(engine) as connection:
+            tables = set(inspect(connection).get_table_names(schema=self.naming.schema if self.naming else None))
+        known = self._known
+        if known is None or known[0] != tables:
+            known = self._known = tables, find_stores(engine, self.naming)
+        return [replace(place, bind=engine) for place in known[1]]
 
 
 def _makes_async_connections(target: object) -> bool:

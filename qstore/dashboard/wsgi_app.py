@@ -26,7 +26,7 @@ class WsgiDashboard:
         try:
             response = self._respond(environ)
         except HTTPException as error:
-            response = Response.force_type(error.get_response(environ), environ)  # type: ignore[arg-type]  # a WSGI one
+            response = Response.force_type(error.get_response(environ), environ)
             response.headers.update(HEADERS)
         return response(environ, start_response)
 

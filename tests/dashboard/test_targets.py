@@ -47,6 +47,14 @@ def test_stores_and_queues_appear_when_they_are_created(create: Any, tmp_path: P
         assert f"queue?name={name}" in text_of(call(app, "/"))
 
 
+def test_a_queue_appears_after_the_migration_that_adds_it(empty_engine: Engine, create: Any) -> None:
+    apps = create(empty_engine), create(empty_engine.url)
+    assert [call(app, "/").status_code for app in apps] == [503, 503]
+    for name in ("invoices", "exports"):
+        migrate.upgrade(empty_engine, naming=mount(MetaData(), queues=[name]).naming)
+        assert [f"queue?name={name}" in text_of(call(app, "/")) for app in apps] == [True, True]
+
+
 def test_the_dashboard_recovers_after_an_outage_and_shows_no_password(engine: Engine, create: Any) -> None:
     url = engine.url if engine.url.password else engine.url.set(password="secret-word")
     own, is_down = create_engine(url), True
