@@ -13,7 +13,7 @@ from uuid import uuid4
 from werkzeug import Response
 from werkzeug.test import Client
 
-from qstore import LocalQueueRepository, open_view
+from qstore import Event, LocalQueueRepository, open_view
 
 SAME_ORIGIN = {"Sec-Fetch-Site": "same-origin"}
 
@@ -89,7 +89,7 @@ def add(queue: Any, *, dead: str | None = None, kind: str = "mail") -> int:
         id: int = queue.send({"kind": kind})
         [taken] = queue.receive()
     else:
-        id = queue.publish(uuid4().hex, {"kind": kind})
+        id = queue.publish(uuid4().hex, Event(kind=kind, data={}))
         taken = queue.claim("worker")
     if dead is not None:
         queue.dead_letter(taken, dead)
