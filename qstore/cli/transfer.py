@@ -92,6 +92,9 @@ def export(
             output = stdout()
         elif Path(file).is_fifo():
             output = closing.enter_context(open(file, "wb", buffering=0))
+        elif os.path.isdir(file):
+            example = os.path.join(file, "backup.jsonl")
+            raise InvalidInput("FILE", f"expected the name of a file, found the directory {file}. Try {example}")
         elif not overwrite and os.path.lexists(file):
             raise InvalidInput("FILE", f"{file} exists. To replace an earlier export, add --overwrite")
         # A progress bar would be drawn between the rows in a terminal.

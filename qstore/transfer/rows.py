@@ -15,8 +15,7 @@ from sqlalchemy.exc import DataError, IntegrityError, InterfaceError, Programmin
 from qstore import migrate, write_session
 from qstore.backends.database.errors import in_one_line
 from qstore.backends.urls import Target
-from qstore.discovery import StoreLocation
-from qstore.discovery import display_target as redacted
+from qstore.discovery import StoreLocation, display_target
 from qstore.errors import InvalidInput
 from qstore.formats import later_tables
 from qstore.formats.format import DEAD_LETTERS
@@ -147,7 +146,7 @@ def write_stores(target: Target, source: Source, track: Track, naming: Naming | 
             )
             if full and (is_complete or any(found[store].rows != counts[store] for store in full)):
                 raise InvalidInput(
-                    "target", f"expected {redacted(target)} to be empty, found rows in {', '.join(full)}"
+                    "target", f"expected {display_target(target)} to be empty, found rows in {', '.join(full)}"
                 )
             activity = ActivityWriter(place for place in places if stores[place.name].activity)
             for of_activity, group in groupby(track(lines, lines_in(stores)), is_activity):

@@ -14,6 +14,11 @@ from qstore.backends.targets import read_file_name
 from qstore.errors import InvalidInput
 from qstore.transfer.reading import File, binary_stream, open_text
 
+try:
+    import fcntl
+except ImportError:  # Windows
+    fcntl = None  # type: ignore[assignment]  # a module has no other type
+
 
 @contextmanager
 def open_output(file: File, *, overwrite: bool) -> Iterator[IO[bytes]]:
@@ -40,12 +45,12 @@ def _new_file(path: str, *, overwrite: bool) -> Iterator[IO[bytes]]:
     _check_name(path, overwrite=overwrite)
     partial = f"{path}.{uuid4().hex[:8]}.partial"
     try:
-        with open(partial, "xb") as new:
+        with _create(partial, path) as new:
             if os.path.exists(path):
                 copymode(path, partial)
             yield new
             new.flush()
-            os.fsync(new.fileno())
+            _sync(new.fileno())
         if not overwrite:
             with suppress(OSError):  # the name is taken by now, or the file system has no hard links
                 os.link(partial, path)  # unlike os.replace, this never replaces a file
@@ -55,6 +60,23 @@ def _new_file(path: str, *, overwrite: bool) -> Iterator[IO[bytes]]:
     finally:
         with suppress(FileNotFoundError):
             os.unlink(partial)
+
+
+def _create(partial: str, path: str) -> IO[bytes]:
+    """Create the unfinished file. An error names `path`, which the user knows."""
+    try:
+        return open(partial, "xb")
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, path) from None
+
+
+def _sync(descriptor: int) -> None:
+    """Write a file to the drive. On macOS, a plain fsync leaves the data in the drive's cache."""
+    if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+        with suppress(OSError):  # network drives do not support it
+            fcntl.fcntl(descriptor, full_sync)
+            return
+    os.fsync(descriptor)
 
 
 def _check_name(path: str, *, overwrite: bool) -> None:

@@ -13,13 +13,16 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 from threading import Barrier, Thread
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from sqlalchemy import MetaData, create_engine
+from typer.testing import CliRunner
 
 import qstore
 from qstore import InvalidInput, LocalKvRepository, LocalQueueRepository, TransportRepository, migrate
+from qstore.cli import app
 from qstore.transfer import copy, export, import_
 from tests.integration.situations import ROOT, mounted_disk
 from tests.transfer.stores import fill, new_server, rows, run_on_file
@@ -156,6 +159,7 @@ def test_exception_leaves_no_file_and_keeps_the_earlier_export(data: Path, tmp_p
 
 KILLED = """
 import os, signal, sys
+from qstore.cli import app
 from qstore.transfer import export
 
 def track(lines, total):
@@ -219,6 +223,35 @@ def test_export_works_on_a_file_system_without_hard_links(
     export(data, tmp_path / "file")
     assert keys(tmp_path / "file") == ["key"]
     assert names(tmp_path) == ["data", "file"]
+
+
+@pytest.mark.parametrize("is_supported", [True, False])
+def test_export_empties_the_cache_of_the_drive_on_macos(
+    is_supported: bool, data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls: list[str] = []
+
+    def fcntl(_: int, command: str) -> None:
+        calls.append(command)
+        if not is_supported:
+            raise OSError(errno.ENOTSUP, "Operation not supported")
+
+    monkeypatch.setattr("qstore.transfer.writing.fcntl", SimpleNamespace(fcntl=fcntl, F_FULLFSYNC="full"))
+    monkeypatch.setattr(os, "fsync", lambda _: calls.append("plain"))
+    export(data, tmp_path / "file")
+    assert calls == (["full"] if is_supported else ["full", "plain"])
+    assert keys(tmp_path / "file") == ["key"]
+
+
+def test_error_for_a_missing_directory_names_the_file_that_was_passed(data: Path, tmp_path: Path) -> None:
+    with pytest.raises(FileNotFoundError, match=r"backup\.jsonl'$"):
+        export(data, tmp_path / "missing" / "backup.jsonl")
+
+
+def test_command_asks_for_a_file_in_place_of_a_directory(data: Path, tmp_path: Path) -> None:
+    result = CliRunner().invoke(app, ["export", str(data), str(tmp_path)])
+    assert "expected the name of a file, found the directory" in str(result.exception)
+    assert names(tmp_path) == ["data"]
 
 
 def test_of_two_exports_to_one_name_at_once_one_is_refused(data: Path, tmp_path: Path) -> None:
