@@ -254,8 +254,7 @@ class Application:
         for store in STORES[:1] if self.url else STORES:
             with self.connected(store) as connection:
                 names |= set(connection.scalars(sa.text(query)))
-        # A store is complete with and without the activity store.
-        others = re.compile(r"alembic_version| orders|activity_| (idx_)?(attempts|totals|workers|pauses)")
+        others = re.compile(r"alembic_version| orders")
         return {name for name in names if not others.search(name)}
 
 
