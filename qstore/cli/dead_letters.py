@@ -92,10 +92,11 @@ def dead_letters(
     filters = _filters(reason, kind, older_than)
     if ids and filters:
         raise InvalidInput("ID", "expected either ids or the filters --reason, --kind and --older-than, found both")
-    with open_view(place, naming=naming_of(prefix, schema)) as view:
+    naming = naming_of(prefix, schema)
+    with open_view(place, naming=naming) as view:
         queues = chosen_queues(view, store, queue, required=bool(ids))
         if ids or redrive or remove:
-            queues = meant_by_prefix(queues, naming_of(prefix, schema))
+            queues = meant_by_prefix(queues, naming)
         if ids:
             queues = [only_queue(queues)]
         if ids and not (redrive or remove):

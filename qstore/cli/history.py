@@ -138,9 +138,9 @@ def _parse_since(text: str) -> float | datetime:
         return parse_duration("--since", text)
     try:
         time = datetime.fromisoformat(text.removesuffix(" UTC"))
-    except ValueError as error:
+        return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
+    except (ValueError, OverflowError) as error:
         raise InvalidInput("--since", f"expected a time such as '2030-01-31 22:00': {error}") from error
-    return time if time.tzinfo else time.replace(tzinfo=UTC)
 
 
 def _show_list(attempts: list[Record], *, has_several: bool) -> None:

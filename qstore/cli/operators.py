@@ -2,23 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import StrEnum, auto
 from typing import Annotated, Any, Literal
 
 import typer
 
 from qstore import View, open_view
-from qstore.cli.output import (
-    Json,
-    Place,
-    Prefix,
-    Queue,
-    Schema,
-    naming_of,
-    print_json,
-    shell_commands,
-)
+from qstore.cli.output import Json, Place, Prefix, Queue, Schema, echo_lines, naming_of, print_json, shell_commands
 from qstore.cli.repositories import ask_for_queue, meant_by_prefix, open_repository
 from qstore.discovery import StoreLocation, choose_queue
 from qstore.errors import InvalidInput
@@ -35,74 +26,54 @@ Store = Annotated[QueueKind | None, typer.Option(help="The store, if PLACE has b
 Id = Annotated[int, typer.Argument(help="The id of a message, or its seq in the transport.", metavar="ID")]
 
 
+_RELEASE = """Make a message available at once, whichever worker has it. Exit code 1 if it does not exist.
+
+Use this if the worker no longer runs, or wait until its lease ends. If the worker still runs, the message may be
+handled twice.
+"""
+_DELETE = "Delete a message, whichever worker has it. Exit code 1 if it does not exist."
+
+
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
-    app.command()(release)
-    app.command()(delete)
+    app.command("release", help=_RELEASE)(_command("released"))
+    app.command("delete", help=_DELETE)(_command("deleted"))
 
 
-def release(
-    place: Place,
-    id: Id,
-    store: Store = None,
-    queue: Queue = None,
-    json: Json = False,
-    prefix: Prefix = None,
-    schema: Schema = None,
-) -> None:
-    """Make a message available at once, whichever worker has it. Exit code 1 if it does not exist.
+def _command(done: Literal["released", "deleted"]) -> Callable[..., None]:
+    """Return the function of a command that changes one message."""
 
-    Use this if the worker no longer runs, or wait until its lease ends. If the worker still runs, the message may be
-    handled twice.
-    """
-    _change("released", place, id, store, queue, prefix, schema, json=json)
+    def change(
+        place: Place,
+        id: Id,
+        store: Store = None,
+        queue: Queue = None,
+        json: Json = False,
+        prefix: Prefix = None,
+        schema: Schema = None,
+    ) -> None:
+        naming = naming_of(prefix, schema)
+        with open_view(place, naming=naming) as view:
+            chosen = only_queue(meant_by_prefix(chosen_queues(view, store, queue), naming))
+            with open_repository(chosen.kind.repository, place, prefix, schema, queue=chosen.name) as repository:
+                found = repository.release(id) if done == "released" else repository.delete(id)
+            if json:
+                print_json({"id": id, done: found, **chosen.label})
+            else:
+                message: dict[str, Any] = {chosen.kind.key: id}
+                why = view.explain(**message, queue=chosen.name)
+                sentence, command = why.sentence, why.command
+                if why.state == "dead" and done == "deleted":
+                    sentence, command = f"{sentence} Or delete it:", f"dead-letters PLACE {id} {chosen.option} --delete"
+                if found:
+                    typer.echo(f"message {id} {done}")
+                elif why.state != "dead":
+                    typer.echo(f"there is no message {id}", err=True)
+                if why.state in ("dead", "behind"):
+                    echo_lines(sentence, shell_commands(command, place, prefix, schema), err=not found)
+        raise typer.Exit(0 if found else 1)
 
-
-def delete(
-    place: Place,
-    id: Id,
-    store: Store = None,
-    queue: Queue = None,
-    json: Json = False,
-    prefix: Prefix = None,
-    schema: Schema = None,
-) -> None:
-    """Delete a message, whichever worker has it. Exit code 1 if it does not exist."""
-    _change("deleted", place, id, store, queue, prefix, schema, json=json)
-
-
-def _change(
-    done: Literal["released", "deleted"],
-    place: str,
-    id: int,
-    store: QueueKind | None,
-    queue: str | None,
-    prefix: str | None,
-    schema: str | None,
-    *,
-    json: bool,
-) -> None:
-    with open_view(place, naming=naming_of(prefix, schema)) as view:
-        chosen = only_queue(meant_by_prefix(chosen_queues(view, store, queue), naming_of(prefix, schema)))
-        with open_repository(chosen.kind.repository, place, prefix, schema, queue=chosen.name) as repository:
-            found = repository.release(id) if done == "released" else repository.delete(id)
-        if json:
-            print_json({"id": id, done: found, **chosen.label})
-        else:
-            message: dict[str, Any] = {chosen.kind.key: id}
-            why = view.explain(**message, queue=chosen.name)
-            sentence, command = why.sentence, why.command
-            if why.state == "dead" and done == "deleted":
-                sentence, command = f"{sentence} Or delete it:", f"dead-letters PLACE {id} {chosen.option} --delete"
-            if found:
-                typer.echo(f"message {id} {done}")
-            elif why.state != "dead":
-                typer.echo(f"there is no message {id}", err=True)
-            if why.state in ("dead", "behind"):
-                typer.echo(
-                    "\n".join(filter(None, (sentence, shell_commands(command, place, prefix, schema)))), err=not found
-                )
-    raise typer.Exit(0 if found else 1)
+    return change
 
 
 def chosen_queues(

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 from sqlalchemy.util import greenlet_spawn
 
-from qstore.cli.output import Json, console, echo, print_json, table
+from qstore.cli.output import Json, clock_time, console, echo, print_json, table
 from qstore.cli.work import find_worker
 from qstore.repository import engine_behind
 from qstore.tasks.schedules import Ticker
@@ -64,4 +64,4 @@ def _cells(row: dict[str, Any]) -> tuple[str, ...]:
 
 
 def _time(tick: datetime | None) -> str:
-    return "never" if tick is None else f"{tick:%Y-%m-%d %H:%M:%S}"
+    return "never" if tick is None else clock_time(tick)

@@ -71,7 +71,7 @@ def test_history_adds_up_each_hour(queue: LocalQueueRepository, tmp_path: Path, 
     last = run("history", tmp_path, "--totals", "--kind", "mail").splitlines()[-1]
     assert last.split()[2:] == ["3", "1", "500", "ms", "1.5", "s", "900"]
     assert rows("history", tmp_path, "--totals", "--kind", "typo") == []
-    for options in (("--totals", "--failed"), ("--since", "2030-13-01")):
+    for options in (("--totals", "--failed"), ("--since", "2030-13-01"), ("--totals", "--since", "9999-12-31T23-10")):
         with pytest.raises(AssertionError, match="InvalidInput"):
             run("history", tmp_path, *options)
 

@@ -137,6 +137,12 @@ def test_the_command_adds_it_to_the_queues_of_a_directory(path: Path) -> None:
     assert found == {"localkv": set(), "localqueue": TABLES}
 
 
+def test_the_command_says_that_a_queue_cannot_be_chosen_for_it(path: Path) -> None:
+    options = "--store", "activity", "--queue", "localqueue"
+    result = CliRunner().invoke(app, ["migrate", "upgrade", str(path.parent), *options])
+    assert "expected --queue or --store activity, found both" in str(result.exception)
+
+
 def test_a_database_gets_it_only_on_request_and_then_it_is_kept_complete(empty_engine: Engine) -> None:
     url = empty_engine.url.render_as_string(hide_password=False)
     migrate.upgrade(empty_engine, naming=SERVER)

@@ -1,0 +1,145 @@
+"""Opens the databases of a place for `qstore migrate`, and finds the stores that its options mean in each."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from sqlalchemy import Engine, inspect
+
+from qstore import migrate as migrations
+from qstore.backends.engines import open_application, open_engine
+from qstore.backends.targets import read_target
+from qstore.backends.urls import file_name, of_file, of_store
+from qstore.cli.output import naming_of
+from qstore.discovery import choose_queue, display_target, list_stores, mounted_in, mounts_in
+from qstore.errors import FormatError, InvalidInput
+from qstore.formats import ACTIVITY, ALL_FORMATS, FORMATS
+from qstore.naming import NATIVE, Naming, default_naming
+from qstore.queue_names import ListedStore
+from qstore.stores import QUEUES
+
+
+class Options(NamedTuple):
+    """The arguments with which a command chooses stores."""
+
+    place: str
+    stores: list[str] | None
+    queue: str | None
+    prefix: str | None
+    schema: str | None
+
+
+class Part(NamedTuple):
+    """The stores of a place that share a database and a naming."""
+
+    engine: Engine
+    naming: Naming
+    stores: list[str] | None
+    """None: those that it can have."""
+    names: dict[str, str]
+    """The name of each store that exists."""
+
+
+def open_databases(options: Options, *, write: bool = False, make: bool = False, add: bool = False) -> Iterator[Part]:
+    """Open each database of a place.
+
+    `make`: create what does not exist. `add`: --store means the unnamed store too, if there are only named ones.
+    """
+    place, wanted, queue, given = (
+        options.place,
+        options.stores,
+        options.queue,
+        naming_of(options.prefix, options.schema),
+    )
+    path = read_target(place)
+    is_directory = isinstance(path, str) and (os.path.isdir(path) or path.endswith(os.sep))
+    listed = list_stores(place, None if is_directory else given)
+    if queue is not None:
+        if wanted == [ACTIVITY.store]:
+            raise InvalidInput("--queue", "expected --queue or --store activity, found both. Omit --queue")
+        listed = [choose_queue(listed, queue, "--queue")]
+        if listed[0].store not in (wanted or FORMATS):
+            raise InvalidInput("--queue", f"expected a {' or '.join(wanted or ())}, found a {listed[0].store}")
+        wanted, add = [listed[0].store], False
+    # The unnamed stores that are meant even if they do not exist.
+    further = [store for store in wanted or () if add or all(each.store != store for each in listed)]
+    found = [each for each in listed if each.store in (wanted or FORMATS)]
+    if not is_directory:
+        yield from _in_database(place, given, found, wanted, further, write=write or make, make=make)
+        return
+    if make:
+        os.makedirs(str(path), exist_ok=True)
+        if wanted is None and all(each.queue is None for each in found):
+            further = list(FORMATS)
+        present = {each.store for each in found if each.queue is None}
+        found += [ListedStore(NATIVE, None, store, store) for store in further if store in FORMATS.keys() - present]
+    beside = [ACTIVITY.store] if ACTIVITY.store in (wanted or ()) else []  # it has no file of its own
+    meant = found
+    found = [*meant, *(each for each in listed if beside and each.store in QUEUES and each not in meant)]
+    if not found:
+        supported = ", ".join(map(file_name, QUEUES if beside else wanted or FORMATS))
+        raise FormatError("there is no store", found="no file", supported=supported, target=place)
+    for each in found:
+        with _engine(str(of_store(place, each.store, name=each.queue).database), write=write or make) as engine:
+            stores = [each.store] if each in meant else []
+            yield Part(engine, NATIVE, stores + beside if each.store in QUEUES else stores, {each.store: each.name})
+
+
+def _in_database(
+    place: str,
+    given: Naming | None,
+    found: list[ListedStore],
+    wanted: list[str] | None,
+    further: list[str],
+    *,
+    write: bool,
+    make: bool,
+) -> Iterator[Part]:
+    url = of_file(place)
+    if url.get_backend_name() == "sqlite" and not make and not os.path.exists(url.database or ""):
+        raise FormatError(
+            "there is no database; `qstore migrate upgrade` creates it",
+            found="no file",
+            supported=", ".join(fmt.marker for fmt in FORMATS.values()),
+            target=display_target(place),
+        )
+    mounts = list(mounts_in(place, given)) or [default_naming(url.get_backend_name())]
+    if len(mounts) > 1:
+        if not set(further) <= {each.store for each in found}:
+            mounted_in(place)  # raises the error that asks for the prefix of the new store
+        further = []
+    with _engine(place, write=write, native=mounts[0].native) as engine:
+        if mounts[0].native:
+            yield Part(engine, NATIVE, wanted, {})
+            return
+        for naming in dict.fromkeys([*mounts, *(each.naming for each in found)]):
+            names = {each.store: each.name for each in found if each.naming == naming}
+            if wanted is None:
+                stores = _mounted_stores(engine, naming)
+            else:
+                stores = [store for store in wanted if store in names or (store in further and naming in mounts)]
+            if stores or not found:
+                yield Part(engine, naming, stores, names)
+
+
+def _mounted_stores(engine: Engine, naming: Naming) -> list[str] | None:
+    """Return the stores that have tables or a revision in an application's database. None if there are none."""
+    tables = inspect(engine).get_table_names(schema=naming.schema)
+    revisions = {revision.partition(".")[0] for revision in migrations.current(engine, naming=naming)}
+    return [
+        store
+        for store, fmt in ALL_FORMATS.items()
+        if store in revisions or any(naming.name(store, table) in tables for table in fmt.tables)
+    ] or None
+
+
+@contextmanager
+def _engine(place: str, *, write: bool, native: bool = True) -> Iterator[Engine]:
+    engine = open_application(place) if write and not native else open_engine(place, read_only=not write)
+    try:
+        yield engine
+    finally:
+        engine.dispose()
