@@ -41,6 +41,16 @@ def test_below_a_path_in_starlette_and_in_werkzeug(create: Any, mount: str) -> N
     walk(DispatcherMiddleware(NotFound(), {mount: create()}), mount)
 
 
+def test_with_the_paths_that_litestar_passes(create: Any) -> None:
+    app = create(kind="asgi")
+
+    class Host:
+        async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+            await app(scope | {"path": scope["path"].removeprefix("/queues").rstrip("/") + "/"}, receive, send)
+
+    walk(Host(), "/queues")
+
+
 def test_behind_a_proxy_that_removes_the_root_path(create: Any) -> None:
     host = Starlette()
     host.mount("/queues", create(kind="asgi"))
