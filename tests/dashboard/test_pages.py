@@ -1,0 +1,277 @@
+"""The HTML of the dashboard's pages. `test_browser.py` has what needs a browser."""
+
+from __future__ import annotations
+
+from contextlib import closing, contextmanager
+from html.parser import HTMLParser
+
+import pytest
+from sqlalchemy import MetaData
+from werkzeug.test import Client
+
+import qstore
+from qstore import dashboard
+from qstore.activity.records import Attempt, Presence, RunningMessage, Total
+from qstore.dashboard.pages import PAGES
+from qstore.dashboard.pages.payloads import indented
+from qstore.dashboard.visit import Checkup, Visit
+from qstore.explore import doctor, open_view
+
+FIELDS = ("payload", "event", "key", "value", "group", "kind", "error", "reason", "traceback", "worker", "note")
+SECRETS = ("payload", "event", "value", "traceback")
+
+
+def markup(field):
+    return f"\"'><x-{field} x-on=1>&amp;#?"
+
+
+class Html(HTMLParser):
+    """A page as a browser reads it."""
+
+    def __init__(self, source):
+        super().__init__()
+        self.source, self.names, self.links, self.forms, self._texts = source, set(), [], [], []
+        self.feed(source)
+        self.text = " ".join("".join(self._texts).split())
+
+    def handle_starttag(self, tag, attributes):
+        self.names |= {tag, *dict(attributes)}
+        self._tag = tag
+        if tag == "a":
+            self.links.append([dict(attributes)["href"], ""])
+        if tag == "form" and dict(attributes).get("method") == "post":
+            self.forms.append(dict(attributes)["action"])
+
+    def handle_endtag(self, tag):
+        self._tag = None
+
+    def handle_data(self, data):
+        self._texts.append(data)
+        if getattr(self, "_tag", None) == "a":
+            self.links[-1][1] += data
+
+    def link(self, label):
+        return next((address for address, text in self.links if text == label), None)
+
+    @property
+    def ids(self):
+        return [int(text[1:]) for _, text in self.links if text.startswith("#")]
+
+
+class Shop:
+    """A database with a queue of each kind, keys and an activity store."""
+
+    def __init__(self, engine):
+        metadata = MetaData()
+        stores = qstore.mount(metadata, stores=["localkv", "activity"], queues=["mails"], ordered_queues=["orders"])
+        metadata.create_all(engine)
+        self.engine, self.keys, self.activity = engine, stores.localkv(engine), stores.activity(engine)
+        self.mails, self.orders = stores.localqueue(engine, name="mails"), stores.transport(engine, name="orders")
+
+    def add_dead_letters(self, count, reason):
+        self.mails.send_many([{"kind": "welcome"}] * count)
+        for _ in range(count):
+            self.mails.dead_letter(self.mails.receive()[0], reason)
+
+    def add_failures(self, count, error):
+        self.activity.record_many(
+            Attempt("mails", id, None, "welcome", 1, "failed", "w", 0.1, error) for id in range(1, count + 1)
+        )
+
+    def overview(self, findings):
+        checkup = None if findings is None else Checkup(findings, 12)
+        with open_view(self.engine) as view:
+            return Html(PAGES[""](Visit(view, {}, True, True, checkup, "my shop.sqlite")))
+
+
+@pytest.fixture
+def shop(tmp_path):
+    engine = qstore.open_engine(tmp_path / "shop.sqlite", durability="normal")
+    yield Shop(engine)
+    engine.dispose()
+
+
+@pytest.fixture(scope="module")
+def marked(tmp_path_factory):
+    """A shop with HTML in each text that an application or a worker stores."""
+    engine = qstore.open_engine(tmp_path_factory.mktemp("pages") / "shop.sqlite", durability="normal")
+    shop, kind, worker, group = Shop(engine), markup("kind"), markup("worker"), markup("group")
+    shop.mails.send_many([{"kind": kind, "data": markup("payload")}, markup("payload")])
+    shop.mails.dead_letter(shop.mails.receive()[0], markup("reason"))
+    shop.orders.publish_many([(group, {"kind": kind, "data": markup("event")})] * 2)
+    shop.orders.dead_letter(shop.orders.claim(worker), markup("reason"))
+    shop.orders.claim(worker, visibility=7200)
+    shop.orders.pause(markup("note"))
+    shop.keys.put(markup("key"), markup("value").encode())
+    shop.activity.record_many(
+        Attempt(queue, 1, None, kind, 1, "dead-lettered", worker, 0.1, markup("error"), markup("traceback"))
+        for queue in ("mails", "orders")
+    )
+    shop.activity.add_totals([Total("mails", kind, succeeded=5, failed=1)])
+    running = [RunningMessage("orders", 2, kind, 1)]
+    shop.activity.note_worker(Presence(worker, ["mails", "orders"], 5, "1.0", kinds=[kind], messages=running))
+    yield shop
+    engine.dispose()
+
+
+@contextmanager
+def browsing(target, access="write", **options):
+    with closing(dashboard.wsgi(target, authorize=lambda request: access, **options)) as app:
+        client = Client(app)
+
+        def visit(address, method="GET", status=200):
+            response = client.open(
+                f"/{address.removeprefix('./')}",
+                method=method,
+                headers={"Origin": "http://localhost"},
+                follow_redirects=True,
+            )
+            assert response.status_code == status, (address, response.text)
+            return Html(response.text)
+
+        yield visit
+
+
+def crawl(target, access="write", **options):
+    """Follow all links. Each must be relative, and lead to a page."""
+    pages, waiting = {}, ["./"]
+    with browsing(target, access, **options) as visit:
+        while waiting:
+            if (address := waiting.pop()) not in pages and address != "#main":
+                assert address.partition("?")[0] in {"./", *PAGES}
+                pages[address] = visit(address)
+                waiting += [link for link, _ in pages[address].links]
+    return pages
+
+
+def test_html_in_stored_text_stays_text_on_every_page(marked):
+    pages = crawl(marked.engine)
+    assert {address.partition("?")[0].removeprefix("./") for address in pages} == set(PAGES)
+    pages["with findings"] = marked.overview(doctor(marked.engine))
+    for address, page in pages.items():
+        assert not [name for name in page.names if name.startswith("x-") or name == "style"], address
+    text = " ".join(page.text for page in pages.values())
+    assert [field for field in FIELDS if markup(field) not in text] == []
+
+
+def test_a_reader_without_payloads_sees_no_payload_value_traceback_or_action(marked):
+    pages = crawl(marked.engine, "read", show_payloads=False)
+    source = " ".join(page.source for page in pages.values())
+    assert [field for field in FIELDS if f"x-{field}" not in source] == list(SECRETS)
+    assert all("read-only" in page.text and not page.forms for page in pages.values())
+    assert not [address for address in pages if address.startswith("confirm")]
+
+
+def test_a_confirmation_hides_the_payload(marked):
+    with browsing(marked.engine, show_payloads=False) as visit:
+        page = visit("confirm?action=delete&queue=mails&id=2")
+    assert "Delete 1 message?" in page.text
+    assert "x-payload" not in page.source
+
+
+def test_control_characters_are_visible_and_links_keep_them(shop):
+    shop.keys.put("a\u202eb\nc", b"one\x1b[0m\ntwo")
+    with browsing(shop.engine) as visit:
+        page = visit(visit("keys").link("a\\u202eb\\nc"))
+    assert "one\\x1b[0m\ntwo" in page.source
+    assert "\u202e" not in page.source
+
+
+def test_json_is_indented_without_changing_numbers_order_or_texts():
+    assert indented('{"z":1.10,"a":[1e400, {}],"z":"\\"{, :"}') == (
+        '{\n  "z": 1.10,\n  "a": [\n    1e400,\n    {}\n  ],\n  "z": "\\"{, :"\n}'
+    )
+    assert indented('{"cut": [1,2') == '{"cut": [1,2'
+
+
+def test_empty_pages_say_what_to_do_next(shop):
+    pages = crawl(shop.engine)
+    assert "when your application sends them" in pages["queue?name=mails"].text
+    assert "When a handler raises an exception" in pages["failures"].text
+    assert "when its last attempt has failed" in pages["dead-letters"].text
+    assert "qstore work MODULE:WORKER" in pages["workers"].text
+    assert "start its worker" in pages["schedules"].text
+    assert "stores them with put" in pages["keys"].text
+
+
+def test_pages_say_how_to_add_a_missing_store(tmp_path):
+    metadata, engine = MetaData(), qstore.open_engine(tmp_path / "app.sqlite")
+    qstore.mount(metadata, stores=["localqueue"])
+    metadata.create_all(engine)
+    pages = crawl(engine)
+    engine.dispose()
+    assert all("--store activity" in pages[address].text for address in ("failures", "workers", "schedules"))
+    assert "There is no localkv" in pages["keys"].text
+    assert not pages["queue?name=localqueue"].forms
+
+
+def test_the_pages_of_a_list_have_each_row_once_and_keep_the_filter(shop):
+    shop.add_dead_letters(51, "Timeout")
+    shop.add_dead_letters(1, "Refused")
+    shop.add_failures(1, "Refused")
+    shop.add_failures(51, "Timeout")
+    ids = shop.mails.send_many([{"kind": "welcome"}] * 51 + [{"kind": "other"}])
+    for number in range(51):
+        shop.keys.put(f"a{number:02}", b"")
+    shop.keys.put("b", b"")
+    with browsing(shop.engine) as visit:
+        for address, expected in {
+            "queue?name=mails&kind=welcome": ids[:51],
+            "dead-letters?reason=Timeout": list(range(1, 52)),
+            "failures?error=Timeout": list(range(51, 0, -1)),
+        }.items():
+            first = visit(address)
+            last = visit(first.link("Next page"))
+            assert (first.ids, last.ids, last.link("Next page")) == (expected[:50], expected[50:], None)
+            assert visit(last.link("First page")).ids == first.ids
+        last = visit(visit("keys?prefix=a").link("Next page"))
+    assert [text for address, text in last.links if address.startswith("key?")] == ["a50"]
+
+
+@pytest.mark.parametrize("reason", ["", "Timeout\nafter 3 s"])
+def test_redrive_all_of_a_group_changes_only_those_that_the_confirmation_counted(shop, reason):
+    shop.add_dead_letters(2, reason)
+    shop.add_dead_letters(1, f"{reason} again")
+    with browsing(shop.engine) as visit:
+        confirmation = visit(visit("dead-letters").link("Redrive all"))
+        assert "Redrive 2 dead letters?" in confirmation.text
+        assert "refresh.js" not in confirmation.source
+        shop.add_dead_letters(1, reason)
+        result = visit(confirmation.forms[0], "POST")
+    assert "Redrove 2 dead letters." in result.text
+    assert result.ids == [3, 4]
+
+
+def test_a_wrong_address_gets_a_clear_error_and_none_of_its_text_becomes_a_result(marked):
+    with browsing(marked.engine) as visit:
+        assert "There is no queue 'post'" in visit("queue?name=post", status=404).text
+        assert "expected a whole number" in visit("message?queue=mails&id=one", status=400).text
+        assert "no longer has the dead letter 2" in visit("confirm?action=redrive&queue=mails&id=2", status=404).text
+        assert "call us" not in visit("?done=redrive&count=call+us").source
+
+
+def test_the_verdict_waits_for_doctor_and_hints_do_not_spoil_it(shop):
+    shop.add_failures(1, "Timeout")
+    assert "Checking…" in shop.overview(None).text
+    page = shop.overview(doctor(shop.engine))
+    assert "All is well" in page.text
+    assert "1 attempt failed in the last hour with: Timeout" in page.text
+    shop.add_failures(2, "Timeout")
+    assert "1 thing needs attention" in shop.overview(None).text
+
+
+def test_each_problem_is_listed_once_and_leaves_before_doctor_runs_again(shop):
+    shop.add_dead_letters(2, "Timeout")
+    shop.mails.pause("new server")
+    seq = shop.orders.publish("acme", {})
+    shop.orders.nack(shop.orders.claim("w"), delay=7200)
+    findings = doctor(shop.engine)
+    assert {each.kind for each in findings} >= {"paused", "dead letters", "blocked"}
+    page = shop.overview(findings)
+    assert "3 things need attention" in page.text
+    assert f"qstore release 'my shop.sqlite' {seq} --queue orders" in page.text
+    assert page.link("Open the message") == f"message?queue=orders&id={seq}"
+    shop.mails.resume()
+    shop.mails.redrive()
+    shop.orders.release(seq)
+    assert "All is well" in shop.overview(findings).text
