@@ -7,7 +7,8 @@ import shlex
 from collections.abc import Mapping
 from urllib.parse import urlencode
 
-from jinja2 import Environment, PackageLoader, StrictUndefined
+from jinja2 import Environment, PackageLoader, StrictUndefined, pass_context
+from jinja2.runtime import Context
 from markupsafe import Markup
 from markupsafe import escape as as_html
 
@@ -25,6 +26,9 @@ _DONE = {
 }
 
 _CAN_BE_EMPTY = ("exact_reason", "key")
+
+_QUOTED_VALUES = re.compile(r"(\[parameters: |Failing row contains |\bKey \(.*?\)=|\binput_value=).*", re.DOTALL)
+"""SQLAlchemy, PostgreSQL and pydantic add values to their errors. These often come from a payload."""
 
 
 def render(template: str, visit: Visit, address: str, /, **values: object) -> str:
@@ -73,8 +77,20 @@ def _describe_result(args: Mapping[str, str]) -> str | None:
     return _DONE[action].format(dead_letters=counted(count, "dead letter"), messages=counted(count, "message"))
 
 
-def _visible(value: object) -> object:
-    return escape(value) if isinstance(value, str) and not isinstance(value, Markup) else value
+@pass_context
+def _visible(context: Context, value: object) -> object:
+    """Prepare each value that a template prints."""
+    if not isinstance(value, str) or isinstance(value, Markup):
+        return value
+    allowed = _allowed(context, value)
+    return escape(value if allowed == value else f"{allowed}(hidden)")
+
+
+@pass_context
+def _allowed(context: Context, text: str) -> str:
+    """If payloads are hidden, cut a text before the first value that an error quotes."""
+    visit = context.get("visit")
+    return text if visit is None or visit.show_payloads else _QUOTED_VALUES.sub(r"\1", text)
 
 
 def _lines(text: str) -> Markup:
@@ -92,8 +108,11 @@ def _number(value: object) -> str:
 
 
 def _span(seconds: float) -> str:
-    """Format the time between two events. Fractions of a second would only flicker."""
-    return f"{max(seconds, 0):.0f} s" if seconds < 10 else format_duration(seconds)
+    """Format the time between two events in one unit, so that it changes seldom."""
+    for name, length in (("d", 86_400), ("h", 3_600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds // length:,.0f} {name}"
+    return f"{max(seconds, 0):.0f} s"
 
 
 def _duration(seconds: float) -> str:
@@ -115,5 +134,12 @@ _TEMPLATES = Environment(
 )
 _TEMPLATES.globals["url"] = url
 _TEMPLATES.filters.update(
-    commands=_commands, counted=counted, cut=_cut, duration=_duration, lines=_lines, number=_number, span=_span
+    allowed=_allowed,
+    commands=_commands,
+    counted=counted,
+    cut=_cut,
+    duration=_duration,
+    lines=_lines,
+    number=_number,
+    span=_span,
 )

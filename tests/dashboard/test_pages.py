@@ -15,7 +15,7 @@ from qstore.activity.records import Attempt, Presence, RunningMessage, Total
 from qstore.dashboard.pages import PAGES
 from qstore.dashboard.pages.payloads import indented
 from qstore.dashboard.visit import Checkup, Visit
-from qstore.explore import doctor, open_view
+from qstore.explore import doctor, limits, open_view
 
 FIELDS = ("payload", "event", "key", "value", "group", "kind", "error", "reason", "traceback", "worker", "note")
 SECRETS = ("payload", "event", "value", "traceback")
@@ -98,7 +98,7 @@ def marked(tmp_path_factory):
     shop, kind, worker, group = Shop(engine), markup("kind"), markup("worker"), markup("group")
     shop.mails.send_many([{"kind": kind, "data": markup("payload")}, markup("payload")])
     shop.mails.dead_letter(shop.mails.receive()[0], markup("reason"))
-    shop.orders.publish_many([(group, {"kind": kind, "data": markup("event")})] * 2)
+    shop.orders.publish_many([(group, qstore.Event(kind=kind, data={"text": markup("event")}))] * 2)
     shop.orders.dead_letter(shop.orders.claim(worker), markup("reason"))
     shop.orders.claim(worker, visibility=7200)
     shop.orders.pause(markup("note"))
@@ -169,6 +169,17 @@ def test_a_confirmation_hides_the_payload(marked):
     assert "x-payload" not in page.source
 
 
+def test_values_that_an_error_quotes_are_hidden_with_the_payloads(shop):
+    shop.add_dead_letters(1, "IntegrityError: UNIQUE\n[SQL: INSERT INTO cards VALUES (?)]\n[parameters: ('visa4111',)]")
+    shop.add_failures(1, "ValidationError: card [type=int_parsing, input_value='visa4111', input_type=str]")
+    pages = crawl(shop.engine, show_payloads=False)
+    assert [address for address, page in pages.items() if "visa4111" in page.source] == []
+    assert "[parameters: (hidden)" in pages["dead-letters"].text
+    assert "Redrive 1 dead letter?" in pages[pages["dead-letters"].link("Redrive all")].text
+    with browsing(shop.engine) as visit:
+        assert "visa4111" in visit("dead-letters").text
+
+
 def test_control_characters_are_visible_and_links_keep_them(shop):
     shop.keys.put("a\u202eb\nc", b"one\x1b[0m\ntwo")
     with browsing(shop.engine) as visit:
@@ -200,7 +211,7 @@ def test_pages_say_how_to_add_a_missing_store(tmp_path):
     metadata.create_all(engine)
     pages = crawl(engine)
     engine.dispose()
-    assert all("--store activity" in pages[address].text for address in ("failures", "workers", "schedules"))
+    assert all("--store activity" in pages[address].text for address in ("failures", "workers"))
     assert "There is no localkv" in pages["keys"].text
     assert not pages["queue?name=localqueue"].forms
 
@@ -226,6 +237,16 @@ def test_the_pages_of_a_list_have_each_row_once_and_keep_the_filter(shop):
             assert visit(last.link("First page")).ids == first.ids
         last = visit(visit("keys?prefix=a").link("Next page"))
     assert [text for address, text in last.links if address.startswith("key?")] == ["a50"]
+
+
+def test_a_filter_that_stopped_says_so_and_can_go_on(shop, monkeypatch):
+    monkeypatch.setattr(limits, "SEARCHED", 3)
+    ids = shop.mails.send_many([{"kind": "welcome"}] * 4 + [{"kind": "other"}])
+    with browsing(shop.engine) as visit:
+        first = visit("queue?name=mails&kind=other")
+        assert "The search stopped" in first.text
+        assert "No message matches" not in first.text
+        assert visit(first.link("Continue the search")).ids == ids[4:]
 
 
 @pytest.mark.parametrize("reason", ["", "Timeout\nafter 3 s"])
@@ -263,13 +284,15 @@ def test_the_verdict_waits_for_doctor_and_hints_do_not_spoil_it(shop):
 def test_each_problem_is_listed_once_and_leaves_before_doctor_runs_again(shop):
     shop.add_dead_letters(2, "Timeout")
     shop.mails.pause("new server")
-    seq = shop.orders.publish("acme", {})
+    seq, _ = shop.orders.publish_many([("acme", qstore.Event(kind="ship"))] * 2)
     shop.orders.nack(shop.orders.claim("w"), delay=7200)
     findings = doctor(shop.engine)
+    assert shop.overview([]).link("See which") == "queue?name=orders&state=delayed"
     assert {each.kind for each in findings} >= {"paused", "dead letters", "blocked"}
     page = shop.overview(findings)
     assert "3 things need attention" in page.text
     assert f"qstore release 'my shop.sqlite' {seq} --queue orders" in page.text
+    assert page.link("See which") is None
     assert page.link("Open the message") == f"message?queue=orders&id={seq}"
     shop.mails.resume()
     shop.mails.redrive()

@@ -52,6 +52,8 @@ def find_concerns(visit: Visit, statuses: list[Status], now: datetime) -> list[C
         concerns += _pause_and_dead_letters(status, now)
         if not any(each.kind in _NO_WORKER for each in found):
             concerns += _absent_workers(status)
+        if not any(each.kind == "blocked" for each in found):
+            concerns += _delayed_groups(status)
         concerns += _failures(status, own_errors, now)
         concerns += [_of_queue(each, status.name) for each in found if not (each.kind == "failing" and own_errors)]
     queues = {str(status.place) for status in statuses}
@@ -81,6 +83,13 @@ def _absent_workers(status: Status) -> Iterator[Concern]:
     absence = "no worker of this queue is alive" if status.workers else "no worker has been seen for this queue"
     is_hint = not status.workers or (age is not None and age < RESTART)
     yield Concern(status.name, f"{waiting}, and {absence}.", url("workers"), "See the workers", is_hint=is_hint)
+
+
+def _delayed_groups(status: Status) -> Iterator[Concern]:
+    if status.place.kind.has_groups and (delayed := status.counts.delayed).value:
+        groups = "1 group waits" if delayed.value == 1 else f"{delayed} groups wait"
+        link = url("queue", name=status.name, state="delayed")
+        yield Concern(status.name, f"{groups} for a delayed message.", link, "See which", is_hint=True)
 
 
 def _waits_for_a_worker(status: Status) -> bool:

@@ -7,11 +7,9 @@ from qstore.dashboard.pages.payloads import indented
 from qstore.dashboard.pages.status import read_statuses
 from qstore.dashboard.rendering import render
 from qstore.dashboard.visit import Visit
+from qstore.explore import states
 
 MOST_ATTEMPTS = 20
-
-_STATES = ("ready", "in flight", "delayed")
-_STATES_WITH_GROUPS = ("ready", "waiting", "in flight", "delayed", "stuck", "orphaned")
 
 
 def queue(visit: Visit) -> str:
@@ -27,7 +25,7 @@ def queue(visit: Visit) -> str:
         "queue",
         now=now,
         status=read_statuses(view, now, place.name)[0],
-        states=_STATES_WITH_GROUPS if place.kind.has_groups else _STATES,
+        states=states.OF_TRANSPORT if place.kind.has_groups else states.OF_LOCALQUEUE,
         page=page,
         explanation=None if group is None else view.explain(group, queue=place.name),
     )

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from qstore.dashboard.charts import Hour, last_hour
 from qstore.discovery import StoreLocation
 from qstore.explore import View
-
-if TYPE_CHECKING:
-    from qstore.explore.browse import Counts
+from qstore.explore.browse import Counts
 
 
 @dataclass(frozen=True, slots=True)
