@@ -7,7 +7,7 @@ from typing import Any
 
 from qstore.backends.database.dialects import has_one_writer
 from qstore.backends.sql import Statement
-from qstore.explore import states
+from qstore.explore import limits, lookups, states
 from qstore.explore.columns import as_text
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.explanation import (
@@ -19,15 +19,20 @@ from qstore.explore.explanation import (
     time_until,
     to_seconds,
 )
+from qstore.explore.filters import check_id
+from qstore.explore.pages import fetch
 from qstore.explore.reading import Reader
-from qstore.validation import HIGHEST_INTEGER, check_int, check_text
+from qstore.validation import check_int, check_text
 
 MANY_IDS = 20
 """The number of ids that a printed command contains at most."""
 
-_GROUP = Statement(f"""
+_IN_GROUP = "{messages} WHERE group_id = CAST(:group_id AS TEXT)"
+
+_GROUP = f"""
     SELECT g.group_id IS NOT NULL AS present, g.priority, g.last_claimed_at, m.*
-    FROM (SELECT count(*) AS messages, min(CASE WHEN state = 'ready' THEN seq END) AS next,
+    FROM (SELECT (SELECT count(*) FROM {_IN_GROUP}) AS messages,
+        min(CASE WHEN state = 'ready' THEN seq END) AS next,
         min(CASE WHEN state = 'stuck' THEN seq END) AS stuck,
         min(CASE WHEN state IN ('in flight', 'delayed') THEN seq END) AS held,
         max(CASE WHEN state = 'in flight' THEN 1 WHEN state = 'delayed' THEN 0 END) AS leased,
@@ -35,27 +40,32 @@ _GROUP = Statement(f"""
         max(CASE WHEN state IN ('in flight', 'delayed') THEN lock_expiry END) AS until,
         max(CASE WHEN state = 'ready' AND locked_by <> '__parked__' THEN lock_expiry END) AS expired,
         max(CASE WHEN state = 'ready' AND locked_by <> '__parked__' THEN locked_by END) AS lost_by
-      FROM (SELECT seq, locked_by, lock_expiry, {states.STORED} AS state FROM {{messages}}
-            WHERE group_id = CAST(:group_id AS TEXT)) AS s) AS m
+      FROM (SELECT seq, locked_by, lock_expiry, {states.STORED} AS state FROM <messages>) AS s) AS m
     LEFT JOIN {{groups}} AS g ON g.group_id = CAST(:group_id AS TEXT)
-""")
+"""
 
-_AHEAD = Statement(f"""
-    SELECT count(*) FROM (
-        SELECT group_id, min(CASE WHEN state = 'ready' THEN seq END) AS next,
-          max(CASE WHEN state IN ('in flight', 'delayed') THEN 1 ELSE 0 END) AS held
-        FROM (SELECT group_id, seq, {states.STORED} AS state FROM {{messages}}) AS s GROUP BY group_id) AS m
-      JOIN (SELECT group_id, priority, CASE WHEN last_claimed_at > :now THEN :now ELSE last_claimed_at END AS stamp
-        FROM {{groups}}) AS g ON g.group_id = m.group_id
-      WHERE m.held = 0 AND m.next IS NOT NULL AND g.priority >= :min_priority
-        AND (g.stamp < :stamp OR g.stamp = :stamp AND m.next < :next)
-""")
+_FIRST_AND_HELD = f"""(SELECT * FROM (SELECT seq, locked_by, lock_expiry FROM {_IN_GROUP} ORDER BY seq LIMIT :cap) AS f
+    UNION ALL SELECT seq, locked_by, lock_expiry FROM {{messages}} WHERE seq = <holder>) AS u"""
+
+_FREE = f"""
+    SELECT g.group_id, g.priority, g.last_claimed_at, m.seq AS head
+    FROM {{messages}} AS m JOIN {{groups}} AS g ON g.group_id = m.group_id WHERE {states.STORED} = 'ready'
+      AND m.group_id NOT IN (SELECT group_id FROM {{messages}} WHERE locked_by IS NOT NULL AND lock_expiry >= :now)
+"""
+
+_STAMP = "CASE WHEN last_claimed_at > :now THEN :now ELSE last_claimed_at END"
+
+_AHEAD = f"""
+    SELECT count(*) FROM (SELECT <distinct> group_id FROM (<free>) AS f
+      WHERE priority >= :min_priority AND ({_STAMP} < :stamp OR {_STAMP} = :stamp AND head < :next)
+        AND group_id <> CAST(:group_id AS TEXT) LIMIT :cap) AS a
+"""
+
+_SOME = Statement("SELECT count(*) FROM (SELECT 1 FROM {messages} LIMIT :cap) AS m")
 
 _OF_GROUP = "{dead_letters} WHERE group_id = CAST(:group_id AS TEXT)"
 
-_DEAD_LETTERS = Statement(
-    f"SELECT seq, (SELECT count(*) FROM {_OF_GROUP}) AS total FROM {_OF_GROUP} ORDER BY seq LIMIT {MANY_IDS}"
-)
+_DEAD_LETTERS = Statement(f"SELECT seq, count(*) OVER () AS total FROM {_OF_GROUP} ORDER BY seq LIMIT {MANY_IDS}")
 
 _MESSAGE = Statement(f"SELECT group_id, {states.STORED} AS state FROM {{messages}} WHERE seq = :seq")
 
@@ -69,23 +79,21 @@ def explain_group(reader: Reader, group_id: str, min_priority: int = 0) -> Expla
 
 def _explain_group(reader: Reader, group_id: str, min_priority: int) -> Explanation:
     min_priority = check_int("min_priority", min_priority, at_least=0, at_most=4)
-    names = reader.place.naming.of(reader.place.store)
-    with reader.place.reading() as connection:
-        now = reader.now(connection)
-        # On SQLite, a group_id can be invalid UTF-8. Then it has lone surrogates in Python.
-        stored = group_id.encode(errors="surrogateescape") if has_one_writer(connection.dialect) else group_id
-        row = connection.execute(_GROUP.clause(names), {"group_id": stored, "now": now}).one()
-        data: dict[str, Any] = {**row._mapping, "present": bool(row.present), "group_id": group_id, "now": now}
-        data["lapsed"] = data["expired"]  # the old name of this key, which programs read in `explain --json`
-        state = _state_of_group(data, min_priority)
-        if state == "ready":
-            binds = {
-                "now": now,
-                "min_priority": min_priority,
-                "stamp": min(to_seconds(row.last_claimed_at), now),
-                "next": row.next,
-            }
-            data["ahead"] = int(connection.execute(_AHEAD.clause(names), binds).scalar_one())
+    # On SQLite, a group_id can be invalid UTF-8. Then it has lone surrogates in Python.
+    stored = group_id.encode(errors="surrogateescape") if has_one_writer(reader.place.engine.dialect) else group_id
+    # A small store is read whole, so that the answer is also right if another program has changed its messages.
+    is_small = fetch_row(reader, _SOME, **limits.binds())[1][0] <= limits.CAP
+    lookup = lookups.OF_FORMAT if is_small else lookups.of_transport(reader)
+    messages = _FIRST_AND_HELD.replace("<holder>", lookup.holder) if lookup.holder else _IN_GROUP
+    now, row = fetch_row(reader, Statement(_GROUP.replace("<messages>", messages)), group_id=stored, **limits.binds())
+    data: dict[str, Any] = {**row._mapping, "present": bool(row.present), "group_id": group_id, "now": now}
+    data["lapsed"] = data["expired"]  # the old name of this key, which programs read in `explain --json`
+    state = _state_of_group(data, min_priority)
+    if state == "ready":
+        query = _AHEAD.replace("<free>", lookup.free or _FREE).replace("<distinct>", "" if lookup.free else "DISTINCT")
+        binds = {"min_priority": min_priority, "stamp": min(to_seconds(row.last_claimed_at), now), "next": row.next}
+        ahead = limits.capped(fetch(reader, query, now, group_id=stored, **binds, **limits.binds())[1][0][0])
+        data |= {"ahead": ahead.value, "ahead_is_capped": ahead.is_capped}
     dead, first_dead = _dead_letters(reader, stored)
     data["dead_letters"] = dead
     if dead and state == "absent":
@@ -109,7 +117,7 @@ def _release(reader: Reader, seq: int) -> str:
 
 def _dead_letters(reader: Reader, group_id: object) -> tuple[int, list[int]]:
     """Return the number of dead letters of a group, and the first ones."""
-    if not reader.place.has_dead_letters():
+    if not reader.has("dead_letters"):
         return 0, []
     with reader.place.reading() as connection:
         clause = _DEAD_LETTERS.clause(reader.place.naming.of(reader.place.store))
@@ -169,7 +177,8 @@ def _describe_group(state: str, data: Mapping[str, Any], min_priority: int) -> s
     if data["expired"] is not None:
         again = f" The lease of {data['lost_by']!r} expired {format_duration(now - data['expired'])} ago."
     if data["ahead"]:
-        turn = f"is ready, and {data['ahead']:,} {'group comes' if data['ahead'] == 1 else 'groups come'} before it"
+        ahead = limits.Count(data["ahead"], data["ahead_is_capped"])
+        turn = f"is ready, and {ahead} {'group comes' if ahead.value == 1 else 'groups come'} before it"
     else:
         turn = "is next in rotation"
     return f"{turn}: the worker that claims it gets message {data['next']}.{again}{_describe_waiting(data)}"
@@ -186,7 +195,7 @@ def _count_bytes(count: int) -> str:
 
 def explain_message(reader: Reader, seq: int, min_priority: int = 0) -> Explanation:
     """Explain what a message of the transport waits for: for earlier messages of its group, or for other groups."""
-    seq = check_int("seq", seq, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
+    seq = check_id("seq", seq)
     now, row = fetch_row(reader, _MESSAGE, seq=seq)
     if row is None and (dead := explain_dead_letter(reader, "seq", seq, now)):
         return dead

@@ -14,8 +14,8 @@ from qstore.explore.explanation import (
     time_until,
     to_seconds,
 )
+from qstore.explore.filters import check_id
 from qstore.explore.reading import Reader
-from qstore.validation import HIGHEST_INTEGER, check_int
 
 MANY_ATTEMPTS = 5
 """The number of attempts after which the handler of a message probably always fails."""
@@ -26,15 +26,15 @@ LONG = 60
 
 _QUEUED = Statement(f"""
     SELECT {states.QUEUED} AS state, receipt_handle, enqueued_at, visible_at, attempt,
-      (SELECT count(*) FROM {{messages}} AS o WHERE o.visible_at <= :now
-        AND (o.enqueued_at < m.enqueued_at OR o.enqueued_at = m.enqueued_at AND o.id < m.id)) AS ahead
+      CASE WHEN visible_at <= :now THEN (SELECT count(*) FROM {{messages}} AS o WHERE o.visible_at <= :now
+        AND (o.enqueued_at < m.enqueued_at OR o.enqueued_at = m.enqueued_at AND o.id < m.id)) END AS ahead
     FROM {{messages}} AS m WHERE id = :id
 """)
 
 
 def explain_queued(reader: Reader, id: int) -> Explanation:
     """Explain what a message of the queue waits for."""
-    id = check_int("id", id, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
+    id = check_id("id", id)
     now, row = fetch_row(reader, Statement(reader.completed(_QUEUED.text)), id=id)
     if row is None and (dead := explain_dead_letter(reader, "id", id, now)):
         return dead

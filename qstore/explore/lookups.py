@@ -70,7 +70,7 @@ _ON_SERVER = OfTransport(
       WHERE (until IS NULL OR until < :now) AND {_FIRST_OF_GROUP.replace("<group>", "g.group_id")} IS NOT NULL""",
 )
 
-_OF_FORMAT = OfTransport(
+OF_FORMAT = OfTransport(
     held=f"SELECT seq AS id, {states.STORED} AS state FROM {{messages}} AS o WHERE {_IS_HELD}",
     waits=f"""(m.group_id IN (SELECT group_id FROM {{messages}} AS o WHERE {_IS_HELD})
       OR m.seq NOT IN (SELECT min(seq) FROM {{messages}} AS o WHERE seq <= :last AND {_IS_DELIVERABLE}
@@ -81,8 +81,8 @@ _OF_FORMAT = OfTransport(
 def of_transport(reader: Reader) -> OfTransport:
     """Return the SQL that suits a transport."""
     if has_one_writer(reader.place.engine.dialect):
-        return _IN_FILE if reader.has("group_schedule.tried_seq") else _OF_FORMAT
-    return _ON_SERVER if reader.has("groups.parked_until") else _OF_FORMAT
+        return _IN_FILE if reader.has("group_schedule.tried_seq") else OF_FORMAT
+    return _ON_SERVER if reader.has("groups.parked_until") else OF_FORMAT
 
 
 def held(reader: Reader) -> str:

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from dataclasses import replace
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import Any, Self
 
 from sqlalchemy import Engine, MetaData
 
@@ -16,38 +16,29 @@ from qstore.clock import Clock
 from qstore.discovery import StoreLocation, choose_queue
 from qstore.errors import FormatError, InvalidInput, QstoreError, short_repr
 from qstore.escaping import escape
-from qstore.explore import aggregates, frames
+from qstore.explore import frames
 from qstore.explore.activity import Activity
-from qstore.explore.activity_view import ActivityView, plots
+from qstore.explore.activity_view import ActivityView
 from qstore.explore.browse import Browse
+from qstore.explore.contents_view import ContentsView
 from qstore.explore.dead_letters import DeadLetters, narrowed
 from qstore.explore.engine import has_views
 from qstore.explore.explain import explain_group, explain_key, explain_message
 from qstore.explore.explain_activity import with_activity
 from qstore.explore.explain_queued import explain_queued
 from qstore.explore.explanation import Explanation
-from qstore.explore.filters import Since, of_localqueue, of_transport
-from qstore.explore.frames import Library
-from qstore.explore.kinds import KINDS, Payload
+from qstore.explore.filters import check_id
+from qstore.explore.kinds import KINDS
 from qstore.explore.reading import Reader
 from qstore.explore.sql_views import define_in_queries
-from qstore.explore.summary import Summary, as_html, as_text, summarise_each
+from qstore.explore.summary import as_html, as_text
 from qstore.formats import FORMATS
 from qstore.mounting import mount
 from qstore.stores import LOCALKV, LOCALQUEUE, TRANSPORT
-from qstore.validation import HIGHEST_INTEGER, Seconds, check_int
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
+from qstore.validation import Seconds, check_int
 
 
-Text = Literal["text", "json"]
-
-_STORE_OF = {kind: KINDS[kind].store for kind in ("messages", "groups", "queue", "keys", "dead_messages", "dead_queue")}
-"""The store of each kind of data frame."""
-
-
-class View(ActivityView):
+class View(ContentsView, ActivityView):
     """A read-only view of stores. It keeps no transaction open between two calls, and never blocks a writer.
 
     Each call sees the data that is committed when it reads. A large data frame is read in several pages, and each page
@@ -134,106 +125,6 @@ class View(ActivityView):
             ordered_queues=[place.queue for place in places if place.queue and place.kind.has_groups],
         )
 
-    def summary(self, *, queue: str | None = None) -> list[Summary]:
-        """Return the number of rows by state, the ages and the sizes of each store.
-
-        If a store cannot be read, its summary has only the `error`. If none can be read, the error is raised.
-        """
-        return summarise_each(self._choose(None, queue))
-
-    def messages(
-        self,
-        *,
-        queue: str | None = None,
-        library: Library | None = None,
-        payload: Text | None = "text",
-        chunk: int | None = None,
-        state: str | None = None,
-        group_id: str | None = None,
-    ) -> Any:
-        """Return the messages of the transport in order of `seq`, as a data frame of pandas or polars.
-
-        `library`: `"pandas"` or `"polars"`. By default, pandas if it is installed, otherwise polars. `payload="json"`
-        adds a column for each field of the events (`event.kind`, `event.data.total`), and `payload=None` leaves out the
-        events. With `chunk`, you get an iterator of data frames with at most this number of rows.
-
-        The column `state` is ready (it can be claimed now), waiting (another message of its group comes first), in
-        flight, delayed, stuck (locked without an expiry), or orphaned (its group has no row in the groups table).
-        `state=` and `group_id=` choose rows in SQL.
-        """
-        readers = [of_transport(each, state, group_id) for each in self._choose(TRANSPORT.name, queue)]
-        return _frame_of("messages", readers, library, payload, chunk)
-
-    def groups(self, *, queue: str | None = None, library: Library | None = None, chunk: int | None = None) -> Any:
-        """Return the groups of the transport, with their number of messages, next message, worker and last claim.
-
-        The groups that have been blocked longest come first.
-        """
-        return self._frame("groups", queue, library, None, chunk)
-
-    def queue(
-        self,
-        *,
-        queue: str | None = None,
-        library: Library | None = None,
-        payload: Text | None = "text",
-        chunk: int | None = None,
-        state: str | None = None,
-        since: Since | None = None,
-    ) -> Any:
-        """Return the messages of the queue in order of `id`. See `messages`. `since`: only those sent since then.
-
-        The column `state` is ready (it can be received now), in flight (a worker has it), or delayed (it was sent with
-        a delay, or waits for its next attempt).
-        """
-        readers = [of_localqueue(each, state, since) for each in self._choose(LOCALQUEUE.name, queue)]
-        return _frame_of("queue", readers, library, payload, chunk)
-
-    def keys(
-        self,
-        prefix: str = "",
-        *,
-        library: Library | None = None,
-        payload: Payload | None = None,
-        chunk: int | None = None,
-    ) -> Any:
-        """Return the keys that start with a prefix, in order. Expired keys are included.
-
-        To include the values, pass `payload="bytes"`, `"text"` or `"json"`. The last one adds a column for each field,
-        and converts the values to numbers if all of them are numbers.
-        """
-        return self._frame("keys", None, library, payload, chunk, prefix)
-
-    def dead_messages(
-        self,
-        *,
-        queue: str | None = None,
-        library: Library | None = None,
-        payload: Text | None = "text",
-        chunk: int | None = None,
-        reason: str | None = None,
-        kind: str | None = None,
-        older_than: Seconds | None = None,
-    ) -> Any:
-        """Return the dead letters of the transport in order of `seq`. See `messages` and `dead_letters`."""
-        readers = [narrowed(each, reason, kind, older_than) for each in self._choose(TRANSPORT.name, queue)]
-        return _frame_of("dead_messages", readers, library, payload, chunk)
-
-    def dead_queue(
-        self,
-        *,
-        queue: str | None = None,
-        library: Library | None = None,
-        payload: Text | None = "text",
-        chunk: int | None = None,
-        reason: str | None = None,
-        kind: str | None = None,
-        older_than: Seconds | None = None,
-    ) -> Any:
-        """Return the dead letters of the queue in order of `id`. See `messages` and `dead_letters`."""
-        readers = [narrowed(each, reason, kind, older_than) for each in self._choose(LOCALQUEUE.name, queue)]
-        return _frame_of("dead_queue", readers, library, payload, chunk)
-
     def dead_letters(
         self,
         *,
@@ -263,8 +154,8 @@ class View(ActivityView):
         `kind`: `messages`, `groups`, `queue`, `keys`, `dead_messages` (of the transport) or `dead_queue`. `after`:
         leave out the messages or dead letters up to this `seq` or `id`. `prefix`: only for keys.
         """
-        if kind not in _STORE_OF:
-            raise InvalidInput("kind", f"expected {', '.join(_STORE_OF)}, found {kind!r}")
+        if kind not in KINDS:
+            raise InvalidInput("kind", f"expected {', '.join(KINDS)}, found {kind!r}")
         if prefix and kind != "keys":
             raise InvalidInput("prefix", f"expected none for {kind}, because only keys have one, found {prefix!r}")
         if after is not None:
@@ -272,8 +163,8 @@ class View(ActivityView):
                 raise InvalidInput(
                     "after", f"expected None for {kind}, which have no numbers, found {short_repr(after)}"
                 )
-            after = check_int("after", after, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
-        readers = self._choose(_STORE_OF[kind], queue)
+            after = check_id("after", after)
+        readers = self._choose(KINDS[kind].store, queue)
         if after is not None and len(readers) > 1:
             raise _ambiguous(readers, "each has its own ids")
         return frames.records(kind, readers, check_int("most", most, at_least=1), prefix, after)
@@ -315,30 +206,6 @@ class View(ActivityView):
             return _explain(self._choose(LOCALQUEUE.name, queue), lambda it: explain_queued(it, id))
         return _explain(self._choose(LOCALKV.name, queue), lambda it: explain_key(it, key or ""))
 
-    def plot_depth(self, *, queue: str | None = None, ax: Axes | None = None) -> Axes:
-        """Draw a bar for each store with its number of rows in each state."""
-        drawn: Axes = plots(over_time=False).depth(self.summary(queue=queue), ax)
-        return drawn
-
-    def plot_age(self, *, queue: str | None = None, ax: Axes | None = None) -> Axes:
-        """Draw the ages of the messages in localqueues. Without one, the time since the last claim of each group.
-
-        The transport does not store when a message was published.
-        """
-        kind = "queue" if any(each.place.kind.has_ages for each in self._choose(None, queue)) else "groups"
-        readers = self._choose(_STORE_OF[kind], queue)
-        counted = [row for reader in readers for row in aggregates.ages(kind, reader)]
-        drawn: Axes = plots(over_time=False).age(kind, [reader.place.name for reader in readers], counted, ax)
-        return drawn
-
-    def plot_groups(self, *, queue: str | None = None, most: int | None = 20, ax: Axes | None = None) -> Axes:
-        """Draw the groups with the most messages (`most`: how many groups), split by the state of their messages."""
-        limit = HIGHEST_INTEGER if most is None else min(check_int("most", most, at_least=0), HIGHEST_INTEGER)
-        drawn: Axes = plots(over_time=False).groups(
-            *aggregates.largest_groups(self._choose(TRANSPORT.name, queue), limit), ax
-        )
-        return drawn
-
     def close(self) -> None:
         """Close the view. An engine, connection or session of yours stays open. You can call this more than once."""
         self._is_closed = True
@@ -375,7 +242,6 @@ class View(ActivityView):
         return targets.pop() if len(targets) == 1 else os.path.commonpath(targets)
 
     def _choose(self, store: str | None, queue: str | None) -> list[Reader]:
-        """Return the readers of a kind of store (None: of all kinds), or that of one queue. There is at least one."""
         if self._is_closed:
             raise QstoreError("this view is closed. Open a new one")
         chosen = None if queue is None else choose_queue(self.places, queue)
@@ -392,18 +258,6 @@ class View(ActivityView):
                 target=self._target,
             )
         return [each for each in readers if each.place.store == store]
-
-    def _frame(
-        self, kind: str, queue: str | None, library: Any, payload: Any, chunk: int | None, prefix: str = ""
-    ) -> Any:
-        return _frame_of(kind, self._choose(_STORE_OF[kind], queue), library, payload, chunk, prefix)
-
-
-def _frame_of(kind: str, readers: list[Reader], library: Any, payload: Any, chunk: int | None, prefix: str = "") -> Any:
-    frames.check(payload, chunk, of_bytes=kind == "keys")
-    if chunk is None:
-        return frames.frame(kind, readers, library=library, payload=payload, prefix=prefix)
-    return frames.frames(kind, readers, library=library, payload=payload, prefix=prefix, chunk=chunk)
 
 
 def _ambiguous(readers: list[Reader], reason: str) -> InvalidInput:
