@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import shlex
+import signal
 import tempfile
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -15,6 +19,19 @@ from rich.table import Table
 
 from qstore import demo as demonstration
 from qstore.backends.targets import read_file_name
+from qstore.cli.output import echo, echo_lines
+from qstore.cli.web import PORT, application, serve
+from qstore.errors import InvalidInput
+
+SHOP = "shop.sqlite"
+
+THINGS_TO_TRY = """\
+A shop is taking orders, and two workers handle them. Three things to try:
+
+  1. Open the queue "orders", and then a message of acme. Its page says why it waits.
+  2. Open "Dead letters", and redrive those with ConnectionRefusedError. This time they succeed.
+  3. Pause the queue "mails", watch its backlog grow, and resume it.
+"""
 
 
 def add_to(app: typer.Typer) -> None:
@@ -27,15 +44,57 @@ def demo(
         Path | None,
         typer.Option("--dir", help="Keep the files in this directory. It must not contain stores.", metavar="DIR"),
     ] = None,
+    web: Annotated[
+        bool, typer.Option("--web", help="Run a shop and show its dashboard, until Ctrl-C. Needs the extra web.")
+    ] = False,
+    port: Annotated[
+        int | None,
+        typer.Option(help=f"The port for --web, by default {PORT}. With 0, the system chooses one.", min=0, max=65535),
+    ] = None,
 ) -> None:
     """Show how an application uses qstore. Then kill a worker while it works, and check that nothing is lost."""
+    if web:
+        _show_dashboard(directory, PORT if port is None else port)
+    elif port is not None:
+        raise InvalidInput("--port", "expected it together with --web, found it alone")
+    else:
+        _show_guarantees(directory)
+
+
+def _place(directory: Path | None) -> AbstractContextManager[str]:
+    if directory:
+        return nullcontext(read_file_name(directory, "dir"))
+    return tempfile.TemporaryDirectory(prefix="qstore-demo-")
+
+
+def _show_dashboard(directory: Path | None, port: int) -> None:
+    application(SHOP, host="127.0.0.1")  # names a missing extra before any file exists
+    from qstore.demo.running import running_shop  # noqa: PLC0415  the other commands do not wait for its tasks
+
+    with _until_interrupted(), _place(directory) as path:
+        demonstration.prepare_directory(path, [SHOP])
+        file = os.path.join(path, SHOP)
+        with running_shop(file):
+            echo_lines(THINGS_TO_TRY)
+            serve(file, port=port, allow_changes=True)
+        if directory:
+            echo(f"The shop has stopped. To look at it again: qstore web {shlex.quote(file)}")
+
+
+@contextmanager
+def _until_interrupted() -> Iterator[None]:
+    """Let SIGTERM act as Ctrl-C, so that the files are also removed if it comes before the server runs."""
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        with suppress(KeyboardInterrupt):
+            yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+def _show_guarantees(directory: Path | None) -> None:
     console = Console()
-    place = (
-        nullcontext(read_file_name(directory, "dir"))
-        if directory
-        else tempfile.TemporaryDirectory(prefix="qstore-demo-")
-    )
-    with place as path:
+    with _place(directory) as path:
         demonstration.prepare_directory(path)
         _heading(console, "Stores in files of their own")
         for call in demonstration.run_calls(path):

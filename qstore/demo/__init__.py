@@ -10,7 +10,7 @@ import multiprocessing
 import os
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import redirect_stdout
 from dataclasses import dataclass
 from io import StringIO
@@ -35,6 +35,8 @@ kv = LocalKvRepository.open(directory)
 kv.put("leader", b"worker-1", ttl=30, if_not_exists=True)
 kv.put("leader", b"worker-2", ttl=30, if_not_exists=True)
 """
+
+FILES = ("localkv.sqlite", "localqueue.sqlite", "application.sqlite")
 
 ORDERS = 1000
 CUSTOMERS = 50
@@ -120,9 +122,9 @@ class Result:
         return self.found == self.promised
 
 
-def prepare_directory(directory: str) -> None:
-    """Create the directory. InvalidInput if it contains databases."""
-    for name in ("localkv.sqlite", "localqueue.sqlite", "application.sqlite"):
+def prepare_directory(directory: str, files: Iterable[str] = FILES) -> None:
+    """Create the directory. InvalidInput if it contains one of the files that the demo creates."""
+    for name in files:
         if os.path.exists(os.path.join(directory, name)):
             raise InvalidInput("dir", f"expected a directory without stores, found {name} in {directory}")
     os.makedirs(directory, exist_ok=True)
