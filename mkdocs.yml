@@ -53,6 +53,7 @@ nav:
       - postgresql.md
   - In production:
       - workers.md
+      - dashboard.md
       - monitoring.md
       - operations.md
       - upgrading.md

@@ -24,6 +24,7 @@ from sqlalchemy import Engine
 
 from qstore.__main__ import main
 from qstore.repository import Repository
+from tests.docs.dashboards import check_mounts, one_visit
 from tests.docs.pages import ROOT, RUNNABLE, Block, blocks_of
 from tests.programs import run
 
@@ -67,6 +68,7 @@ QUICK = ("README", "getting-started", "sqlalchemy", "stores")
 
 LIBRARIES = {
     "coming-from": ["celery"],
+    "dashboard": ["fastapi", "flask", "litestar"],
     "monitoring": ["prometheus_client", "opentelemetry.sdk"],
     "tasks": ["opentelemetry.trace"],
 }
@@ -106,6 +108,8 @@ def test_code_blocks_run_in_the_order_of_their_page(
         elif block.language == "text" and previous in ("python", "sh"):
             assert _comparable(block.code, previous) == _comparable(output, previous), place
         previous = block.language
+    if page.stem == "dashboard":
+        check_mounts(vars(reader))
 
 
 def _commands(block: Block) -> list[str]:
@@ -124,6 +128,13 @@ def _run_command(command: str) -> int:
         return done.returncode
     if words[0] != "qstore" or set(words) & {"|", ">", "<", "&&", "&"}:
         return subprocess.run(["bash", "-c", command], timeout=100, check=False).returncode
+    if words[1] == "web" or "--web" in words:
+        with one_visit():
+            return _run_qstore([*words, "--port", "0"])
+    return _run_qstore(words)
+
+
+def _run_qstore(words: list[str]) -> int:
     try:  # in this process: most of the time of a short command is the start of Python
         with mock.patch.object(sys, "argv", words):
             main()
