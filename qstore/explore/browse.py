@@ -57,7 +57,8 @@ class Browse:
         """Return the messages that match all filters, in order of their ids.
 
         Each has `id`, `state`, `kind`, `group_id`, `attempt` (its deliveries so far), `payload`, `size`, `enqueued_at`,
-        `due_at` (the end of its lease or delay) and `locked_by`. What a store does not record is None.
+        `due_at` (the end of its lease or delay) and `locked_by`. What a store does not record is None. In the
+        transport, a search for ready, waiting or orphaned messages stops after 10,000 rows.
         """
         reader = self._queue(queue)
         has_groups = reader.place.kind.has_groups

@@ -10,7 +10,7 @@ from qstore.backends.database.dialects import has_one_writer
 from qstore.explore import frames
 from qstore.explore.columns import Column, Rows, to_dicts
 from qstore.explore.filters import check_id
-from qstore.explore.message_kinds import kind_in_sql
+from qstore.explore.message_kinds import has_kind
 from qstore.explore.pages import fetch
 from qstore.explore.reading import Reader
 from qstore.explore.states import microseconds
@@ -36,7 +36,7 @@ def narrowed(
         values["reason"] = check_text("exact_reason", exact_reason, or_empty=True)
     if kind is not None:
         values["kind"] = check_text("kind", kind)
-        conditions.append(f"{kind_in_sql(reader)} = :kind")
+        conditions.append(has_kind(reader))
     if older_than is not None:
         age = seconds("older_than", older_than)
         with reader.place.reading() as connection:

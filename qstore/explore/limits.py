@@ -47,7 +47,7 @@ class Page:
     after: int | str | None = None
     """Pass this to the next call. None at the end."""
     stopped: bool = False
-    """Whether a filter has stopped after 100,000 rows. `after` continues the search."""
+    """Whether a filter has stopped at its limit of rows. `after` continues the search."""
 
 
 @dataclass(frozen=True, slots=True)

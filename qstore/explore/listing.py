@@ -10,7 +10,7 @@ from qstore.backends.database.dialects import has_one_writer
 from qstore.explore import limits, lookups, states
 from qstore.explore.columns import Column, to_dicts
 from qstore.explore.limits import Matches, Page
-from qstore.explore.message_kinds import kind_in_sql
+from qstore.explore.message_kinds import has_kind, kind_in_sql
 from qstore.explore.pages import fetch, selected
 from qstore.explore.reading import Reader
 from qstore.explore.states import microseconds
@@ -33,16 +33,20 @@ def messages(
     reader: Reader, state: str | None, kind: str | None, group_id: str | None, after: int | None, most: int
 ) -> Page:
     """Return a page of the messages that match the filters."""
-    columns, among = _of_messages(reader), reader
-    filters = []
+    columns, among, searched = _of_messages(reader), reader, limits.SEARCHED
+    filters = [] if kind is None else [has_kind(reader)]
     if group_id is not None:
         among = among.where("m.group_id = :group_id", group_id=group_id)
     if state is not None:
         among = _narrowed_by_index(among, state)
-        filters.append(f"{next(each.sql for each in columns if each.name == 'state')} = :state")
-    if kind is not None:
-        filters.append(f"{kind_in_sql(reader)} = :kind")
-    return _page(among, "{messages}", columns, filters, after, most, state=state, kind=kind)
+        if not reader.place.kind.has_groups:
+            filters.append(f"{reader.completed(states.QUEUED)} = :state")
+        elif state in ("in flight", "delayed", "stuck"):
+            filters.append(f"{states.STORED} = :state")
+        else:  # each row costs two lookups of its group
+            filters.append(f"{lookups.of_transport(reader).state} = :state")
+            searched = limits.CAP
+    return _page(among, "{messages}", columns, filters, after, most, searched, state=state, kind=kind)
 
 
 def dead_letters(reader: Reader, after: int | None, most: int) -> Page:
@@ -50,7 +54,7 @@ def dead_letters(reader: Reader, after: int | None, most: int) -> Page:
     if not reader.has("dead_letters"):
         return Page([])
     every = replace(reader, conditions=())
-    return _page(every, "{dead_letters}", _of_dead_letters(reader), reader.conditions, after, most)
+    return _page(every, "{dead_letters}", _of_dead_letters(reader), reader.conditions, after, most, limits.SEARCHED)
 
 
 def message(reader: Reader, id: int) -> dict[str, Any] | None:
@@ -171,11 +175,12 @@ def _page(
     filters: Sequence[str],
     after: int | None,
     most: int,
+    searched: int,
     **binds: object,
 ) -> Page:
     """The conditions of `among` have an index. `filters` have none, so they get a limited number of rows."""
     key, after = among.place.kind.key, _LOWEST if after is None else after
-    last = _last(among, table, after, limits.SEARCHED if filters else most)
+    last = _last(among, table, after, searched if filters else most)
     chosen = among.where(
         " AND ".join((f"{key} > :after", f"{key} <= :last", *filters)),
         after=after,

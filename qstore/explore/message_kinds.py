@@ -25,11 +25,11 @@ _TEXT = (
     r'^"(?:[^"\\\x01-\x1f]|\\["\\/bfnrt]|\\u(?!0000|[dD][89a-fA-F])[0-9a-fA-F]{4}'
     r'|\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2})*"'
 )
-# Tasks and events have the kind near the start, before any other object or escape. They need no regular expression.
-_BEFORE, _AFTER = (f"""split_part(substr(<payload>, 1, 200), '"kind":', {part})""" for part in (1, 2))
+# Tasks and events have the kind before any other object, and without escapes. They need no regular expression.
+_BEFORE, _AFTER = (f"""split_part(<payload>, '"kind":', {part})""" for part in (1, 2))
 _ON_SERVER = f"""CASE
-    WHEN ltrim({_AFTER}) LIKE '"%"%' AND translate({_BEFORE}, '{{' || chr(92), '') = substr({_BEFORE}, 2)
-      AND starts_with(<payload>, '{{') AND strpos(split_part({_AFTER}, '"', 2), chr(92)) = 0
+    WHEN <payload> LIKE '{{%' AND ltrim({_AFTER}) LIKE '"%"%' AND {_BEFORE} NOT LIKE '_%{{%'
+      AND (strpos(<payload>, chr(92)) = 0 OR strpos({_BEFORE} || split_part({_AFTER}, '"', 2), chr(92)) = 0)
       THEN split_part({_AFTER}, '"', 2)
     WHEN strpos(<payload>, '"kind"') > 0 THEN
       CAST(substring(nullif(regexp_replace(<payload>, '{_BEFORE_KIND}', ''), <payload>), '{_TEXT}') AS json) #>> '{{}}'
@@ -45,6 +45,14 @@ def kind_in_sql(reader: Reader) -> str:
     if reader.place.kind.has_groups:
         return sql.replace("<payload>", "event")
     return f"CASE WHEN payload_type = 'json' THEN {sql.replace('<payload>', 'payload_data')} END"
+
+
+def has_kind(reader: Reader) -> str:
+    """Return the condition that the kind is `:kind`. It only parses the payloads that can contain this text."""
+    find = "instr" if has_one_writer(reader.place.engine.dialect) else "strpos"
+    payload = "event" if reader.place.kind.has_groups else "payload_data"
+    can_match = f"{find}({payload}, :kind) > 0 OR {find}({payload}, '\\') > 0"
+    return f"CASE WHEN {can_match} THEN {kind_in_sql(reader)} END = :kind"
 
 
 def kind_of_message(reader: Reader, id: int) -> str | None:
