@@ -41,6 +41,7 @@ SECTIONS = {
     "workers": "workers with an empty handler",
     "idle": "a worker with ten idle queues",
     "activity": "the activity store after a million messages",
+    "dashboard": "the pages of the dashboard with a million messages",
     "transfer": "import against export",
     "turso": "turso against sqlite3",
 }

@@ -7,6 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository, migrate, open_engine
+from qstore.naming import NATIVE, Naming
 from tests.benchmarks.raw import EVENT
 
 __all__ = ["fill", "fill_raw_queue", "filled_kv", "filled_queue", "filled_transport", "numbers", "transport_rows"]
@@ -61,7 +62,7 @@ def filled_kv(path: Path, *, keys: int) -> Path:
     return fill(path, f"{numbers(keys)} INSERT INTO kv (key, value) SELECT printf('k%08d', i), '{EVENT}' FROM n")
 
 
-def fill(path: Path, *statements: str) -> Path:
+def fill(path: Path, *statements: str, naming: Naming = NATIVE) -> Path:
     """Execute statements on a store without its triggers and indexes.
 
     Then restore them, and rebuild the side tables.
@@ -81,6 +82,6 @@ def fill(path: Path, *statements: str) -> Path:
         connection.execute("COMMIT")
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
     engine = open_engine(path)
-    migrate.repair(engine)
+    migrate.repair(engine, naming=naming)
     engine.dispose()
     return path
