@@ -49,8 +49,10 @@ def test_cancelled_call_does_not_wait_for_the_write_lock(kind: str, way: Way, tm
         async with stores_of(kind, tmp_path, tracing.attach) as stores:
             engine, path = stores.engines["transport"], stores.files.path("transport")
             with lock_held(path):
-                outcome = await way(lambda: stores.transport.publish("g", "cancelled"), 0.1)
-                assert outcome is CANCELLED
+                for delay in (0.1, 1, 10):  # on a busy machine, the call may not have reached the lock yet
+                    assert await way(lambda: stores.transport.publish("g", "cancelled"), delay) is CANCELLED
+                    if waiting(tracing):
+                        break
                 assert waiting(tracing), "the call was cancelled before it waited for the lock"
                 async with asyncio.timeout(GUARD):
                     assert await stores.localkv.get("k") is None, "a read waits, too"
