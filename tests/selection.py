@@ -18,7 +18,7 @@ SLOW = {"applications", "benchmarks", "concurrency", "explore", "fuzz", "plans",
 NEEDS_TEST_ALL = {
     *("test_example_orders.py", "test_frames.py", "test_notebook.py", "test_other_tools.py", "test_plots.py"),
     *("test_temporary_views.py", "test_turso.py", "test_turso_driver.py", "test_turso_files.py"),
-    *("test_activity_frames.py", "test_tracing.py", "test_view_beside_writers.py"),
+    *("test_activity_frames.py", "test_browser.py", "test_tracing.py", "test_view_beside_writers.py"),
 }
 """Files whose tests use packages of the extra `test-all`."""
 

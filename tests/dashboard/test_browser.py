@@ -1,0 +1,230 @@
+"""An operator uses the dashboard in Chromium, after a worker has failed."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack
+from pathlib import Path
+from urllib.parse import urlencode, urljoin
+
+import pytest
+from playwright.sync_api import Browser, Dialog, Locator, Page, expect, sync_playwright
+from sqlalchemy import Engine
+from sqlalchemy.orm import DeclarativeBase, sessionmaker
+from werkzeug import Response
+
+import qstore
+from tests.dashboard import served
+
+pytestmark = pytest.mark.slow
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
+OFFLINE = [
+    *("--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"),
+    "--no-first-run",
+]
+HTML = "\"'></pre></a><img id=injected src=x onerror=alert(1)><script>alert(2)</script>"
+
+Server = Callable[[Engine], AbstractContextManager[str]]
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+tasks = qstore.Tasks(Base, queues=["mails"], ordered_queues=["orders"])
+
+
+@tasks.task(max_attempts=1)
+def send_mail(to: str) -> None:
+    if "@" not in to:
+        raise ValueError(f"{to} is no address")
+    raise ConnectionError(f"the mail server has refused {to}")
+
+
+@tasks.task(queue="orders", group="customer", max_attempts=1)
+def charge(customer: str) -> None:
+    raise LookupError(customer)
+
+
+tasks.schedule(send_mail, cron="0 4 * * *", arguments={"to": "report@example.org"})
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    """Playwright runs an event loop in this thread. It must end before other files call `asyncio.run`."""
+    if CHROMIUM is None:
+        pytest.skip("Chromium is not on PATH")
+    expect.set_options(timeout=30_000)
+    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=CHROMIUM, args=OFFLINE) as browser:
+        yield browser
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Iterator[Engine]:
+    """A database with the dead letters 1 to 4. The mail server has refused all but the second."""
+    engine = qstore.open_engine(tmp_path / "shop.sqlite")
+    Base.metadata.create_all(engine)
+    for to in ("ada@example.org", "linus", "grace@example.org", "ada@example.org"):
+        send_mail.send(engine, to)
+    work(engine)
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+def server() -> Server:
+    return served.in_flask
+
+
+@pytest.fixture
+def page(browser: Browser, shop: Engine, server: Server) -> Iterator[Page]:
+    """Open the overview. The test fails after an error, a dialog, or a request that leaves the dashboard.
+
+    Chromium reports each violation of the Content-Security-Policy as an error on the console.
+    """
+    problems: list[str] = []
+
+    def dismiss(dialog: Dialog) -> None:
+        problems.append(f"dialog: {dialog.message}")
+        dialog.dismiss()
+
+    with ExitStack() as stack:
+        url = stack.enter_context(server(shop))
+        page = stack.enter_context(browser.new_context()).new_page()
+        page.on("console", lambda said: problems.append(said.text) if said.type in ("error", "warning") else None)
+        page.on("pageerror", lambda error: problems.append(error.message))
+        page.on("dialog", dismiss)
+        page.on("request", lambda request: None if request.url.startswith(url) else problems.append(request.url))
+        page.goto(url)
+        yield page
+    assert problems == []
+
+
+def work(engine: Engine) -> None:
+    tasks.worker(sessionmaker(engine)).drain()
+
+
+def link(page: Page, name: str) -> Locator:
+    return page.get_by_role("link", name=name, exact=True)
+
+
+def button(page: Page, name: str) -> Locator:
+    return page.get_by_role("button", name=name, exact=True)
+
+
+def mails(engine: Engine) -> tuple[list[str], list[int]]:
+    """Return the recipients of the messages in the queue, and the ids of its dead letters."""
+    with qstore.open_view(engine) as view:
+        dead = [row["id"] for row in view.dead_letters(queue="mails").rows()]
+    return sorted(each.payload["data"]["to"] for each in tasks.repository(engine, "mails").peek()), dead
+
+
+def pauses(engine: Engine) -> dict[str, str]:
+    with qstore.open_view(engine) as view:
+        return {pause["queue"]: pause["reason"] for pause in view.activity.pauses()}
+
+
+def each_page(page: Page, engine: Engine, text: str) -> Iterator[bool]:
+    """Put a text wherever users can store one, and open each page. Yields whether the page must show the text."""
+    charge.send(engine, text)
+    tasks.repository(engine, "mails").send({"kind": text})
+    tasks.worker(sessionmaker(engine), worker_id=text, max_attempts=1).drain()
+    charge.send(engine, text)
+    tasks.repository(engine, "orders").pause(text)
+    tasks.stores.localkv(engine).put(text, text.encode())
+    home = page.url
+    for address, query in (
+        *((address, {}) for address in ("", "failures", "dead-letters", "workers", "schedules", "keys")),
+        ("queue", {"name": "orders", "group": text}),
+        ("queue", {"name": "mails"}),
+        ("message", {"queue": "orders", "id": "1"}),
+        ("message", {"queue": "orders", "id": "2"}),
+        ("failures", {"error": text}),
+        ("dead-letters", {"queue": "orders"}),
+        ("confirm", {"action": "redrive", "queue": "orders", "reason": text}),
+        ("key", {"key": text}),
+    ):
+        page.goto(urljoin(home, f"./{address}?{urlencode(query)}"))
+        yield address not in ("workers", "schedules") and query != {"name": "mails"}
+
+
+@pytest.mark.parametrize("server", [served.by_the_command, served.in_fastapi, served.in_flask])
+def test_an_operator_finds_a_failure_redrives_all_that_match_and_pauses_a_queue(page: Page, shop: Engine) -> None:
+    link(page, "Failures").click()
+    expect(link(page, "#2")).to_be_visible()
+    page.get_by_label("Error contains").fill("has refused")
+    button(page, "Search").click()
+    expect(page.get_by_role("link", name="#")).to_have_text(["#4", "#3", "#1"])
+
+    link(page, "#3").click()
+    traceback = page.locator("pre", has_text="Traceback (most recent call last)")
+    expect(traceback).to_be_visible()
+    expect(traceback).to_contain_text("in send_mail")
+    expect(traceback).to_contain_text("ConnectionError: the mail server has refused grace@example.org")
+
+    page.go_back()
+    link(page, "Show those with this error").click()
+    link(page, "Redrive all 3").click()
+    expect(page.get_by_role("heading", name="Redrive 3 dead letters?")).to_be_visible()
+    assert mails(shop) == ([], [1, 2, 3, 4])
+    button(page, "Redrive 3 dead letters").click()
+    expect(page.get_by_role("status")).to_have_text("Redrove 3 dead letters.")
+    redriven = (["ada@example.org", "ada@example.org", "grace@example.org"], [2])
+    assert mails(shop) == redriven
+
+    link(page, "Overview").click()
+    page.get_by_role("table").get_by_role("link", name="mails").click()
+    page.get_by_label("Reason for the pause").fill("the mail server is down")
+    button(page, "Pause").click()
+    expect(page.get_by_role("status")).to_have_text("Paused the queue.")
+    assert pauses(shop) == {"mails": "the mail server is down"}
+    work(shop)
+    assert mails(shop) == redriven
+
+    button(page, "Resume").click()
+    expect(page.get_by_role("status")).to_have_text("Resumed the queue.")
+    assert pauses(shop) == {}
+    work(shop)
+    assert mails(shop)[0] == []
+
+
+def test_an_open_page_refreshes_itself_and_keeps_typed_text(page: Page, shop: Engine) -> None:
+    page.goto(urljoin(page.url, "queue?name=mails"))
+    reason = page.get_by_label("Reason for the pause")
+    reason.fill("half a")
+    with page.expect_request_finished(lambda request: request.resource_type == "fetch"):
+        send_mail.send(shop, "new@example.org")
+    page.keyboard.type(" thought")
+    page.keyboard.press("Tab")
+    expect(page.get_by_role("table")).to_contain_text("new@example.org")
+    expect(reason).to_have_value("half a thought")
+    expect(button(page, "Pause")).to_be_focused()
+
+
+def test_html_in_data_stays_text(page: Page, shop: Engine) -> None:
+    for shows_it in each_page(page, shop, HTML):
+        assert page.locator("#injected, main script").count() == 0, page.url
+        assert not shows_it or HTML in page.locator("main").inner_text(), page.url
+
+
+def test_no_page_scrolls_sideways_on_a_phone(page: Page, shop: Engine) -> None:
+    page.set_viewport_size({"width": 375, "height": 667})
+    for _ in each_page(page, shop, "W" * 150):
+        assert page.evaluate("document.documentElement.scrollWidth") <= 375, page.url
+
+
+def test_a_form_on_another_origin_is_refused(browser: Browser, page: Page, shop: Engine) -> None:
+    page.goto(urljoin(page.url, "queue?name=mails"))
+    action = page.locator("form", has=button(page, "Pause")).evaluate("form => form.action")
+    form = Response(f'<form method="post" action="{action}"><button>Go</button></form>', mimetype="text/html")
+    with served.serving(form) as origin, browser.new_page() as other:
+        other.goto(origin)
+        with other.expect_response(action) as answer:
+            button(other, "Go").click()
+        assert answer.value.status == 403
+        expect(other.locator("main")).to_contain_text("does not come from a page of this dashboard")
+    assert pauses(shop) == {}
+    button(page, "Pause").click()
+    expect(page.get_by_role("status")).to_have_text("Paused the queue.")
