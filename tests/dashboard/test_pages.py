@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing, contextmanager
 from html.parser import HTMLParser
+from urllib.parse import quote
 
 import pytest
 from sqlalchemy import MetaData
@@ -41,6 +42,8 @@ class Html(HTMLParser):
             self.links.append([dict(attributes)["href"], ""])
         if tag == "form" and dict(attributes).get("method") == "post":
             self.forms.append(dict(attributes)["action"])
+        if tag == "input" and dict(attributes).get("name") == "back":
+            self.forms[-1] += f"&back={quote(dict(attributes)['value'])}"
 
     def handle_endtag(self, tag):
         self._tag = None
@@ -247,6 +250,15 @@ def test_a_filter_that_stopped_says_so_and_can_go_on(shop, monkeypatch):
         assert "The search stopped" in first.text
         assert "No message matches" not in first.text
         assert visit(first.link("Continue the search")).ids == ids[4:]
+
+
+def test_rare_errors_of_dead_letters_are_folded(shop):
+    for number in range(12):
+        shop.add_dead_letters(1, f"KeyError: {number}")
+    with browsing(shop.engine) as visit:
+        page = visit("dead-letters")
+    assert "2 more errors" in page.text
+    assert [text for _, text in page.links].count("Redrive all") == 12
 
 
 @pytest.mark.parametrize("reason", ["", "Timeout\nafter 3 s"])

@@ -4,7 +4,7 @@
 const EVERY = 3000;
 const TIMEOUT = 15000;
 const SETTING = "qstore-refresh";
-const FOCUSABLE = "a, button, summary";
+const FOCUSABLE = "a, button, summary, #content";
 
 const main = document.querySelector("main");
 const offline = document.getElementById("offline");
@@ -30,7 +30,7 @@ function isInUse() {
 
 // What a link, button or summary does. Its position and its text can change with each refresh.
 function purpose(element) {
-  return element.getAttribute("href") ?? element.form?.getAttribute("action") ?? element.parentElement.id;
+  return element.getAttribute("href") ?? element.form?.getAttribute("action") ?? element.closest("[id]").id;
 }
 
 function withPurpose(wanted) {
@@ -47,7 +47,9 @@ function show(page) {
   const wanted = main.contains(focused) && focused.matches(FOCUSABLE) ? purpose(focused) : null;
   const position = withPurpose(wanted).indexOf(focused);
   const { scrollX, scrollY } = window;
+  const scrolled = document.getElementById("content")?.scrollTop ?? 0;
   main.replaceChildren(...page.querySelector("main").childNodes);
+  document.getElementById("content")?.scrollTo(0, scrolled);
   document.title = page.title;
   if (wanted !== null) (withPurpose(wanted)[position] ?? main).focus({ preventScroll: true });
   scrollTo(scrollX, scrollY);
@@ -74,6 +76,7 @@ async function refresh() {
     }
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     offline.hidden = true;
+    toggle.parentElement.classList.toggle("held", toggle.checked && isInUse() && !isPressed);
     if (toggle.checked && !isInUse()) show(page);
   } catch {
     warn("The server does not answer.");
@@ -86,6 +89,7 @@ toggle.checked = localStorage.getItem(SETTING) !== "off";
 toggle.parentElement.hidden = false;
 toggle.addEventListener("change", () => {
   localStorage.setItem(SETTING, toggle.checked ? "on" : "off");
+  toggle.parentElement.classList.remove("held");
   refresh();
 });
 
