@@ -19,7 +19,7 @@ def confirm(visit: Visit) -> str:
     if action not in _ACTIONS:
         raise InvalidInput("action", f"expected one of {', '.join(_ACTIONS)}, found {short_repr(action)}")
     listing = url("queue", name=queue) if action == "delete" else url("dead-letters", filters, queue=queue)
-    values = {"action": action, "queue": queue, "filters": filters, "message": None, "matches": None}
+    values: dict[str, object] = {"action": action, "queue": queue, "filters": filters, "message": None}
     if action == "delete" or "id" in visit.args:
         id = integer(visit, "id")
         message = visit.view.browse.message(queue, id)
