@@ -219,6 +219,12 @@ def test_pages_say_how_to_add_a_missing_store(tmp_path):
     assert not pages["queue?name=localqueue"].forms
 
 
+def test_pages_about_queues_say_that_a_file_has_only_keys(tmp_path):
+    qstore.LocalKvRepository.open(tmp_path / "localkv.sqlite").close()
+    pages = crawl(tmp_path / "localkv.sqlite")
+    assert all("There is no queue here" in pages[address].text for address in ("./", "failures", "workers"))
+
+
 def test_the_pages_of_a_list_have_each_row_once_and_keep_the_filter(shop):
     shop.add_dead_letters(51, "Timeout")
     shop.add_dead_letters(1, "Refused")
