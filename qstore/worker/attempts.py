@@ -20,6 +20,8 @@ CUT = "\n[…]\n"
 
 _FIRST_FIELD = re.compile(rb'\{"kind": ?"([ !#-\[\]-~]{1,256})"[,}]').match
 
+_OWN_MODULE = re.compile(r"qstore\.(?!demo\.)")  # the demo's shop is an application
+
 _SQL_VALUES = re.compile(r"(\[parameters: |\bDETAIL: +(?:Failing row contains |Key \(.*?\)=)).*")
 """SQLAlchemy adds the parameters of a statement to its error, and PostgreSQL the values of a row."""
 
@@ -51,7 +53,7 @@ def traceback_of(error: BaseException | None) -> str | None:
     """Return the traceback with its causes, from the application's first frame on. None if nothing was raised."""
     if error is None or (frames := error.__traceback__) is None:
         return None
-    while frames.tb_next and str(frames.tb_frame.f_globals.get("__name__")).startswith("qstore."):
+    while frames.tb_next and _OWN_MODULE.match(str(frames.tb_frame.f_globals.get("__name__"))):
         frames = frames.tb_next
     parts = traceback.format_exception(type(error), error, frames)
     text = "".join(_shortened(storable(_without_values(part)), LONGEST_PART) for part in parts)
