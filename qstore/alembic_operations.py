@@ -49,7 +49,7 @@ class StoresOperation(MigrateOperation):
     def drop_qstore(
         cls, operations: Operations, *revisions: str, prefix: str = "qstore_", schema: str | None = None
     ) -> None:
-        """Drop the stores of these revisions, with all rows."""
+        """Drop the stores of these revisions, with all rows, and with their rows in the activity store."""
         operations.invoke(cls("drop_qstore", revisions, Naming(prefix, schema)))
 
     @classmethod

@@ -109,7 +109,8 @@ def downgrade(
 
     A native file keeps the tables that the format defines, with all rows, so that other programs can go on using it.
     With `drop_data=True` these tables are dropped too. In an application's database and on a server, all tables are
-    dropped: InvalidInput, and nothing is changed, if they contain rows and `drop_data` is False.
+    dropped: InvalidInput, and nothing is changed, if they contain rows and `drop_data` is False. The attempts, the
+    totals and the pause of a queue count as its rows.
     """
     goal = _check_revision(to)
 

@@ -1,15 +1,19 @@
-"""When a call of `migrate` also means the activity store, although it does not name it."""
+"""When a migration also concerns the activity store, although it does not name it."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, inspect
 
 from qstore.backends.database.inspection import has_native_queue, inspect_activity
 from qstore.errors import InvalidInput
 from qstore.formats import ACTIVITY, ALL_FORMATS
 from qstore.naming import Naming
+from qstore.queue_names import mounts_of
+
+TABLES_WITH_QUEUES = ("attempts", "pauses", "totals")
 
 
 def with_activity(
@@ -44,6 +48,25 @@ def refuse_misplaced(connection: Connection, naming: Naming, stores: Sequence[st
         raise InvalidInput(
             "stores", "expected a file with a queue for the activity store, found none in it. Create the queue first"
         )
+
+
+def mount_and_name(connection: Connection, naming: Naming, store: str) -> tuple[Naming, str] | None:
+    """Return the naming of a mounted queue's activity store, and the queue's name there. None if it has no such store.
+
+    A revision passes only the prefix of a named queue. Then the names of the tables tell its mount.
+    """
+    if naming.prefix is None:
+        return None
+    mount, name = naming, store
+    if naming.parent is not None and naming.queue is not None:
+        mount, name = naming.parent, naming.queue
+    else:
+        for each, queues in mounts_of(inspect(connection).get_table_names(schema=naming.schema)).items():
+            for queue in queues:
+                if f"{each.prefix}{queue}_" == naming.prefix:
+                    mount, name = replace(naming, prefix=each.prefix), queue
+    state = inspect_activity(connection, mount)
+    return None if state is None or state.missing else (mount, name)
 
 
 def _is_native_file(connection: Connection, naming: Naming) -> bool:

@@ -18,13 +18,14 @@ from typing import Any
 
 from alembic import op
 from alembic.runtime.migration import MigrationContext
-from sqlalchemy import Connection, inspect
+from sqlalchemy import Connection, inspect, text
 
 from qstore.backends.database.inspection import inspect_store
 from qstore.backends.database.schema import create_missing, create_tables
 from qstore.errors import InvalidInput
 from qstore.formats import ACTIVITY, REVISIONS, Format, later_tables, revisions_by_id
 from qstore.formats.format import DEAD_LETTERS
+from qstore.migrate.activity import TABLES_WITH_QUEUES, mount_and_name
 from qstore.migrate.lock import atomic
 from qstore.naming import Naming
 
@@ -128,6 +129,7 @@ class Migration:
         rows = self._count_rows(fmt.store, {*fmt.tables, *dead_letters, *later} - {"meta", "groups"})
         if drops_rows:
             self._refuse_loss(fmt.marker, rows)
+            self._delete_activity(fmt)
         drops_rows = drops_rows or (fmt is ACTIVITY and self.connection is not None and not rows)
         keep = () if drops_rows else rows.keys()
         if self.dialect == "sqlite" or drops_rows:  # on a server, indexes are dropped with their tables
@@ -135,6 +137,18 @@ class Migration:
             for schemas in (fmt.v1_1, fmt.schemas):
                 self._execute(schemas[self.dialect].drop_extras(names, kinds, keep=keep) if schemas else ())
         self._drop(fmt.store, [table for table in (*fmt.tables * drops_rows, *later) if table not in keep])
+
+    def _delete_activity(self, fmt: Format) -> None:
+        """Delete the rows of a queue from an activity store that stays. A later queue would inherit them."""
+        if (connection := self.connection) is None or not fmt.is_queue or ACTIVITY.marker in self.undone:
+            return
+        if (found := mount_and_name(connection, self.naming, fmt.store)) is None:
+            return
+        mount, queue = found
+        for table in TABLES_WITH_QUEUES:
+            statement = f"DELETE FROM {mount.of(ACTIVITY.store)[table]} WHERE queue = :queue"  # noqa: S608  a quoted name
+            if count := connection.execute(text(statement), {"queue": queue}).rowcount:
+                self._refuse_loss(fmt.marker, {table: count})  # the error rolls back the migration
 
     def _drop(self, store: str, tables: list[str]) -> None:
         self._execute(f"DROP TABLE IF EXISTS {self.naming.of(store)[table]}" for table in reversed(tables))
@@ -162,7 +176,7 @@ class Migration:
         if self.drop_data or self.connection is None:
             return
         if rows:
-            lost = ", ".join(f"{count:,} rows of {table}" for table, count in rows.items())
+            lost = ", ".join(f"{count:,} row{'' if count == 1 else 's'} of {table}" for table, count in rows.items())
             lost += f" in the queue {self.naming.queue}" if self.naming.queue else ""
             raise InvalidInput(
                 "drop_data",

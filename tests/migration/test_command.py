@@ -127,7 +127,7 @@ def test_downgrade_of_mounted_stores_refuses_to_delete_rows(tmp_path: Path) -> N
     run(tmp_path / "host.db", "INSERT INTO qstore_localkv_kv VALUES ('k', x'00', NULL)")
     with unchanged(tmp_path):
         said = refusal(alembic(*mounted, "downgrade", "base", cwd=tmp_path))
-    assert "1 rows of kv" in said
+    assert "1 row of kv" in said
     assert "drop_data=yes" in said
     succeed(*mounted, "-x", "drop_data=yes", "downgrade", "base", cwd=tmp_path)
     assert table_names(tmp_path / "host.db") == set()

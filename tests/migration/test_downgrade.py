@@ -44,10 +44,10 @@ def test_downgrade_of_mounted_stores_refuses_to_delete_dead_letters(tmp_path: Pa
         queue = LocalQueueRepository(engine, naming=MOUNTED)
         queue.send("text")
         queue.dead_letter(queue.receive()[0])
-        with pytest.raises(InvalidInput, match="1 rows of dead_letters"):
+        with pytest.raises(InvalidInput, match="1 row of dead_letters"):
             migrate.downgrade(engine, naming=MOUNTED)
         run(tmp_path / "host.db", "DROP TABLE qstore_localqueue_messages", "DROP TABLE qstore_localqueue_meta")
-        with pytest.raises(InvalidInput, match="1 rows of dead_letters"):
+        with pytest.raises(InvalidInput, match="1 row of dead_letters"):
             migrate.downgrade(engine, naming=MOUNTED)
 
 
@@ -128,7 +128,7 @@ def test_rows_in_one_store_prevent_the_downgrade_of_all(tmp_path: Path) -> None:
         migrate.upgrade(engine, naming=MOUNTED)
         with engine.begin() as connection:
             connection.execute(text("INSERT INTO qstore_localqueue_messages VALUES (1, 'text', 'm', 0, 0, 0, NULL)"))
-        with unchanged(tmp_path), pytest.raises(InvalidInput, match="1 rows of messages"):
+        with unchanged(tmp_path), pytest.raises(InvalidInput, match="1 row of messages"):
             migrate.downgrade(engine, naming=MOUNTED)
         assert migrate.check(engine, naming=MOUNTED) == ()
 

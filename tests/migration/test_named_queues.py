@@ -10,6 +10,7 @@ from alembic.util import CommandError
 from sqlalchemy import Engine, MetaData, inspect
 
 from qstore import InvalidInput, MountedStores, Naming, migrate, mount, open_engine
+from qstore.activity.records import Attempt, Total
 from tests.integration.situations import disposed
 from tests.migration.host_revisions import Revisions, run_script
 from tests.migration.reference_files import NEWEST
@@ -94,3 +95,31 @@ def test_the_name_of_a_new_file_says_which_store_a_queue_is(tmp_path: Path) -> N
     with disposed(open_engine(tmp_path / "orders.transport.sqlite")) as engine:
         migrate.upgrade(engine)
         assert migrate.current(engine) == ("activity.v1", NEWEST["transport"])
+
+
+@pytest.mark.parametrize(("name", "by_revision"), [("mails", True), ("mails", False), (None, True)])
+def test_a_dropped_queue_leaves_no_rows_in_the_activity_store(
+    name: str | None, by_revision: bool, empty_engine: Engine, tmp_path: Path
+) -> None:
+    metadata = MetaData()
+    stores = mount(metadata, prefix="shop_", stores=["localqueue", "activity"], queues=["mails", "stays"])
+    migrate.upgrade(empty_engine, naming=stores.naming)
+    for each in (name, "stays"):
+        queue = stores.localqueue(empty_engine, name=each)
+        queue.pause()
+        queue.activity.record(Attempt(queue.name, 1, None, "mail", 1, "failed", "w", 2.0))
+        queue.activity.add_totals([Total(queue.name, "mail", 3, 1, 2.0, 1.5)])
+    naming = stores.naming if name is None else stores.queue(name).naming
+    if by_revision:
+        revisions = Revisions(tmp_path / "revisions", metadata)
+        revisions.write(f"op.drop_qstore('localqueue.v1', prefix={naming.prefix!r})", "print()")
+        revisions.upgrade(empty_engine)
+    else:
+        with pytest.raises(InvalidInput, match="of attempts in the queue mails"):
+            migrate.downgrade(empty_engine, naming=naming)
+        with empty_engine.connect() as connection:
+            assert connection.exec_driver_sql("SELECT count(*) FROM shop_activity_attempts").scalar() == 2
+        migrate.downgrade(empty_engine, naming=naming, drop_data=True)
+    with empty_engine.connect() as connection:
+        for table in ("attempts", "totals", "pauses"):
+            assert connection.exec_driver_sql(f"SELECT queue FROM shop_activity_{table}").all() == [("stays",)]

@@ -35,7 +35,7 @@ def test_commands_upgrade_stamp_and_downgrade_the_tables(tmp_path: Path, url: UR
     with engine_on(url) as engine:
         assert migrate.current(engine, naming=Naming("qstore_")) == ALL
         assert migrate.check(engine, naming=Naming("qstore_")) == ()
-    assert "1 rows of kv" in refusal(alembic("-x", f"url={shown(url)}", "downgrade", "base", cwd=tmp_path))
+    assert "1 row of kv" in refusal(alembic("-x", f"url={shown(url)}", "downgrade", "base", cwd=tmp_path))
     succeed(url, "-x", "drop_data=yes", "downgrade", "base", cwd=tmp_path)
     assert tables(url) == {"orders"}
     assert list(tmp_path.iterdir()) == []

@@ -56,7 +56,7 @@ def test_downgrade_that_would_delete_rows_is_refused_and_changes_nothing(url: UR
     migrate.upgrade(engine, naming=MOUNTED)
     LocalKvRepository(engine, naming=MOUNTED).put("k", b"v")
     before = catalog(url)
-    with pytest.raises(InvalidInput, match="1 rows of kv") as caught:
+    with pytest.raises(InvalidInput, match="1 row of kv") as caught:
         migrate.downgrade(engine, naming=MOUNTED)
     assert caught.value.field == "drop_data"
     assert (catalog(url), migrate.current(engine, naming=MOUNTED)) == (before, ALL)
@@ -239,7 +239,7 @@ def test_downgrade_is_refused_if_a_row_is_committed_while_it_waits_for_the_table
         writes[store](session)
         for statement in ("LOCK TABLE", "DROP TABLE"):
             _failing_at(engine, statement, lambda _: session.commit())
-        with pytest.raises(InvalidInput, match="would delete 1 rows"):
+        with pytest.raises(InvalidInput, match="would delete 1 row of"):
             migrate.downgrade(engine, naming=MOUNTED, stores=[store])
     assert migrate.check(engine, naming=MOUNTED) == ()
 

@@ -167,7 +167,7 @@ def test_upgrade_creates_a_new_table_and_downgrade_keeps_its_rows(
     migrate.upgrade(empty_engine, naming=naming)
     add_note(queue)
     for to in (next_release.before, None):
-        with pytest.raises(InvalidInput, match="1 rows of notes"):
+        with pytest.raises(InvalidInput, match="1 row of notes"):
             migrate.downgrade(empty_engine, naming=naming, to=to)
     migrate.downgrade(empty_engine, naming=naming, to=next_release.before, drop_data=True)
     assert (migrate.current(empty_engine, naming=naming), has_notes(empty_engine)) == ((next_release.before,), False)
