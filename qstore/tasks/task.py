@@ -13,9 +13,9 @@ from qstore.backends.binds import Bind
 from qstore.errors import InvalidInput
 from qstore.tasks.parameters import Parameters
 from qstore.tasks.sending import Outgoing, SendOptions, Sent, check_bind, in_transaction
-from qstore.validation import Seconds, check_list, check_text, seconds
+from qstore.validation import Seconds, check_list, check_text
 from qstore.worker import MessageOptions
-from qstore.worker.rules import check_max_attempts, check_retry_on, check_timeout
+from qstore.worker.rules import check_max_attempts, check_retry_delay, check_retry_on, check_timeout
 
 if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks
@@ -179,11 +179,8 @@ def _message_options(options: TaskOptions) -> MessageOptions:
         checked["max_attempts"] = check_max_attempts(options["max_attempts"])
     if (timeout := options.get("timeout")) is not None:
         checked["timeout"] = check_timeout(timeout)
-    if callable(delay := options.get("retry_delay")):
-        checked["retry_delay"] = delay
-    elif delay is not None:
-        fixed = seconds("retry_delay", delay)
-        checked["retry_delay"] = lambda _attempt: fixed
+    if (delay := options.get("retry_delay")) is not None:
+        checked["retry_delay"] = check_retry_delay(delay)
     if (kinds := options.get("retry_on")) is not None:
         checked["retry_on"] = check_retry_on(kinds)
     return checked

@@ -22,6 +22,7 @@ from qstore.validation import check_list
 from qstore.worker import AsyncWorker, MessageOptions, Reject, Retry, Worker
 from qstore.worker.arguments import check_callbacks, check_periodic, new_worker_id
 from qstore.worker.reports import log
+from qstore.worker.rules import check_options
 
 if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks
@@ -52,6 +53,8 @@ def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, op
     makes_sessions = callable(sessions) and (hasattr(sessions, "class_") or hasattr(sessions, "session_factory"))
     if not makes_sessions:
         raise InvalidType.of("sessions", sessions, "a sessionmaker, an async_sessionmaker or a scoped session")
+    if "session" in options:
+        raise InvalidType("session", "a worker of tasks has no such argument. It uses its first argument, `sessions`")
     awaited = is_async(sessions)
     check_callbacks(options, awaited=awaited)
     given = tasks.all_queues if queues is None else check_list("queues", queues, "names of queues")
@@ -67,12 +70,12 @@ def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, op
     shared = {"history": HISTORY, **options}
     if shared.get("worker_id") is None:
         shared["worker_id"] = new_worker_id()
-    periodic = check_periodic(shared.pop("periodic", ()))
+    periodic = list(check_periodic(shared.pop("periodic", ())))
     workers = []
     for name in names:
-        own = [*tasks.schedules.periodic(name), *(periodic if name == names[0] else ())]
-        each = {**shared, "concurrency": concurrency.get(name, 1), "periodic": own}
+        each = {**shared, "concurrency": concurrency.get(name, 1), "periodic": tasks.schedules.periodic(name)}
         workers.append(_QueueOfTasks(tasks, name, sessions, each).worker)
+        workers[-1].settings.shared_periodic = periodic
     return type(workers[0]).combine(workers)
 
 
@@ -94,7 +97,7 @@ class _QueueOfTasks:
         self.worker = kind(
             queue, handler, session=sessions, **options | {"options_for": self._options_of, "around": around}
         )
-        self.worker.settings.knows = self._known
+        self.worker.settings.knows, self.worker.settings.label = self._known, "tasks"
 
     def _known(self) -> tuple[list[str], list[str]]:
         """Return the tasks that the worker can run, also those of other queues, and the schedules of its queue."""
@@ -108,7 +111,21 @@ class _QueueOfTasks:
         fields = fields_of(message)
         task = None if fields is None else self._tasks.registered.get(fields["kind"])
         own = UNKNOWN_TASK if task is None else task.message_options
-        return own if self._options_for is None else {**self._options_for(message), **own}
+        return own if self._options_for is None else {**self._given_options(message, logs=True), **own}
+
+    def _given_options(self, message: Any, *, logs: bool) -> MessageOptions:
+        """Call the application's `options_for`. If it fails, the options of the task still apply."""
+        if self._options_for is None:
+            return {}
+        try:
+            options: MessageOptions = self._options_for(message)
+            check_options(options)
+        except (Exception, SystemExit) as error:  # noqa: BLE001  it is logged when the message is claimed
+            if logs:
+                text = "options_for failed. Using the settings of the task and the worker: %r"
+                log(logging.ERROR, text, error, error=error)
+            return {}
+        return options
 
     def _call_task(self, session: Any, _message: Any) -> Any:
         return current_call.get().run(session)
@@ -149,7 +166,7 @@ class _QueueOfTasks:
         """Read the call, and free its unique key. Raises Retry or Reject if the task must not run."""
         if (fields := fields_of(message)) is None:
             raise Reject(NO_KIND)
-        options = {} if self._options_for is None else self._options_for(message)
+        options = self._given_options(message, logs=False)
         try:
             call = read_call(
                 self._tasks,

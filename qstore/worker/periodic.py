@@ -38,6 +38,8 @@ class Periodic:
     def __init__(self, runtime: Runtime, lanes: Sequence[Lane]) -> None:
         self._runtime = runtime
         self._calls = [_Call(function, lane) for lane in lanes for function in lane.settings.periodic]
+        sharing = {id(lane.settings.shared_periodic): lane for lane in lanes}.values()
+        self._calls += [_Call(function, lane) for lane in sharing for function in lane.settings.shared_periodic]
         self._engines = {each: with_new_pool(each) for each in {it.lane.engine for it in self._calls}}
         self._ended = runtime.new_event()
 

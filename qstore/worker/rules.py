@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypedDict
 
 from qstore.errors import InvalidType
@@ -20,7 +20,7 @@ class MessageOptions(TypedDict, total=False):
     """
 
     max_attempts: int | None
-    retry_delay: Callable[[int], Seconds]
+    retry_delay: Seconds | Callable[[int], Seconds]
     retry_on: Errors
     timeout: Seconds
 
@@ -36,20 +36,22 @@ class Rules:
 
     def replaced(self, options: MessageOptions) -> Rules:
         """Check the options, and return the rules with them."""
-        if not isinstance(options, (dict, Mapping)):
-            raise InvalidType.of("options_for", options, "a dict as its result")
-        if not options:
-            return self
-        rules = Rules(self.max_attempts, self.retry_delay, self.timeout, self.retry_on)
-        for name, value in options.items():
-            if name not in CHECKS:
-                raise InvalidType(str(name), f"a message has no such option. Expected {', '.join(CHECKS)}")
-            setattr(rules, name, CHECKS[name](value))
-        return rules
+        checked = check_options(options)
+        return replace(self, **checked) if checked else self
 
     def is_last(self, attempt: int) -> bool:
         """Whether the message becomes a dead letter if this attempt fails."""
         return self.max_attempts is not None and attempt >= self.max_attempts
+
+
+def check_options(options: MessageOptions) -> dict[str, Any]:
+    """Check a result of `options_for`, and return its values as `Rules` has them."""
+    if not isinstance(options, (dict, Mapping)):
+        raise InvalidType.of("options_for", options, "a dict as its result")
+    for name in options:
+        if name not in CHECKS:
+            raise InvalidType(str(name), f"a message has no such option. Expected {', '.join(CHECKS)}")
+    return {name: CHECKS[name](value) for name, value in options.items()}
 
 
 def check_max_attempts(value: Any) -> int | None:
@@ -58,10 +60,15 @@ def check_max_attempts(value: Any) -> int | None:
 
 
 def check_retry_delay(value: Any) -> Any:
-    """Check that the delay is a function."""
-    if not callable(value):
-        raise InvalidType.of("retry_delay", value, "a function that takes the attempt and returns seconds")
-    return value
+    """Return a delay as a function of the attempt."""
+    if callable(value):
+        return value
+    try:
+        fixed = seconds("retry_delay", value)
+    except InvalidType:
+        expected = "seconds, a timedelta, or a function that takes the attempt and returns seconds"
+        raise InvalidType.of("retry_delay", value, expected) from None
+    return lambda _attempt: fixed
 
 
 def check_retry_on(value: Any) -> Any:

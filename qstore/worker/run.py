@@ -49,7 +49,7 @@ class Run:
             "activity": self._bookkeeper,
         }
         """What runs beside the handlers, each in a thread or task of its own."""
-        if mode != "drain" and any(settings.periodic for settings in all_settings):
+        if mode != "drain" and any(each.periodic or each.shared_periodic for each in all_settings):
             self.services["periodic"] = Periodic(runtime, self.lanes)
         self._error: BaseException | None = None
         self._supervised_at = time.monotonic()

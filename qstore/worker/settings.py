@@ -38,7 +38,7 @@ class QueueOptions(TypedDict, total=False):
     visibility: Seconds
     timeout: Seconds
     max_attempts: int | None
-    retry_delay: Callable[[int], Seconds]
+    retry_delay: Seconds | Callable[[int], Seconds]
     grace: Seconds
     worker_id: str | None
     on_event: Callable[[WorkerEvent], object] | None
@@ -80,6 +80,10 @@ class Settings:
     history: float | None = None
     knows: Callable[[], tuple[list[str], list[str]]] | None = None
     """Returns the kinds and the schedules that the worker has for this queue. None if it takes any message."""
+    label: str = ""
+    """What the log calls the handler. By default, its name."""
+    shared_periodic: Sequence[PeriodicFunction] = ()
+    """Periodic functions of the whole worker. If several queues have the same list object, it counts once."""
     ends_after_timeout: bool = False
     """Whether the worker stops after a handler has run beyond its timeout, because a new process will replace it."""
 
@@ -101,7 +105,7 @@ class Settings:
         return cls(queue, handler, session, **given)
 
     def __post_init__(self) -> None:
-        check_retry_delay(self.retry_delay)
+        self.retry_delay = check_retry_delay(self.retry_delay)
         if not isinstance(self.handle_signals, bool):
             raise InvalidType.of("handle_signals", self.handle_signals, "bool")
         self.min_priority = check_min_priority(self.queue, self.min_priority)
@@ -115,5 +119,5 @@ class Settings:
         self.worker_id = check_text("worker_id", self.worker_id, at_most=LONGEST_ID, reserved=PARKED)
 
     def __str__(self) -> str:
-        name = getattr(self.handler, "__qualname__", None) or repr(self.handler)
+        name = self.label or getattr(self.handler, "__qualname__", None) or repr(self.handler)
         return f"{self.worker_id}: {name}, {self.concurrency} at a time"

@@ -56,8 +56,8 @@ class Worker(BaseWorker):
     - `concurrency=1`: the number of threads.
     - `visibility=30`: seconds after which another worker gets the message if this process dies.
     - `timeout=3600`: seconds for which the worker renews this time while the handler runs.
-    - `retry_delay`: a function of the attempt that returns the seconds until the next one. By default 1 s, then twice
-      as long each time, at most 10 minutes.
+    - `retry_delay`: the seconds until the next attempt, or a function of the failed attempt that returns them. By
+      default 1 s, then twice as long each time, at most 10 minutes.
     - `max_attempts=12`: after this attempt, the message becomes a dead letter. None: never.
     - `grace=25`: seconds that handlers have to finish after SIGTERM or Ctrl-C.
     - `worker_id=None`: the name in leases and logs. By default, it has the host and the process id.

@@ -3,6 +3,8 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -80,6 +82,7 @@ def test_wrong_arguments_of_a_worker_are_refused(app: Application) -> None:
         ({"concurrency": {"default": 0}}, "concurrency"),
         ({"visibility": -1}, "visibility"),
         ({"periodic": print}, "periodic"),
+        ({"session": app.sessions}, "session: .* first argument"),
     ]
     for options, word in wrong:
         with pytest.raises(InvalidInput, match=word):
@@ -91,6 +94,52 @@ def test_wrong_arguments_of_a_worker_are_refused(app: Application) -> None:
 
 def test_all_queues_of_a_worker_have_the_same_worker_id(app: Application) -> None:
     assert len({each.worker_id for each in app.tasks.worker(app.sessions, worker_id=None).all_settings}) == 1
+
+
+def test_the_log_names_the_tasks_of_each_queue(app: Application) -> None:
+    worker = app.tasks.worker(app.sessions, worker_id="w", queues=["reports", "orders"])
+    assert str(worker) == "worker w: tasks, 1 at a time from reports; w: tasks, 1 at a time from orders"
+
+
+@pytest.mark.parametrize("delay", [60, timedelta(minutes=1)])
+def test_retry_delay_can_be_a_duration(app: Application, delay: Any) -> None:
+    @app.task()
+    def fail() -> None:
+        raise OSError
+
+    events: list[qstore.WorkerEvent] = []
+    fail.send(app.engine)
+    app.drain(retry_delay=delay, on_event=events.append)
+    assert events[-1].retry_delay == 60
+
+
+def test_periodic_functions_run_once_whichever_queues_are_chosen(app: Application) -> None:
+    def note(name: str, _engine: object) -> float:
+        app.calls.append(name)
+        if name == "last":
+            both.stop()
+        return 3600
+
+    first = app.tasks.worker(app.sessions, periodic=[partial(note, "first")], handle_signals=False)
+    last = app.tasks.worker(app.sessions, queues=["default"], periodic=[partial(note, "last")])
+    both = qstore.Worker.combine([first.only(["reports", "orders"]), last])
+    both.run()
+    assert app.calls == ["first", "last"]
+
+
+@pytest.mark.parametrize("options_for", [lambda _: 1 / 0, lambda _: {"max_attempts": "many"}])
+def test_a_failure_of_options_for_is_only_logged(
+    each_app: Application, options_for: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    @each_app.task(max_attempts=1)
+    def fail() -> None:
+        raise OSError("of the task")
+
+    fail.send(each_app.engine)
+    each_app.drain(options_for=options_for)
+    [reason] = each_app.reasons()
+    assert "of the task" in reason
+    assert caplog.text.count("options_for failed") == 1
 
 
 def test_sessions_that_need_an_application_context_are_refused_with_advice(app: Application) -> None:

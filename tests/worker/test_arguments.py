@@ -124,7 +124,8 @@ def test_handler_does_not_run_in_a_session_without_transactions(tmp_path: Path, 
     ("name", "value"),
     [
         *(("concurrency", 0), ("concurrency", 1.5), ("visibility", 0), ("timeout", -1), ("max_attempts", 0)),
-        *(("grace", float("nan")), ("retry_delay", 5), ("worker_id", ""), ("worker_id", "__parked__"), ("on_event", 1)),
+        *(("grace", float("nan")), ("worker_id", ""), ("worker_id", "__parked__"), ("on_event", 1)),
+        *(("retry_delay", "5"), ("retry_delay", -1), ("retry_delay", None)),
     ],
 )
 def test_settings_have_limits(host: Shop, name: str, value: Any) -> None:
