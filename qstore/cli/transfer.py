@@ -132,4 +132,4 @@ def _print(rows: dict[str, int], json: bool, what: str, *, err: bool = False) ->
         print_json(rows, err=err)
         return
     for store, count in rows.items():
-        echo(f"{store}: {count:,} rows {what}", err=err)
+        echo(f"{store}: {count:,} row{'' if count == 1 else 's'} {what}", err=err)

@@ -51,15 +51,31 @@ def _new_file(path: str, *, overwrite: bool) -> Iterator[IO[bytes]]:
             yield new
             new.flush()
             _sync(new.fileno())
-        if not overwrite:
-            with suppress(OSError):  # the name is taken by now, or the file system has no hard links
-                os.link(partial, path)  # unlike os.replace, this never replaces a file
-                return
-        _check_name(path, overwrite=overwrite)
-        os.replace(partial, path)
+        _rename(partial, path, overwrite=overwrite)
     finally:
         with suppress(FileNotFoundError):
             os.unlink(partial)
+    _sync_directory(os.path.dirname(path))
+
+
+def _rename(partial: str, path: str, *, overwrite: bool) -> None:
+    """Give the finished file its name. It can keep the old one too."""
+    if not overwrite:
+        with suppress(OSError):  # the name is taken by now, or the file system has no hard links
+            os.link(partial, path)  # unlike os.replace, this never replaces a file
+            return
+    _check_name(path, overwrite=overwrite)
+    os.replace(partial, path)
+
+
+def _sync_directory(path: str) -> None:
+    """Write the names in a directory to the drive. Otherwise, a power failure can undo a rename."""
+    with suppress(OSError):  # Windows cannot open a directory, and some file systems cannot sync one
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            _sync(descriptor)
+        finally:
+            os.close(descriptor)
 
 
 def _create(partial: str, path: str) -> IO[bytes]:

@@ -239,8 +239,23 @@ def test_export_empties_the_cache_of_the_drive_on_macos(
     monkeypatch.setattr("qstore.transfer.writing.fcntl", SimpleNamespace(fcntl=fcntl, F_FULLFSYNC="full"))
     monkeypatch.setattr(os, "fsync", lambda _: calls.append("plain"))
     export(data, tmp_path / "file")
-    assert calls == (["full"] if is_supported else ["full", "plain"])
+    assert calls == (["full"] if is_supported else ["full", "plain"]) * 2  # the file and its directory
     assert keys(tmp_path / "file") == ["key"]
+
+
+@pytest.mark.parametrize("overwrite", [False, True])
+def test_export_syncs_the_directory_after_the_rename(
+    overwrite: bool, data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced: list[tuple[int, list[str]]] = []
+    monkeypatch.setattr("qstore.transfer.writing.fcntl", None)
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append((os.fstat(descriptor).st_ino, names(tmp_path))))
+    export(data, tmp_path / "file", overwrite=overwrite)
+    assert synced[-1] == (tmp_path.stat().st_ino, ["data", "file"])
+
+
+def test_command_counts_one_row_in_the_singular(data: Path, tmp_path: Path) -> None:
+    assert "localkv: 1 row exported" in CliRunner().invoke(app, ["export", str(data), str(tmp_path / "file")]).output
 
 
 def test_error_for_a_missing_directory_names_the_file_that_was_passed(data: Path, tmp_path: Path) -> None:
