@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from sqlalchemy import URL, Connection, Engine, inspect
 
@@ -116,7 +116,16 @@ class StoreLocation:
             yield connection
 
 
-Found = TypeVar("Found", StoreLocation, ListedStore)
+class _Named(Protocol):
+    @property
+    def name(self) -> str: ...
+    @property
+    def store(self) -> str: ...
+    @property
+    def queue(self) -> str | None: ...
+
+
+Found = TypeVar("Found", bound=_Named)
 
 
 def urls_at(target: Target) -> list[URL]:

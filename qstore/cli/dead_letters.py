@@ -31,7 +31,8 @@ from qstore.discovery import StoreLocation, display_target
 from qstore.errors import InvalidInput
 from qstore.explore.dead_letters import DeadLetters
 from qstore.explore.durations import parse_duration
-from qstore.validation import check_text
+from qstore.queues.ids import check_id
+from qstore.validation import HIGHEST_INTEGER, check_text
 
 BATCH = 1000
 """Dead letters that one transaction returns or deletes. Other writers get their turn between two batches."""
@@ -92,6 +93,8 @@ def dead_letters(
     filters = _filters(reason, kind, older_than)
     if ids and filters:
         raise InvalidInput("ID", "expected either ids or the filters --reason, --kind and --older-than, found both")
+    for id in ids or ():
+        check_id("ID", id)
     naming = naming_of(prefix, schema)
     with open_view(place, naming=naming) as view:
         queues = chosen_queues(view, store, queue, required=bool(ids))
@@ -167,7 +170,8 @@ def _change_all(change: Callable[[list[int]], int], batches: Iterable[list[int]]
 def _show_each(view: View, queue: StoreLocation, ids: list[int], *, json: bool) -> None:
     """Print complete dead letters. Exit code 1 if one does not exist."""
     key, letters = queue.kind.key, view.dead_letters(queue=queue.name)
-    found = [row for id in sorted(set(ids)) for row in letters.rows(1, after=id - 1) if row[key] == id]
+    afters = {id: id - 1 if id > -HIGHEST_INTEGER else None for id in sorted(set(ids))}
+    found = [row for id, after in afters.items() for row in letters.rows(1, after=after) if row[key] == id]
     for row in found:
         attempts = view.activity.attempts(queue=queue.name, message_id=row[key], limit=MOST_ATTEMPTS)
         if json:

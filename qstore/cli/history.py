@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from qstore.cli.inspect import viewing
-from qstore.cli.operators import Store, chosen_queues, only_queue
+from qstore.cli.operators import Store, chosen_queues
 from qstore.cli.output import (
     MOST_ROWS,
     Json,
@@ -81,16 +81,20 @@ def history(
         raise InvalidInput("--totals", "expected no ID, --failed, --group or --error. Use --kind, --since and --queue")
     with viewing(place, queue, prefix, schema) as view:
         queues = chosen_queues(view, store, None)
-        name = None if store is None else only_queue(queues).name
-        if not (sources := view.activity.sources(name)):
+        names: list[str | None] = [None] if store is None else [each.name for each in queues]
+        if not (sources := [source for name in names for source in view.activity.sources(name)]):
             say_that_nothing_is_recorded(place, prefix, schema)
             raise typer.Exit(0 if id is None else 1)
         has_several = len(queues) > 1
         if totals:
             first_hour = _hour(sources[0].time(DAY if start is None else start))
-            found = _hourly(view.activity.totals(queue=name, since=first_hour), kind)
+            minutes = [each for name in names for each in view.activity.totals(queue=name, since=first_hour)]
+            found = _hourly(minutes, kind)
         else:
-            found = view.activity.attempts(queue=name, kind=kind, since=start, limit=most + 1, **filters)
+            filters |= {"kind": kind, "since": start, "limit": most + 1}
+            found = [each for name in names for each in view.activity.attempts(queue=name, **filters)]
+            if len(names) > 1:
+                found.sort(key=lambda attempt: attempt["started_at"], reverse=True)
     has_more = not totals and len(found) > most
     found = found[:most] if has_more else found
     if json:

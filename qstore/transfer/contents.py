@@ -9,7 +9,8 @@ from typing import Annotated, Any, NamedTuple, Self
 
 from pydantic import BaseModel, Field, model_validator
 
-from qstore.errors import InvalidInput, InvalidType, short_repr
+from qstore.discovery import choose_queue
+from qstore.errors import InvalidInput, short_repr
 from qstore.naming import PREFIX, QUEUE_NAME, Naming
 from qstore.stores import QUEUES, STORES
 
@@ -97,13 +98,7 @@ def chosen(source: Source, queue: str | None, naming: Naming | None) -> Iterator
     with source() as (stores, lines):
         part = stores
         if queue is not None:
-            queues = [name for name, each in stores.items() if each.store in QUEUES]
-            if not isinstance(queue, str):
-                raise InvalidType.of("queue", queue, "str")
-            if queue not in queues:
-                known = f"one of {', '.join(queues)}" if queues else "no name, because there is no queue"
-                raise InvalidInput("queue", f"expected {known}, found {short_repr(queue)}")
-            part = {queue: stores[queue]}
+            part = {queue: choose_queue(stores.values(), queue)}
         elif naming is not None and len(prefixes := prefixes_of(stores)) > 1:
             if naming.prefix not in prefixes:
                 known = ", ".join(map(repr, prefixes))

@@ -60,6 +60,17 @@ def test_history_lists_attempts(queue: LocalQueueRepository, tmp_path: Path, clo
     assert max(map(len, narrow[:-1])) == 80
 
 
+def test_history_of_a_store_covers_all_of_its_queues(tmp_path: Path, clock: ManualClock) -> None:
+    for kind, name in ((LocalQueueRepository, "a"), (LocalQueueRepository, "b"), (TransportRepository, "c")):
+        with kind.open(tmp_path, name=name, durability="normal", clock=clock) as queue:
+            queue.activity.record(Attempt(name, 1, None, "mail", 1, "failed", "w", 2.0))
+            queue.activity.add_totals([Total(name, "mail", 3, 1, 2.0, 1.5)])
+        clock.advance(1)
+    history = "history", tmp_path, "--store", "localqueue"
+    assert [each["queue"] for each in rows(*history)] == ["b", "a"]
+    assert [each["queue"] for each in rows(*history, "--totals", "--since", "1971-01-01")] == ["a", "b"]
+
+
 def test_history_adds_up_each_hour(queue: LocalQueueRepository, tmp_path: Path, clock: ManualClock) -> None:
     for backlog in (50, 40, 900):
         queue.activity.add_totals([Total(queue.name, "mail", 3, 1, 2.0, 1.5), Total(queue.name, None, 4, 0, 2.0, 0.5)])

@@ -120,6 +120,10 @@ def test_unclear_choice_is_refused(place: Path) -> None:
     assert len(left(place)) == 5
 
 
+def test_error_for_an_id_out_of_range_names_the_argument(place: Path) -> None:
+    assert str(CliRunner().invoke(app, ["dead-letters", str(place), str(2**63 + 1)]).exception).startswith("ID: ")
+
+
 def test_durations_have_units() -> None:
     texts = ("90s", "30m", "1.5h", "2 h 5 min", "7d", "2w")
     assert [parse_duration("--since", text) for text in texts] == [90, 1800, 5400, 7500, 604_800, 1_209_600]
