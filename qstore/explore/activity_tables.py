@@ -10,6 +10,7 @@ from typing import Any
 from sqlalchemy import BigInteger, ColumnElement, DateTime, Float, Select, Text, column, select, table
 
 from qstore.discovery import StoreLocation
+from qstore.errors import FormatError
 from qstore.explore.columns import Column, Kind, Rows
 from qstore.explore.filters import start_of
 from qstore.explore.reading import Reader
@@ -125,12 +126,20 @@ class Source:
 
 
 def sources_of(readers: Sequence[Reader]) -> list[Source]:
-    """Return the activity stores of the queues among these stores."""
-    return [
-        Source(activity, names_of(queues))
-        for queues in by_mount([reader.place for reader in readers])
-        if (activity := Reader(queues[0], readers[0].clock).activity()) is not None
-    ]
+    """Return the activity stores of the queues among these stores.
+
+    A damaged file is left out, as in `summary`, unless no other one can be read.
+    """
+    mounts, sources, errors = by_mount([reader.place for reader in readers]), [], []
+    for queues in mounts:
+        try:
+            if (activity := Reader(queues[0], readers[0].clock).activity()) is not None:
+                sources.append(Source(activity, names_of(queues)))
+        except FormatError as error:
+            errors.append(error)
+    if errors and len(errors) == len(mounts):
+        raise errors[0]
+    return sources
 
 
 def by_mount(places: Sequence[StoreLocation]) -> list[list[StoreLocation]]:

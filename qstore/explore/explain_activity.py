@@ -26,7 +26,8 @@ def with_activity(reader: Reader, found: Explanation) -> Explanation:
     data: dict[str, Any] = {**found.data, "workers_alive": len(situation.alive)}
     if failure := situation.last_attempt(id):
         described = situation.describe_failure(failure, until if state == "delayed" else None)
-        sentence = f"{sentence.replace(SEE_LOG, '')} Message {id} {described}."
+        if state != "dead" or failure.error != found.data["reason"]:  # the sentence has the reason already
+            sentence = f"{sentence.replace(SEE_LOG, '')} Message {id} {described}."
         data |= {"failures": failure.times, "error": failure.error, "failed_at": failure.ended_at}
     if state == "in flight" and (worker := situation.holder(id, found.data.get("holder"))):
         life = situation.describe_life(worker)

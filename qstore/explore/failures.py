@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Generator, Sequence
+from contextlib import closing
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
@@ -40,16 +40,15 @@ def page_of_failures(
     sources: Sequence[Source], conditions: Sequence[ColumnElement[bool]], before: str | None, most: int
 ) -> Page:
     """Return the newest failures that meet the conditions."""
-    start, queues = None if before is None else _parse(before), _each_queue(sources)
+    start = None if before is None else _parse(before)
     ends: list[_Position] = []
     found: list[Record] = []
-    for source in queues:
-        with source.reader.connected() as reader:
-            queue = replace(source, reader=reader)
+    with closing(_each_queue(sources)) as queues:
+        for queue in queues:
             query = _newest(queue).where(*(start.older(queue) if start else ()))
             if conditions:
                 places = query.with_only_columns(_STARTED, _ID, ATTEMPTS.c.queue)
-                last = queue.records(places.offset(_share(queues) - 1).limit(2))
+                last = queue.records(places.offset(_share(sources) - 1).limit(2))
                 if len(last) == 2:
                     ends.append(_position(last[0]))
                     query = query.where(last[0]["started_at"] <= _STARTED)
@@ -63,25 +62,29 @@ def page_of_failures(
 
 def frequent_errors(sources: Sequence[Source], since: float | datetime, most: int) -> list[Record]:
     """Count the newest failures by queue, kind and error."""
-    queues, found = _each_queue(sources), list[Record]()
-    for source in queues:
-        with source.reader.connected() as reader:
-            queue = replace(source, reader=reader)
+    found: list[Record] = []
+    with closing(_each_queue(sources)) as queues:
+        for queue in queues:
             query = _newest(queue, ATTEMPTS.c.kind, ATTEMPTS.c.error, _STARTED).where(queue.time(since) <= _STARTED)
-            kind, error, started_at = query.limit(_share(queues)).subquery().c
+            kind, error, started_at = query.limit(_share(sources)).subquery().c
             count, last = func.count().label("count"), func.max(started_at).label("last")
-            counted = select(kind, error, count, last).group_by(kind, error).order_by(count.desc(), last.desc())
+            counted: Select[Any] = (
+                select(*[kind, error, count, last]).group_by(kind, error).order_by(count.desc(), last.desc())
+            )
             name = next(iter(queue.names.values()))
             found += [{"queue": name, **each} for each in queue.records(counted.limit(most))]
     return sorted(found, key=lambda each: (each["count"], each["last"]), reverse=True)[:most]
 
 
-def _each_queue(sources: Sequence[Source]) -> list[Source]:
-    return [replace(source, names={stored: name}) for source in sources for stored, name in source.names.items()]
+def _each_queue(sources: Sequence[Source]) -> Generator[Source, None, None]:
+    """Yield a source for each queue. Those of one activity store share a connection."""
+    for source in sources:
+        with source.reader.connected() as reader:
+            yield from (Source(reader, {stored: name}) for stored, name in source.names.items())
 
 
-def _share(queues: Sequence[Source]) -> int:
-    return max(limits.SEARCHED // len(queues), 1)
+def _share(sources: Sequence[Source]) -> int:
+    return max(limits.SEARCHED // sum(len(each.names) for each in sources), 1)
 
 
 def _newest(queue: Source, *columns: ColumnElement[Any]) -> Select[Any]:

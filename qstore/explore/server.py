@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, text
 
 from qstore.explore.durations import format_duration
 
@@ -100,9 +100,11 @@ def _snapshots(connection: Connection) -> Iterator[str]:
 
 
 def _dead_rows(connection: Connection) -> Iterator[str]:
-    rows = connection.exec_driver_sql(
-        "SELECT relname, n_live_tup, n_dead_tup FROM pg_stat_user_tables"
-        " WHERE n_dead_tup > greatest(2 * n_live_tup, %(many)s)",
+    rows = connection.execute(
+        text(
+            "SELECT relname, n_live_tup, n_dead_tup FROM pg_stat_user_tables"
+            " WHERE n_dead_tup > greatest(2 * n_live_tup, :many)"
+        ),
         {"many": MANY_DEAD},
     ).all()
     for table, live, dead in rows:
@@ -124,4 +126,4 @@ def _naptime(connection: Connection) -> Iterator[str]:
 
 
 def _setting(connection: Connection, name: str) -> str:
-    return str(connection.exec_driver_sql("SELECT current_setting(%(name)s)", {"name": name}).scalar_one())
+    return str(connection.execute(text("SELECT current_setting(:name)"), {"name": name}).scalar_one())

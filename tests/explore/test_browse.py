@@ -102,8 +102,7 @@ def test_messages_have_the_states_of_the_data_frames(
         assert walk(partial(messages, group_id="redriven"), "state") == [["waiting"] * 3 + ["in flight"]]
         assert view.explain("redriven").data["held"] == 13
 
-        queue = backend.localqueue(clock=clock)
-        queue.send_many(["later"] * 5, delay=600)
+        backend.localqueue(clock=clock).send_many(["later"] * 5, delay=600)
         monkeypatch.setattr(limits, "CAP", 10)
         assert figures(view, "localqueue") == ["3", "1+", "4+", "0"]
 
@@ -123,7 +122,7 @@ def test_file_of_another_program(tmp_path: Path, clock: ManualClock) -> None:
         assert {(row["kind"], row["attempt"]) for row in messages().rows} == {("\ufffd", None)}
         assert figures(view, "transport") == ["3+", "1", "0", "0"]
         assert [each.error is None for each in view.browse.counts()] == [True, False]
-        assert view.browse.dead_letters("transport").rows == view.browse.failures(queue="transport").rows == []
+        assert view.browse.dead_letters("transport").rows == view.browse.failures().rows == []
 
 
 KINDS = {
@@ -199,11 +198,12 @@ def test_failures_totals_and_schedules(shop: Shop) -> None:
         ("sync", minute, False),
     ]
 
-    for field, call in {
+    refused: dict[str, Callable[[], object]] = {
         "before": lambda: browse.failures(before="7"),
         "state": lambda: browse.messages("mail", state="waiting"),
         "group_id": lambda: browse.messages("mail", group_id="a"),
         "store": lambda: browse.keys(store="mail"),
-    }.items():
+    }
+    for field, call in refused.items():
         with pytest.raises(InvalidInput, match=field):
             call()

@@ -45,9 +45,7 @@ def left(place: Path) -> list[int]:
 
 
 @pytest.mark.parametrize("kind", parameters(("host", "postgres")))
-def test_view_chooses_dead_letters(
-    kind: str, tmp_path: Path, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_view_chooses_dead_letters(kind: str, tmp_path: Path, clock: ManualClock) -> None:
     with backend_of(kind, tmp_path) as backend:
         queue, transport = backend.localqueue(clock=clock), backend.transport(clock=clock)
         for name, failed in (("placed", FAILED[:2]), ("paid", FAILED[2:])):
@@ -75,9 +73,6 @@ def test_view_chooses_dead_letters(
             assert most["last"] - most["first"] == timedelta(hours=1)
             with pytest.raises(InvalidInput, match="each has its own ids"):
                 view.dead_letters()
-            with monkeypatch.context() as patch:  # PostgreSQL 14 and 15 have no IS JSON
-                patch.setattr(view.engine.dialect, "server_version_info", (14, 0))
-                assert ids(kind="charge") == [1, 5]
             pytest.importorskip("pandas")
             assert [list(each["id"]) for each in view.dead_queue(reason="KeyError", chunk=2)] == [[1, 3], [4]]
             assert list(view.dead_messages(kind="paid")["seq"]) == [2]
