@@ -104,7 +104,9 @@ def test_an_async_engine_is_used_outside_of_the_applications_loop(
         asyncio.run(browse(sync))
         assert contents(sync, "mail") == {"messages": {dead: "ready"}, "dead": [], "pauses": ["incident"]}
     assert visits[-1].checkup is not None
-    assert "dead letters" in [each.kind for each in visits[-1].checkup.findings]
+    kinds = [each.kind for each in visits[-1].checkup.findings]
+    assert "dead letters" in kinds
+    assert "cannot be read" not in kinds
 
 
 def test_a_session_and_a_database_in_memory_are_refused(create: Any) -> None:
