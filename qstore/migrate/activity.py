@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 
 from sqlalchemy import Connection, inspect
 
-from qstore.backends.database.inspection import has_native_queue, inspect_activity
+from qstore.backends.database.inspection import has_native_queue, inspect_activity, mounted_prefixes
 from qstore.errors import InvalidInput
 from qstore.formats import ACTIVITY, ALL_FORMATS
-from qstore.naming import Naming
-from qstore.queue_names import mounts_of
+from qstore.naming import QUEUE_NAME, Naming
 
 TABLES_WITH_QUEUES = ("attempts", "pauses", "totals")
 
@@ -57,16 +57,18 @@ def mount_and_name(connection: Connection, naming: Naming, store: str) -> tuple[
     """
     if naming.prefix is None:
         return None
-    mount, name = naming, store
+    possible = [(naming, store)]
     if naming.parent is not None and naming.queue is not None:
-        mount, name = naming.parent, naming.queue
+        possible = [(naming.parent, naming.queue)]
     else:
-        for each, queues in mounts_of(inspect(connection).get_table_names(schema=naming.schema)).items():
-            for queue in queues:
-                if f"{each.prefix}{queue}_" == naming.prefix:
-                    mount, name = replace(naming, prefix=each.prefix), queue
-    state = inspect_activity(connection, mount)
-    return None if state is None or state.missing else (mount, name)
+        prefixes = mounted_prefixes(inspect(connection).get_table_names(schema=naming.schema))
+        for prefix in sorted(prefixes, key=len, reverse=True):
+            if match := re.fullmatch(f"{prefix}({QUEUE_NAME.pattern})_", naming.prefix):
+                possible.append((replace(naming, prefix=prefix), match[1]))
+    for mount, name in possible:
+        if (state := inspect_activity(connection, mount)) is not None and not state.missing:
+            return mount, name
+    return None
 
 
 def _is_native_file(connection: Connection, naming: Naming) -> bool:
