@@ -66,7 +66,7 @@ def frequent_errors(sources: Sequence[Source], since: float | datetime, most: in
     with closing(_each_queue(sources)) as queues:
         for queue in queues:
             query = _newest(queue, ATTEMPTS.c.kind, ATTEMPTS.c.error, _STARTED).where(queue.time(since) <= _STARTED)
-            kind, error, started_at = query.limit(_share(sources)).subquery().c
+            kind, error, started_at = query.limit(limits.CAP).subquery().c
             count, last = func.count().label("count"), func.max(started_at).label("last")
             counted: Select[Any] = (
                 select(*[kind, error, count, last]).group_by(kind, error).order_by(count.desc(), last.desc())

@@ -44,8 +44,8 @@ class Page:
     """Some rows, and where the next ones begin."""
 
     rows: list[dict[str, Any]]
-    after: int | str | None = None
-    """Pass this to the next call. None at the end."""
+    after: Any = None
+    """An id or a text. Pass it to the next call. None at the end."""
     stopped: bool = False
     """Whether a filter has stopped at its limit of rows. `after` continues the search."""
 
