@@ -6,6 +6,7 @@ import logging
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any
 
 from qstore.backends.database.errors import hide_passwords, in_one_line
@@ -14,7 +15,9 @@ from qstore.discovery import choose_queue
 from qstore.errors import InvalidInput, QstoreError, short_repr
 from qstore.escaping import escape
 from qstore.explore import View
+from qstore.explore.dead_letters import DeadLetters
 from qstore.explore.durations import parse_duration
+from qstore.explore.states import LAST
 from qstore.validation import HIGHEST_INTEGER, check_choice, check_int
 
 FILTERS = ("reason", "exact_reason", "kind", "older_than")
@@ -24,8 +27,8 @@ BATCH = 1000
 """Dead letters that one transaction returns or deletes. Other writers get their turn between two batches."""
 
 _FIELDS = {
-    "redrive": ("id", "up_to", *FILTERS),
-    "delete-dead": ("id", "up_to", *FILTERS),
+    "redrive": ("id", "up_to", "counted_at", *FILTERS),
+    "delete-dead": ("id", "up_to", "counted_at", *FILTERS),
     "release": ("id",),
     "delete": ("id",),
     "pause": ("note",),
@@ -108,13 +111,20 @@ class Action:
                 if "id" in self.fields:
                     yield change([self._number("id")])
                 else:
-                    letters = view.dead_letters(queue=self.queue, **dead_filters(self.fields))
-                    yield from map(change, letters.batches(BATCH, up_to=self._number("up_to")))
+                    yield from map(change, self._counted(view).batches(BATCH, up_to=self._number("up_to")))
 
-    def _number(self, field: str) -> int:
+    def _counted(self, view: View) -> DeadLetters:
+        """Choose the dead letters that matched when the confirmation counted them. Others can have died since."""
+        filters = dead_filters(self.fields)
+        if "counted_at" in self.fields:
+            counted_at = min(self._number("counted_at", "epoch microseconds") / 1e6, LAST)
+            filters["older_than"] = datetime.fromtimestamp(max(counted_at - filters.get("older_than", 0), 0), UTC)
+        return view.dead_letters(queue=self.queue, **filters)
+
+    def _number(self, field: str, meaning: str = "the id of a message") -> int:
         text = self.fields[field]
         if not re.fullmatch(r"-?[0-9]{1,19}", text):
-            raise InvalidInput(field, f"expected the id of a message, found {short_repr(text)}")
+            raise InvalidInput(field, f"expected {meaning}, found {short_repr(text)}")
         return check_int(field, int(text), at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
 
     def _describe(self, client: str) -> str:

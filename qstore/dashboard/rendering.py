@@ -15,6 +15,7 @@ from markupsafe import escape as as_html
 from qstore.dashboard.visit import Visit
 from qstore.escaping import escape
 from qstore.explore.durations import format_duration
+from qstore.naming import NATIVE
 
 _DONE = {
     "redrive": "Redrove {dead_letters}.",
@@ -119,8 +120,12 @@ def _duration(seconds: float) -> str:
     return f"{seconds * 1000:.0f} ms" if seconds < 1 else format_duration(seconds)
 
 
-def _commands(command: str, place: str) -> list[str]:
-    return [f"qstore {line.replace('PLACE', shlex.quote(place), 1)}" for line in command.splitlines()]
+def _commands(command: str, visit: Visit) -> list[str]:
+    """Fill in PLACE. With a naming, the commands must look at the same mount as the dashboard."""
+    place, naming = shlex.quote(visit.place), visit.naming or NATIVE
+    options = {"prefix": naming.prefix, "schema": naming.schema}
+    given = "".join(f" --{name} {shlex.quote(value)}" for name, value in options.items() if value is not None)
+    return [f"qstore {line.replace('PLACE', place, 1)}{given * ('PLACE' in line)}" for line in command.splitlines()]
 
 
 _TEMPLATES = Environment(

@@ -115,7 +115,8 @@ class Site:
         args = {name: text for name, text in _fields(call.query).items() if text or name in ("exact_reason", "key")}
 
         def render(view: View, target: Reachable) -> str:
-            visit = Visit(view, args, can_write, self._show_payloads, self.checkups.latest(), describe(target))
+            checkup, naming = self.checkups.latest(), self._source.naming
+            visit = Visit(view, args, can_write, self._show_payloads, checkup, describe(target), naming)
             return pages.PAGES[address](visit)
 
         return _html(200, self._with_view(render))

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from qstore.explore import Finding, View
+from qstore.naming import Naming
 
 
 @dataclass(frozen=True)
@@ -29,3 +30,5 @@ class Visit:
     """None while the first run of `doctor` lasts."""
     place: str
     """The file, directory or URL, for titles and for PLACE in commands. It never has a password."""
+    naming: Naming | None = None
+    """The mount that the dashboard shows. None: all stores of the place."""

@@ -83,7 +83,7 @@ def ask_for_review(customer: str, order_id: int) -> None:
 def write_invoice(session: Session, order_id: int, country: str, amount: Decimal) -> None:
     """Keep the invoice of an order for a minute."""
     invoice = json.dumps({"amount": str(amount), "vat": f"{amount * VAT[country]:.2f}"})
-    tasks.stores.localkv(session).put(f"invoice:{order_id}", invoice.encode(), ttl=60)
+    tasks.stores.localkv(session).put(f"invoice:{order_id}", invoice.encode(), ttl=3600)
 
 
 @tasks.task(queue="accounting", every=10)

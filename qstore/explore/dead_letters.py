@@ -9,18 +9,18 @@ from typing import Any
 from qstore.backends.database.dialects import has_one_writer
 from qstore.explore import frames
 from qstore.explore.columns import Column, Rows, to_dicts
-from qstore.explore.filters import check_id
+from qstore.explore.filters import Since, check_id, check_since, start_of
 from qstore.explore.message_kinds import has_kind
 from qstore.explore.pages import fetch
 from qstore.explore.reading import Reader
 from qstore.explore.states import microseconds
-from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_text, seconds
+from qstore.validation import HIGHEST_INTEGER, check_int, check_text
 
 _COUNTED = (Column("reason", "text"), Column("count", "integer"), Column("first", "instant"), Column("last", "instant"))
 
 
 def narrowed(
-    reader: Reader, reason: str | None, kind: str | None, older_than: Seconds | None, exact_reason: str | None = None
+    reader: Reader, reason: str | None, kind: str | None, older_than: Since | None, exact_reason: str | None = None
 ) -> Reader:
     """Return a reader of only the dead letters that match all filters.
 
@@ -37,10 +37,8 @@ def narrowed(
     if kind is not None:
         values["kind"] = check_text("kind", kind)
         conditions.append(has_kind(reader))
-    if older_than is not None:
-        age = seconds("older_than", older_than)
-        with reader.place.reading() as connection:
-            values["before"] = reader.to_store_time(reader.now(connection) - age)
+    if (age := check_since(older_than, "older_than")) is not None:
+        values["before"] = reader.to_store_time(start_of(reader, age).timestamp())
         conditions.append("dead_at <= :before")
     return replace(reader, conditions=tuple(conditions), values=values)
 

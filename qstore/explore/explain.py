@@ -22,7 +22,7 @@ from qstore.explore.explanation import (
 from qstore.explore.filters import check_id
 from qstore.explore.pages import fetch
 from qstore.explore.reading import Reader
-from qstore.validation import check_int, check_text
+from qstore.validation import HIGHEST_INTEGER, check_int, check_text
 
 MANY_IDS = 20
 """The number of ids that a printed command contains at most."""
@@ -72,12 +72,12 @@ _MESSAGE = Statement(f"SELECT group_id, {states.STORED} AS state FROM {{messages
 _KEY = Statement(f"SELECT {states.KEY} AS state, length(value) AS size, expires_at FROM {{kv}} WHERE key = :key")
 
 
-def explain_group(reader: Reader, group_id: str, min_priority: int = 0) -> Explanation:
+def explain_group(reader: Reader, group_id: str, min_priority: int = 0, *, capped: bool = False) -> Explanation:
     """Explain what the next message of a group waits for."""
-    return _explain_group(reader, check_text("group_id", group_id), min_priority)
+    return _explain_group(reader, check_text("group_id", group_id), min_priority, capped=capped)
 
 
-def _explain_group(reader: Reader, group_id: str, min_priority: int) -> Explanation:
+def _explain_group(reader: Reader, group_id: str, min_priority: int, *, capped: bool) -> Explanation:
     min_priority = check_int("min_priority", min_priority, at_least=0, at_most=4)
     # On SQLite, a group_id can be invalid UTF-8. Then it has lone surrogates in Python.
     stored = group_id.encode(errors="surrogateescape") if has_one_writer(reader.place.engine.dialect) else group_id
@@ -92,7 +92,9 @@ def _explain_group(reader: Reader, group_id: str, min_priority: int) -> Explanat
     if state == "ready":
         query = _AHEAD.replace("<free>", lookup.free or _FREE).replace("<distinct>", "" if lookup.free else "DISTINCT")
         binds = {"min_priority": min_priority, "stamp": min(to_seconds(row.last_claimed_at), now), "next": row.next}
-        ahead = limits.capped(fetch(reader, query, now, group_id=stored, **binds, **limits.binds())[1][0][0])
+        binds |= limits.binds() | ({} if capped else {"cap": HIGHEST_INTEGER})
+        [(count,)] = fetch(reader, query, now, group_id=stored, **binds)[1]
+        ahead = limits.capped(count) if capped else limits.Count(count)
         data |= {"ahead": ahead.value, "ahead_is_capped": ahead.is_capped}
     dead, first_dead = _dead_letters(reader, stored)
     data["dead_letters"] = dead
@@ -193,7 +195,7 @@ def _count_bytes(count: int) -> str:
     return f"{count:,} byte{'' if count == 1 else 's'}"
 
 
-def explain_message(reader: Reader, seq: int, min_priority: int = 0) -> Explanation:
+def explain_message(reader: Reader, seq: int, min_priority: int = 0, *, capped: bool = False) -> Explanation:
     """Explain what a message of the transport waits for: for earlier messages of its group, or for other groups."""
     seq = check_id("seq", seq)
     now, row = fetch_row(reader, _MESSAGE, seq=seq)
@@ -201,7 +203,7 @@ def explain_message(reader: Reader, seq: int, min_priority: int = 0) -> Explanat
         return dead
     if row is None:
         return Explanation("absent", f"Message {seq} does not exist: it was acked, or never published.", {"seq": seq})
-    group = _explain_group(reader, as_text(row.group_id), min_priority)
+    group = _explain_group(reader, as_text(row.group_id), min_priority, capped=capped)
     data = {**group.data, "seq": seq, "group_state": group.state}
     head = group.data["held"] if group.data["held"] is not None else group.data["next"]
     if row.state == "stuck" and seq != head:

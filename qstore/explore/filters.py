@@ -16,17 +16,17 @@ Since = Seconds | datetime
 """Seconds or a timedelta before now, or an aware datetime."""
 
 
-def check_since(since: Since | None) -> float | datetime | None:
+def check_since(since: Since | None, field: str = "since") -> float | datetime | None:
     """Check `since`. Returns seconds, or a plain datetime in UTC."""
     if since is None:
         return None
     if not isinstance(since, datetime):
         try:
-            return seconds("since", since)
+            return seconds(field, since)
         except InvalidType:
-            raise InvalidType.of("since", since, "seconds, a timedelta or an aware datetime") from None
+            raise InvalidType.of(field, since, "seconds, a timedelta or an aware datetime") from None
     if since.tzinfo is None:
-        raise InvalidInput("since", f"expected a datetime with a time zone, found {since}. Add tzinfo=UTC")
+        raise InvalidInput(field, f"expected a datetime with a time zone, found {since}. Add tzinfo=UTC")
     return datetime.fromtimestamp(max(since.timestamp(), 0), UTC)
 
 

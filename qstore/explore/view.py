@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from dataclasses import replace
+from datetime import datetime
 from types import TracebackType
 from typing import Any, Self
 
@@ -131,13 +132,14 @@ class View(ContentsView, ActivityView):
         queue: str | None = None,
         reason: str | None = None,
         kind: str | None = None,
-        older_than: Seconds | None = None,
+        older_than: Seconds | datetime | None = None,
         exact_reason: str | None = None,
     ) -> DeadLetters:
         """Choose dead letters of one queue, to count them or to get their ids. This needs no library.
 
         `reason`: a part of the reason; case matters. `exact_reason`: all of it. `kind`: the field `kind` of the
-        payload, such as the name of a task. `older_than`: the least time since they became dead letters.
+        payload, such as the name of a task. `older_than`: the least time since they became dead letters, or
+        the latest time at which they did, as an aware datetime.
         """
         readers = [each for each in self._choose(None, queue) if each.place.kind.is_queue]
         if not readers:
@@ -186,11 +188,12 @@ class View(ContentsView, ActivityView):
         key: str | None = None,
         queue: str | None = None,
         min_priority: int = 0,
+        capped: bool = False,
     ) -> Explanation:
         """Explain what a group or message is waiting for, or when a key expires. `seq`: transport, `id`: localqueue.
 
         `queue`: needed if several queues have this group or message. `min_priority`: the value that your workers pass
-        to `claim`.
+        to `claim`. `capped`: count at most 10,000 groups that come first, which is quicker in a large transport.
         """
         asked = [each for each in (group_id, seq, id, key) if each is not None]
         if len(asked) != 1:
@@ -199,9 +202,11 @@ class View(ContentsView, ActivityView):
                 f"expected one of group_id, seq, id and key, found {len(asked) or 'none. See view.groups()'}",
             )
         if group_id is not None:
-            return _explain(self._choose(TRANSPORT.name, queue), lambda it: explain_group(it, group_id, min_priority))
+            readers = self._choose(TRANSPORT.name, queue)
+            return _explain(readers, lambda it: explain_group(it, group_id, min_priority, capped=capped))
         if seq is not None:
-            return _explain(self._choose(TRANSPORT.name, queue), lambda it: explain_message(it, seq, min_priority))
+            readers = self._choose(TRANSPORT.name, queue)
+            return _explain(readers, lambda it: explain_message(it, seq, min_priority, capped=capped))
         if id is not None:
             return _explain(self._choose(LOCALQUEUE.name, queue), lambda it: explain_queued(it, id))
         return _explain(self._choose(LOCALKV.name, queue), lambda it: explain_key(it, key or ""))

@@ -281,6 +281,35 @@ def test_redrive_all_of_a_group_changes_only_those_that_the_confirmation_counted
     assert result.ids == [3, 4]
 
 
+def test_a_bulk_action_leaves_an_earlier_message_that_dies_after_the_confirmation(shop):
+    shop.mails.send("slow")
+    [slow] = shop.mails.receive()
+    shop.add_dead_letters(1, "Timeout")
+    with browsing(shop.engine) as visit:
+        confirmation = visit("confirm?action=delete-dead&queue=mails")
+        shop.mails.dead_letter(slow, "Timeout")
+        result = visit(confirmation.forms[0], "POST")
+    assert "Deleted 1 dead letter." in result.text
+    assert result.ids == [slow.id]
+
+
+def test_the_overview_names_a_group_that_waits_behind_a_failing_message(shop):
+    shop.orders.publish_many([("acme", qstore.Event(kind="charge"))] * 2)
+    shop.orders.nack(shop.orders.claim("w"), delay=600)
+    assert "All is well" in shop.overview([]).text
+    shop.orders.release(1)
+    shop.orders.nack(shop.orders.claim("w"), delay=600)
+    page = shop.overview([])
+    assert "The group 'acme' is blocked: its first message waits for attempt 3" in page.text
+    assert page.link("See why") == "message?queue=orders&id=1"
+
+
+def test_commands_name_the_mount_that_the_dashboard_shows(shop):
+    shop.add_dead_letters(1, "Timeout")
+    with browsing(shop.engine, naming=qstore.Naming("qstore_")) as visit:
+        assert "--redrive --prefix qstore_" in visit("message?queue=mails&id=1").text
+
+
 def test_a_wrong_address_gets_a_clear_error_and_none_of_its_text_becomes_a_result(marked):
     with browsing(marked.engine) as visit:
         assert "There is no queue 'post'" in visit("queue?name=post", status=404).text

@@ -90,7 +90,8 @@ def test_messages_have_the_states_of_the_data_frames(
         monkeypatch.setattr(limits, "CAP", 1)
         transport = backend.transport(clock=clock)
         transport.publish("new", Event(kind="first"))
-        assert "1+ group comes before it" in view.explain("expired").sentence
+        assert "1+ group comes before it" in view.explain("expired", capped=True).sentence
+        assert view.explain("expired").data["ahead"] > 1
 
         # The redriven messages come before the one that holds their group.
         for _ in range(4):

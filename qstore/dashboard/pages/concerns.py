@@ -11,6 +11,7 @@ from typing import Any
 from qstore.dashboard.pages.status import Status
 from qstore.dashboard.rendering import counted, url
 from qstore.dashboard.visit import Visit
+from qstore.errors import short_repr
 from qstore.explore import Finding
 from qstore.explore.durations import format_duration
 
@@ -53,7 +54,7 @@ def find_concerns(visit: Visit, statuses: list[Status], now: datetime) -> list[C
         if not any(each.kind in _NO_WORKER for each in found):
             concerns += _absent_workers(status)
         if not any(each.kind == "blocked" for each in found):
-            concerns += _delayed_groups(status)
+            concerns += _delayed_groups(visit, status)
         concerns += _failures(status, own_errors, now)
         concerns += [_of_queue(each, status.name) for each in found if not (each.kind == "failing" and own_errors)]
     queues = {str(status.place) for status in statuses}
@@ -85,11 +86,22 @@ def _absent_workers(status: Status) -> Iterator[Concern]:
     yield Concern(status.name, f"{waiting}, and {absence}.", url("workers"), "See the workers", is_hint=is_hint)
 
 
-def _delayed_groups(status: Status) -> Iterator[Concern]:
-    if status.place.kind.has_groups and (delayed := status.counts.delayed).value:
-        groups = "1 group waits" if delayed.value == 1 else f"{delayed} groups wait"
-        link = url("queue", name=status.name, state="delayed")
-        yield Concern(status.name, f"{groups} for a delayed message.", link, "See which", is_hint=True)
+def _delayed_groups(visit: Visit, status: Status) -> Iterator[Concern]:
+    name, delayed, browse = status.name, status.counts.delayed, visit.view.browse
+    if not (status.place.kind.has_groups and delayed.value):
+        return
+    head = max(browse.messages(name, state="delayed").rows, key=lambda row: row["attempt"] or 0, default=None)
+    if head and (head["attempt"] or 0) > 1 and browse.messages(name, group_id=head["group_id"], most=2).rows[1:]:
+        sentence = (
+            f"The group {short_repr(head['group_id'])} is blocked: its first message waits for attempt"
+            f" {head['attempt'] + 1}, and the others wait behind it."
+        )
+        yield Concern(name, sentence, url("message", queue=name, id=head["id"]), "See why")
+        if delayed.value == 1:
+            return
+    groups = "1 group waits" if delayed.value == 1 else f"{delayed} groups wait"
+    link = url("queue", name=name, state="delayed")
+    yield Concern(name, f"{groups} for a delayed message.", link, "See which", is_hint=True)
 
 
 def _waits_for_a_worker(status: Status) -> bool:

@@ -28,6 +28,7 @@ def confirm(visit: Visit) -> str:
             raise NotFound(f"The queue {queue} no longer has the {noun} {id}. Nothing was changed.")
         values |= {"message": message, "fields": {"id": id}, "back": listing}
         return render("confirm.html", visit, "confirm", cancel=url("message", queue=queue, id=id), **values)
+    counted_at = round(visit.view.browse.now().timestamp() * 1e6)
     matches = visit.view.browse.dead_matches(queue, **dead_filters(visit.args))
-    values |= {"matches": matches, "fields": {**filters, "up_to": matches.up_to}}
+    values |= {"matches": matches, "fields": {**filters, "up_to": matches.up_to, "counted_at": counted_at}}
     return render("confirm.html", visit, "confirm", cancel=listing, back=url("dead-letters", queue=queue), **values)

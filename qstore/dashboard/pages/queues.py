@@ -27,7 +27,7 @@ def queue(visit: Visit) -> str:
         status=read_statuses(view, now, place.name)[0],
         states=states.OF_TRANSPORT if place.kind.has_groups else states.OF_LOCALQUEUE,
         page=page,
-        explanation=None if group is None else view.explain(group, queue=place.name),
+        explanation=None if group is None else view.explain(group, queue=place.name, capped=True),
     )
 
 
@@ -44,7 +44,7 @@ def message(visit: Visit) -> str:
         id=id,
         message=found,
         payload=indented(found["payload"]) if found and visit.show_payloads else None,
-        explanation=view.explain(seq=id, queue=place.name)
+        explanation=view.explain(seq=id, queue=place.name, capped=True)
         if place.kind.has_groups
         else view.explain(id=id, queue=place.name),
         attempts=attempts[:MOST_ATTEMPTS],
