@@ -19,6 +19,7 @@ NEEDS_TEST_ALL = {
     *("test_example_orders.py", "test_frames.py", "test_notebook.py", "test_other_tools.py", "test_plots.py"),
     *("test_temporary_views.py", "test_turso.py", "test_turso_driver.py", "test_turso_files.py"),
     *("test_activity_frames.py", "test_browser.py", "test_tracing.py", "test_view_beside_writers.py"),
+    *("test_alienplatform.py", "test_harel.py"),
 }
 """Files whose tests use packages of the extra `test-all`."""
 
@@ -31,7 +32,10 @@ SAMPLED = (
 )
 """Folders and files with so many cases, or such long ones, that `--ci` runs a sample of each test."""
 
-NOT_SAMPLED = ("concurrency/test_kill.py", "concurrency/test_sequences.py", "transfer/test_layouts.py")
+NOT_SAMPLED = (
+    *("concurrency/test_kill.py", "concurrency/test_sequences.py", "transfer/test_layouts.py"),
+    *("integration/test_alienplatform.py", "integration/test_harel.py"),
+)
 """Files in these folders whose cases all run."""
 
 SESSIONS = ("session", "async session", "postgres session", "asyncpg session")

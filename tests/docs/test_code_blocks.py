@@ -69,6 +69,7 @@ QUICK = ("README", "getting-started", "sqlalchemy", "stores")
 LIBRARIES = {
     "coming-from": ["celery"],
     "dashboard": ["fastapi", "flask", "litestar"],
+    "file-formats": ["harel"],
     "monitoring": ["prometheus_client", "opentelemetry.sdk"],
     "tasks": ["opentelemetry.trace"],
 }
