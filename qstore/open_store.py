@@ -27,7 +27,7 @@ from qstore.backends.sqlite.file import Durability
 from qstore.backends.sqlite.probe import on_turso
 from qstore.clock import Clock
 from qstore.errors import FormatError, QstoreError
-from qstore.formats import ACTIVITY, FORMATS
+from qstore.formats import ACTIVITY, FORMATS, Format, supported_markers
 from qstore.migrate.lock import unless_forbidden
 from qstore.naming import NATIVE, Naming, default_naming
 from qstore.repository import AsyncRepository
@@ -38,16 +38,24 @@ _log = logging.getLogger("qstore.migrate")
 
 
 def open_store(
-    store: str, url: URL, *, create: bool, durability: Durability, fair: bool, name: str | None = None
+    store: str,
+    url: URL,
+    *,
+    create: bool,
+    durability: Durability,
+    fair: bool,
+    name: str | None = None,
+    format: Format | None = None,
 ) -> Engine:
     """Open a store and return its engine. FormatError if this is not possible. The file is then unchanged.
 
     If the store does not exist, it is created. If it lacks a revision, or tables, indexes or triggers, they are
     added, also with `create=False`. Otherwise it is only inspected, and Alembic is not imported.
-    With `create`, the file of a queue also gets the activity store. `name`: that of a queue.
+    With `create`, the file of a queue also gets the activity store. `name`: that of a queue. `format`: that of a new
+    store. An existing store keeps its format.
     """
     if url.get_backend_name() == "postgresql":
-        return _open_on_server(store, url, default_naming("postgresql", name), create=create)
+        return _open_on_server(store, url, default_naming("postgresql", name), format, create=create)
     path = url.database or ""
     state = inspect_file(path, NATIVE, store, turso=on_turso(url))
     if state is None or state.missing:
@@ -60,7 +68,7 @@ def open_store(
         if on_turso(url):
             engine.connect().close()  # keeps the file open until `dispose`, and raises an error if SQLite has it open
         if state is None or not state.is_up_to_date or (create and state.revision is None):
-            migrate.upgrade(engine, naming=NATIVE, stores=(store,))
+            migrate.upgrade(engine, naming=NATIVE, stores=(store,), formats=format and [format.marker])
         elif add_activity:
             _add_activity(engine)
     except BaseException:
@@ -77,24 +85,24 @@ def _add_activity(engine: Engine) -> None:
         _log.warning("%s: opened without the activity store: %s", display_name(engine), error)
 
 
-def _open_on_server(store: str, url: URL, naming: Naming, *, create: bool) -> Engine:
+def _open_on_server(store: str, url: URL, naming: Naming, fmt: Format | None, *, create: bool) -> Engine:
     engine = postgresql.create(url, read_only=False, for_store=True)
     try:
-        _create_on_server(store, engine, naming, create=create)
+        _create_on_server(store, engine, naming, fmt, create=create)
     except BaseException:
         engine.dispose()
         raise
     return engine
 
 
-def _create_on_server(store: str, engine: Engine, naming: Naming, *, create: bool) -> None:
+def _create_on_server(store: str, engine: Engine, naming: Naming, fmt: Format | None, *, create: bool) -> None:
     with translating_errors(engine), connected(engine) as connection:
         state = inspect_store(connection, naming, store)
         if state.missing and not create:
             error = missing_tables_error(connection, StoreContext(naming, store, None))
             raise error or _missing_store_error("no store", store, display_name(engine))
     if not state.is_complete:
-        migrate.upgrade(engine, naming=naming, stores=(store,))
+        migrate.upgrade(engine, naming=naming, stores=(store,), formats=fmt and [fmt.marker])
     elif state.lacking and state.revision is not None:  # without a revision, the application's own ones upgrade it
         with unless_forbidden():
             migrate.upgrade(engine, naming=naming, stores=(store,))
@@ -110,13 +118,16 @@ async def open_async(
     clock: Clock | None,
     repository: Callable[[Any], A],
     name: str | None = None,
+    format: Format | None = None,
 ) -> A:
     """Open a store and return an async repository. Closing the repository also closes the engine."""
     naming = default_naming(url.get_backend_name(), name)
     if url.get_backend_name() == "postgresql":
-        return await _open_async_on_server(store, url, naming, create=create, clock=clock, repository=repository)
+        return await _open_async_on_server(
+            store, url, naming, format, create=create, clock=clock, repository=repository
+        )
     opening = asyncio.get_running_loop().run_in_executor(
-        None, lambda: open_store(store, url, create=create, durability=durability, fair=fair)
+        None, lambda: open_store(store, url, create=create, durability=durability, fair=fair, format=format)
     )
     try:
         engine = await asyncio.shield(opening)
@@ -139,11 +150,18 @@ async def open_async(
 
 
 async def _open_async_on_server(
-    store: str, url: URL, naming: Naming, *, create: bool, clock: Clock | None, repository: Callable[[Any], A]
+    store: str,
+    url: URL,
+    naming: Naming,
+    fmt: Format | None,
+    *,
+    create: bool,
+    clock: Clock | None,
+    repository: Callable[[Any], A],
 ) -> A:
     engine = postgresql.create_async(url, read_only=False, for_store=True)
     try:
-        await greenlet_spawn(_create_on_server, store, engine.sync_engine, naming, create=create)
+        await greenlet_spawn(_create_on_server, store, engine.sync_engine, naming, fmt, create=create)
         database = async_database_for(engine, StoreContext(naming, store, clock))
         opened = repository(database)
     except BaseException:
@@ -166,7 +184,7 @@ def _dispose(opening: asyncio.Future[Engine]) -> None:
 
 def _missing_store_error(instead: str, store: str, target: str) -> FormatError:
     return FormatError(
-        "the store does not exist, and create=False", found=instead, supported=FORMATS[store].marker, target=target
+        "the store does not exist, and create=False", found=instead, supported=supported_markers(store), target=target
     )
 
 

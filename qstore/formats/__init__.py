@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from qstore.formats import activity, localkv, localqueue, transport
 from qstore.formats.activity import ACTIVITY
 from qstore.formats.format import Format, Schema
-from qstore.formats.localkv import LOCALKV
+from qstore.formats.localkv import LOCALKV, LOCALKV_V2
 from qstore.formats.localqueue import LOCALQUEUE
 from qstore.formats.revision import Revision
 from qstore.formats.transport import TRANSPORT
@@ -17,16 +17,19 @@ __all__ = [
     "ALL_FORMATS",
     "FORMATS",
     "LOCALKV",
+    "LOCALKV_V2",
     "LOCALQUEUE",
     "REVISIONS",
     "TRANSPORT",
     "Format",
     "Revision",
     "Schema",
+    "formats_of",
     "later_tables",
     "newest",
     "revisions_by_id",
     "revisions_up_to",
+    "supported_markers",
     "table_names",
 ]
 
@@ -36,7 +39,7 @@ REVISIONS: dict[str, tuple[Revision, ...]] = {
 """The revisions of each store, from the first to the last."""
 
 ALL_FORMATS = {store: revisions[0].format for store, revisions in REVISIONS.items()}
-"""The format in which each store is created."""
+"""The format in which each store is created by default."""
 
 FORMATS = {store: fmt for store, fmt in ALL_FORMATS.items() if fmt is not ACTIVITY}
 """The stores with the data of an application. Each can have a file of its own, and they are created by default."""
@@ -47,9 +50,20 @@ def revisions_by_id() -> dict[str, Revision]:
     return {revision.id: revision for revisions in REVISIONS.values() for revision in revisions}
 
 
-def newest(store: str) -> Revision:
-    """The revision to which an upgrade leads. A revision with another format runs only if a user names it."""
-    return [revision for revision in REVISIONS[store] if revision.format.marker == ALL_FORMATS[store].marker][-1]
+def formats_of(store: str) -> dict[str, Format]:
+    """The formats that a store can have, by their markers. The default one is the first."""
+    return {revision.format.marker: revision.format for revision in REVISIONS[store]}
+
+
+def supported_markers(store: str) -> str:
+    """The markers of a store's formats, for an error."""
+    return " or ".join(formats_of(store))
+
+
+def newest(store: str, format: Format | None = None) -> Revision:
+    """The last revision with a format, by default with the first one. An upgrade of such a store leads to it."""
+    marker = (format or ALL_FORMATS[store]).marker
+    return [revision for revision in REVISIONS[store] if revision.format.marker == marker][-1]
 
 
 def revisions_up_to(last: Revision | None) -> tuple[Revision, ...]:

@@ -1,4 +1,4 @@
-"""`localkv.v1`: the key-value store."""
+"""`localkv.v1` and `localkv.v2`: the key-value store. The second one has a version for each key."""
 
 from qstore.formats import postgresql
 from qstore.formats.format import META_TABLE, Format, Schema
@@ -25,4 +25,26 @@ expires_at INTEGER -- unix epoch MILLISECONDS, NULL = no expiry
     },
 )
 
-REVISIONS = (Revision("localkv.v1", LOCALKV),)
+LOCALKV_V2 = Format(
+    store="localkv",
+    marker="localkv.v2",
+    columns={"meta": ("key", "value"), "kv": ("key", "value", "expires_at", "version")},
+    schemas={
+        "sqlite": Schema(
+            tables=(
+                META_TABLE,
+                "INSERT OR IGNORE INTO {meta} (key, value) VALUES ('format', 'localkv.v2')",
+                """\
+CREATE TABLE IF NOT EXISTS {kv} (
+key TEXT PRIMARY KEY,
+value BLOB NOT NULL,
+expires_at INTEGER,
+version TEXT NOT NULL
+)""",
+            )
+        ),
+        "postgresql": postgresql.LOCALKV_V2,
+    },
+)
+
+REVISIONS = (Revision("localkv.v1", LOCALKV), Revision("localkv.v2", LOCALKV_V2))

@@ -150,6 +150,21 @@ CREATE TABLE IF NOT EXISTS {kv} (
     ),
 )
 
+LOCALKV_V2 = Schema(
+    tables=(
+        _META,
+        "INSERT INTO {meta} (key, value) VALUES ('format', 'localkv.v2') ON CONFLICT (key) DO NOTHING",
+        """\
+CREATE TABLE IF NOT EXISTS {kv} (
+  key         TEXT COLLATE "C" PRIMARY KEY,
+  value       BYTEA NOT NULL,
+  expires_at  BIGINT,
+  version     TEXT NOT NULL
+)""",
+    ),
+    extras=LOCALKV.extras,
+)
+
 LOCALQUEUE = Schema(
     tables=(
         _META,

@@ -13,7 +13,7 @@ from qstore.naming import Naming
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Revision:
-    """An entry in a store's list of revisions, with a script in `migrations/versions`. A released one never changes.
+    """An entry in a store's list of revisions, with a script in `migrations`. A released one never changes.
 
     A revision that only adds tables of qstore keeps the format, and is named after its marker: `localqueue.v1.3`.
     """

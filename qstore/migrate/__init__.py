@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from inspect import signature
 from types import ModuleType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
@@ -15,6 +15,7 @@ from qstore.backends.binds import Bind, engine_of, reading, write_for
 from qstore.backends.database.errors import display_name, translating_errors
 from qstore.backends.database.inspection import inspect_store
 from qstore.backends.database.schema import (
+    correct_version_table,
     create_missing,
     create_tables,
     lost_revisions,
@@ -22,11 +23,29 @@ from qstore.backends.database.schema import (
 )
 from qstore.deprecated import store_of, version_location
 from qstore.errors import FormatError, InvalidInput
-from qstore.formats import ALL_FORMATS, FORMATS, Revision, newest, revisions_by_id
+from qstore.formats import (
+    ALL_FORMATS,
+    FORMATS,
+    Format,
+    Revision,
+    newest,
+    revisions_by_id,
+    revisions_up_to,
+    supported_markers,
+)
 from qstore.migrate.activity import refuse_misplaced, with_activity
 from qstore.migrate.faults import faults_of
 from qstore.migrate.lock import run_locked
-from qstore.migrate.parts import Parts, check_naming, check_stores, default_parts, naming_for, parts_of, translated
+from qstore.migrate.parts import (
+    Parts,
+    check_formats,
+    check_naming,
+    check_stores,
+    default_parts,
+    naming_for,
+    parts_of,
+    translated,
+)
 from qstore.migrate.renaming import add_prefix
 from qstore.naming import SERVER, Naming
 from qstore.validation import check_choice
@@ -57,7 +76,12 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 def upgrade(
-    bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None, to: str | None = None
+    bind: Bind,
+    *,
+    naming: Naming | None = None,
+    stores: Iterable[str] | None = None,
+    to: str | None = None,
+    formats: Iterable[str] | None = None,
 ) -> None:
     """Create stores, or upgrade them to the newest revision. What is missing of an existing store is created.
 
@@ -68,30 +92,42 @@ def upgrade(
     upgrade one kind of store, and only to this revision. FormatError if the database belongs to another application.
     Then nothing is changed.
 
+    A store keeps its format, unless `to` names a later one: `to="localkv.v2"`. `formats`: the formats of the stores
+    that this call creates. By default, those that you have mounted, or else the first ones.
+
     The file of a queue also gets the activity store. Other databases get it if it is mounted, or one of `stores`.
     """
-    goal, may_rename = _check_revision(to), naming is None
+    goal, may_rename, wanted = _check_revision(to), naming is None, check_formats(formats)
 
     def work(connection: Connection, naming: Naming, chosen: Sequence[str]) -> None:
         refuse_misplaced(connection, naming, chosen)
         if goal is None:
             chosen = with_activity(connection, naming, chosen, by_default=stores is None, create=True)
-        _upgrade(connection, naming, [goal or newest(store) for store in chosen], may_rename=may_rename)
+        if may_rename and naming == SERVER:
+            for store in chosen:
+                add_prefix(connection, store)
+        _upgrade(connection, naming, chosen, goal, wanted)
 
     _change(bind, parts_of(bind, naming, stores, goal), work)
 
 
-def _upgrade(connection: Connection, naming: Naming, goals: Sequence[Revision], *, may_rename: bool = False) -> None:
+def _upgrade(
+    connection: Connection, naming: Naming, stores: Sequence[str], to: Revision | None, wanted: Mapping[str, Format]
+) -> None:
     behind = []
-    for goal in goals:
-        state = inspect_store(connection, naming, goal.store)
-        if may_rename and naming == SERVER and not state.exists:
-            add_prefix(connection, goal.store)
-            state = inspect_store(connection, naming, goal.store)
+    for store in stores:
+        state = correct_version_table(connection, naming, store)
+        goal = to or newest(store, state.format if state.exists else wanted.get(store))
+        if all(each.format is not state.format for each in revisions_up_to(goal)):
+            raise InvalidInput(
+                "to",
+                f"the {store} has the later format {state.format.marker}. To return to {goal.id}, call"
+                f" migrate.downgrade(to={goal.id!r}), or run `qstore migrate downgrade PLACE --to {goal.id}`",
+            )
         if state.revision != goal.id:
             behind.append(goal)
         if state.revision in revisions_by_id() and not state.is_up_to_date:
-            create_missing(connection, naming, goal.store)
+            create_missing(connection, naming, store)
             create_tables(connection, naming, lost_revisions(state))
     if behind:
         _runner().upgrade(connection, naming, behind)
@@ -111,16 +147,14 @@ def downgrade(
     With `drop_data=True` these tables are dropped too. In an application's database and on a server, all tables are
     dropped: InvalidInput, and nothing is changed, if they contain rows and `drop_data` is False. The attempts, the
     totals and the pause of a queue count as its rows.
+
+    Only `to` changes the format of a store. `to="localkv.v1"` drops the versions of the keys, and keeps all else.
     """
     goal = _check_revision(to)
 
     def work(connection: Connection, naming: Naming, chosen: Sequence[str]) -> None:
-        if goal is not None and inspect_store(connection, naming, goal.store).revision is None:
-            raise InvalidInput(
-                "to",
-                f"{naming.version_table} has no revision of the {goal.store}. If your application's revisions have"
-                " created it, use `alembic downgrade`",
-            )
+        if goal is not None:
+            _prepare_downgrade(connection, naming, goal)
         if goal is None:
             chosen = with_activity(connection, naming, chosen, by_default=stores is None)
         elif goal.id == f"{goal.format.marker}.1":  # the first release refuses a file with the revision `activity.v1`
@@ -130,8 +164,22 @@ def downgrade(
     _change(bind, parts_of(bind, naming, stores, goal), work)
 
 
+def _prepare_downgrade(connection: Connection, naming: Naming, goal: Revision) -> None:
+    """Let the version table say what the store has. A store in a later format need not have a version table."""
+    state = correct_version_table(connection, naming, goal.store)
+    if state.revision is not None:
+        return
+    if newest(goal.store, state.format) in revisions_up_to(newest(goal.store, goal.format)):
+        raise InvalidInput(
+            "to",
+            f"{naming.version_table} has no revision of the {goal.store}. If your application's revisions have"
+            " created it, use `alembic downgrade`",
+        )
+    _upgrade(connection, naming, [goal.store], None, {})
+
+
 def current(bind: Bind, *, naming: Naming | None = None) -> tuple[str, ...]:
-    """The revisions in the version table, sorted."""
+    """The revisions in the version table, sorted. If the marker of a store names another format, it decides."""
     naming = translated(bind, naming_for(bind, naming))
 
     def look(connection: Connection) -> Iterator[str]:
@@ -186,11 +234,11 @@ def stamp(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | N
                 raise FormatError(
                     "the store is not complete, so it cannot be stamped. migrate.upgrade creates what is missing",
                     found=f"no {', no '.join(sorted(missing))}",
-                    supported=ALL_FORMATS[store].marker,
+                    supported=supported_markers(store),
                     target=display_name(connection.engine),
                 )
         chosen = with_activity(connection, naming, chosen, by_default=stores is None, create=True)
-        _upgrade(connection, naming, [newest(store) for store in chosen])
+        _upgrade(connection, naming, chosen, None, {})
 
     _change(bind, parts_of(bind, naming, stores), work)
 

@@ -22,7 +22,8 @@ from qstore.naming import Naming
 
 @cache
 def _scripts() -> ScriptDirectory:
-    return ScriptDirectory(str(files("qstore.migrations")))
+    root = files("qstore.migrations")
+    return ScriptDirectory(str(root), version_locations=[str(root / "versions"), str(root / "localkv_v2")])
 
 
 def script_of(revision: Revision) -> ModuleType:

@@ -11,7 +11,20 @@ from sqlalchemy.exc import NoSuchTableError
 
 from qstore.backends.database.errors import display_name, encoding_error
 from qstore.errors import FormatError
-from qstore.formats import ACTIVITY, ALL_FORMATS, FORMATS, Revision, newest, revisions_up_to, table_names
+from qstore.formats import (
+    ACTIVITY,
+    ALL_FORMATS,
+    FORMATS,
+    Format,
+    Revision,
+    Schema,
+    formats_of,
+    newest,
+    revisions_by_id,
+    revisions_up_to,
+    supported_markers,
+    table_names,
+)
 from qstore.naming import NATIVE, PREFIX, SERVER, TURSO_INTERNAL, Names, Naming
 
 MARKER = "format marker"
@@ -27,12 +40,20 @@ class StoreState:
     """The format's own tables that are missing, and `MARKER`."""
     missing_extras: frozenset[str]
     """The indexes, triggers, side tables and added columns that are missing."""
-    revision: str | None
+    noted: str | None
     """The store's revision in the version table."""
     leftovers: frozenset[str]
     """The tables, indexes, triggers and columns of the revision `*.v1.1` that `*.v1.2` removes."""
     lacking: tuple[Revision, ...]
     """The revisions up to the newest one of which a table is missing. The store works without their features."""
+    format: Format
+    """The format that the marker names, or else that of the columns. The default one if the store does not exist."""
+
+    @property
+    def revision(self) -> str | None:
+        """The revision in the version table. If that has another format, the marker is right and decides."""
+        noted = revisions_by_id().get(self.noted or "")
+        return self.noted if noted is None or noted.format is self.format else newest(noted.store, self.format).id
 
     @property
     def exists(self) -> bool:
@@ -118,7 +139,6 @@ class _Inspection:
     def __init__(self, connection: Connection, naming: Naming, store: str, target: str | None) -> None:
         self.connection, self.names = connection, naming.of(store)
         self.format = ALL_FORMATS[store]
-        self.schema = self.format.schemas[connection.dialect.name]
         self.v1_1 = self.format.v1_1.get(connection.dialect.name)
         self.target = target
         self.inspector = inspect(connection)
@@ -126,11 +146,14 @@ class _Inspection:
         self.tables = self.inspector.get_table_names(schema=naming.schema)
         self.views = self.inspector.get_view_names(schema=naming.schema)
 
+    @property
+    def schema(self) -> Schema:
+        return self.format.schemas[self.connection.dialect.name]
+
     def run(self) -> StoreState:
         self.check_encoding()
         marker = self.marker()
-        if marker not in (None, self.format.marker):
-            raise self.refusal("the store has another format", str(marker))
+        self.format = self.find_format(marker)
         missing_extras = set[str]()
         tables, leftovers = set[str](), set[str]()
         for name in {**self.format.columns, **self.schema.extra_columns}:
@@ -149,14 +172,35 @@ class _Inspection:
         missing_extras |= {name for name, _ in wanted - objects}
         if self.v1_1 is not None:
             leftovers |= {name for name, _ in (self.v1_1.objects(self.names) - wanted) & objects}
+        last = newest(self.names.store, self.format)
         return StoreState(
             frozenset(own_tables),
             frozenset(missing),
             frozenset(missing_extras - missing),
             self.revision(),
             frozenset(leftovers),
-            tuple(each for each in revisions_up_to(newest(self.names.store)) if not self.has_tables_of(each)),
+            tuple(each for each in revisions_up_to(last) if not self.has_tables_of(each)),
+            self.format,
         )
+
+    def find_format(self, marker: object) -> Format:
+        """The format that the marker names, or else the one that has the columns of the tables."""
+        formats = formats_of(self.names.store)
+        if marker is not None and marker not in formats:
+            raise self.refusal("the store has another format", str(marker))
+        table = self.format.tables[-1]
+        found = self.columns(table)
+        fitting = next((fmt for fmt in formats.values() if found == set(fmt.columns[table])), None)
+        if fitting is None:
+            return formats.get(str(marker), self.format)
+        if marker not in (None, fitting.marker) and self.marker() != fitting.marker:  # a migration can have just ended
+            raise self.refusal(
+                f"the marker names another format than the columns of the table {self.name(table)}"
+                f" ({', '.join(sorted(found))}). Correct the marker, and change the format with `qstore migrate`",
+                str(marker),
+                fitting.marker,
+            )
+        return fitting
 
     def has_tables_of(self, revision: Revision) -> bool:
         return all(self.columns(table.name) for table in revision.tables)
@@ -169,9 +213,11 @@ class _Inspection:
     def name(self, table: str) -> str:
         return self.names.naming.name(self.names.store, table).lower()
 
-    def refusal(self, message: str, found: str) -> FormatError:
+    def refusal(self, message: str, found: str, supported: str | None = None) -> FormatError:
         target = self.target or display_name(self.connection.engine)
-        return FormatError(message, found=found, supported=self.format.marker, target=target)
+        return FormatError(
+            message, found=found, supported=supported or supported_markers(self.names.store), target=target
+        )
 
     def check_encoding(self) -> None:
         if not self.is_sqlite:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, column, table, update
 
 from qstore.backends.database.errors import display_name
 from qstore.backends.database.inspection import StoreState, find_earlier_naming, inspect_store
@@ -22,7 +22,7 @@ def create_missing(connection: Connection, naming: Naming, store: str) -> frozen
     What the revision `*.v1.1` has left is removed first.
     """
     state = inspect_store(connection, naming, store)
-    names, schema = naming.of(store), ALL_FORMATS[store].schemas[connection.dialect.name]
+    names, schema = naming.of(store), state.format.schemas[connection.dialect.name]
     if state.leftovers:
         for statement in ALL_FORMATS[store].v1_1[connection.dialect.name].give_way_to(schema, names):
             connection.exec_driver_sql(statement)
@@ -55,6 +55,17 @@ def lost_revisions(state: StoreState) -> list[Revision]:
     return [revision for revision in state.lacking if revision in done]
 
 
+def correct_version_table(connection: Connection, naming: Naming, store: str) -> StoreState:
+    """Record the revision of the store's format, if the version table has that of another. Returns the state before."""
+    state = inspect_store(connection, naming, store)
+    if state.revision != state.noted:
+        versions = table(naming.version_table, column("version_num"), schema=naming.schema)
+        connection.execute(
+            update(versions).where(versions.c.version_num == state.noted).values(version_num=state.revision)
+        )
+    return state
+
+
 def refuse_second_store(connection: Connection, naming: Naming, store: str) -> None:
     """FormatError if a store that is about to be created exists under the names that the first release gave it."""
     if (earlier := find_earlier_naming(connection, naming, store)) is None:
@@ -78,7 +89,9 @@ def repair_store(connection: Connection, naming: Naming, store: str) -> list[str
     Also correct what another program or an incomplete restore has left out.
     """
     done = []
-    if (state := inspect_store(connection, naming, store)).exists:
+    if (state := correct_version_table(connection, naming, store)).exists:
+        if state.revision != state.noted:
+            done.append(f"{store}: recorded {state.revision} in the version table, which had {state.noted}")
         if state.leftovers:
             done.append(f"{store}: removed {', '.join(sorted(state.leftovers))}")
         create_tables(connection, naming, lost := lost_revisions(state))
