@@ -56,7 +56,7 @@ class StoresOperation(MigrateOperation):
     def upgrade_qstore(
         cls, operations: Operations, *revisions: str, prefix: str = "qstore_", schema: str | None = None
     ) -> None:
-        """Run these revisions of existing stores. What exists already is kept."""
+        """Run these revisions of existing stores. What exists already is kept. `localkv.v2` converts the localkv."""
         operations.invoke(cls("upgrade_qstore", revisions, Naming(prefix, schema)))
 
     @classmethod

@@ -1,7 +1,7 @@
 """The mapped classes of all stores, for queries with `select()`."""
 
 from qstore.activity.models import ActivityAttempt, ActivityPause, ActivityTotal, ActivityWorker
-from qstore.localkv.models import KvEntry, KvMeta
+from qstore.localkv.models import KvEntry, KvEntryV2, KvMeta, KvMetaV2
 from qstore.localqueue.models import QueueDeadLetter, QueueMessage, QueueMeta
 from qstore.migrate.create_all import follow_metadata
 from qstore.naming import NATIVE
@@ -14,7 +14,9 @@ __all__ = [
     "ActivityTotal",
     "ActivityWorker",
     "KvEntry",
+    "KvEntryV2",
     "KvMeta",
+    "KvMetaV2",
     "QueueDeadLetter",
     "QueueMessage",
     "QueueMeta",
@@ -24,7 +26,9 @@ __all__ = [
 ]
 
 for _store in ALL_STORES.values():
-    _metadata = _store.mapped[-1].metadata
-    follow_metadata(_metadata, NATIVE, _store.name)
-    for _table in _metadata.tables.values():
-        _table.info["qstore"] = NATIVE, _store.name  # for Alembic
+    for _marker in (_store.format.marker, *_store.later_mapped):
+        _metadata = _store.mapped_in(_marker)[-1].metadata
+        follow_metadata(_metadata, NATIVE, _store.name)
+        for _table in _metadata.tables.values():
+            _table.info["qstore"] = NATIVE, _store.name  # for Alembic
+            _table.info["qstore_format"] = _marker

@@ -87,6 +87,13 @@ class Naming:
         """Return the naming and the store of each named queue that `mount` has added under this naming."""
         return tuple((naming, store) for naming, store in self._mounted() if naming.parent == self)
 
+    def mounted_format(self, store: str) -> str | None:
+        """Return the marker of the format that `mount` has asked for with `formats`, or None."""
+        for table in () if self.metadata is None else self.metadata.tables.values():
+            if table.info.get("qstore") == (self, store):
+                return table.info.get("qstore_format")
+        return None
+
     def _mounted(self) -> list[tuple[Naming, str]]:
         tables = () if self.metadata is None else self.metadata.tables.values()
         return list(dict.fromkeys(table.info["qstore"] for table in tables if "qstore" in table.info))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from sqlalchemy.orm import DeclarativeBase
@@ -12,7 +13,7 @@ from qstore.activity import ActivityRepository, AsyncActivityRepository
 from qstore.activity.models import ActivityAttempt, ActivityPause, ActivityTotal, ActivityWorker
 from qstore.formats import Format, Revision
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
-from qstore.localkv.models import KvEntry, KvMeta
+from qstore.localkv.models import KvEntry, KvEntryV2, KvMeta, KvMetaV2
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.localqueue.models import QueueDeadLetter, QueueMessage, QueueMeta
 from qstore.transport import AsyncTransportRepository, TransportRepository
@@ -24,11 +25,13 @@ class Store:
     """A kind of store."""
 
     format: Format
-    """The format in which the store is created."""
+    """The format in which the store is created by default."""
     repository: Any
     async_repository: Any
     mapped: tuple[type[DeclarativeBase], ...]
     """The mapped classes. A session with several engines chooses one by the last class."""
+    later_mapped: Mapping[str, tuple[type[DeclarativeBase], ...]] = field(default_factory=dict)
+    """The mapped classes of later formats, by their marker."""
     key: str
     """The column that identifies a message or an entry. `View.explain` has an argument of this name."""
     in_seconds: bool
@@ -57,6 +60,10 @@ class Store:
         """The revisions that an upgrade runs, beginning with the first."""
         return formats.revisions_up_to(formats.newest(self.name))
 
+    def mapped_in(self, marker: str) -> tuple[type[DeclarativeBase], ...]:
+        """Return the mapped classes for one of the store's formats."""
+        return self.later_mapped.get(marker, self.mapped)
+
 
 TRANSPORT = Store(
     format=formats.TRANSPORT,
@@ -75,6 +82,7 @@ LOCALKV = Store(
     repository=LocalKvRepository,
     async_repository=AsyncLocalKvRepository,
     mapped=(KvMeta, KvEntry),
+    later_mapped={formats.LOCALKV_V2.marker: (KvMetaV2, KvEntryV2)},
     key="key",
     in_seconds=False,
     rows_kind="keys",

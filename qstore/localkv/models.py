@@ -32,3 +32,28 @@ class KvEntry(KvBase):
     value: Mapped[bytes] = mapped_column(LargeBinary)
     expires_at: Mapped[int | None] = mapped_column(BigInteger().with_variant(Integer(), "sqlite"))
     """The expiry in epoch milliseconds. The key is expired if `expires_at <= now`. NULL if it never expires."""
+
+
+class KvBaseV2(DeclarativeBase):
+    """Declarative base of the tables in the format `localkv.v2`, which have the same names as in `localkv.v1`."""
+
+
+class KvMetaV2(KvBaseV2):
+    """The format marker: the row `('format', 'localkv.v2')`."""
+
+    __tablename__ = "meta"
+
+    key: Mapped[str] = mapped_column(KEY, primary_key=True, nullable=True)
+    value: Mapped[str] = mapped_column(Text)
+
+
+class KvEntryV2(KvBaseV2):
+    """A key with its value in the format `localkv.v2`: the columns of `KvEntry`, and a version."""
+
+    __tablename__ = "kv"
+
+    key: Mapped[str] = mapped_column(KEY, primary_key=True, nullable=True)
+    value: Mapped[bytes] = mapped_column(LargeBinary)
+    expires_at: Mapped[int | None] = mapped_column(BigInteger().with_variant(Integer(), "sqlite"))
+    version: Mapped[str] = mapped_column(Text)
+    """32 hex digits, new after each write. `if_version=` takes the token of `get_entry`, and not this text."""

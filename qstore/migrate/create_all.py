@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -12,7 +13,7 @@ from sqlalchemy import Connection, MetaData, Table, event
 from qstore.backends.database.inspection import inspect_store
 from qstore.backends.database.schema import create_missing, create_tables, refuse_second_store
 from qstore.errors import FormatError
-from qstore.formats import ALL_FORMATS, REVISIONS, later_tables, newest, revisions_up_to
+from qstore.formats import ALL_FORMATS, REVISIONS, Format, formats_of, later_tables, newest, revisions_up_to
 from qstore.migrate.lock import atomic, unless_forbidden
 from qstore.naming import Naming
 
@@ -24,33 +25,40 @@ def follow_metadata(metadata: MetaData, naming: Naming, store: str) -> None:
 
 
 def _on_event(
-    listener: Any, naming: Naming, store: str, _: MetaData, connection: Connection, tables: Sequence[Table], **__: Any
+    listener: Any,
+    naming: Naming,
+    store: str,
+    metadata: MetaData,
+    connection: Connection,
+    tables: Sequence[Table],
+    **_: Any,
 ) -> None:
     """Call a listener with those of the format's own tables that SQLAlchemy creates or drops."""
+    marker = replace(naming, metadata=metadata).mounted_format(store)
+    fmt = ALL_FORMATS[store] if marker is None else formats_of(store)[marker]
     dialect, naming = connection.dialect.name, naming.translated(connection.get_execution_options())
     is_attached = dialect == "sqlite" and naming.schema is not None  # the stores do not support this
-    if dialect in ALL_FORMATS[store].schemas and not is_attached:
+    if dialect in fmt.schemas and not is_attached:
         names = {table.name for table in tables}
-        listener(
-            connection, naming, store, [each for each in ALL_FORMATS[store].tables if naming.name(store, each) in names]
-        )
+        listener(connection, naming, fmt, [each for each in fmt.tables if naming.name(store, each) in names])
 
 
-def _refuse(connection: Connection, naming: Naming, store: str, created: list[str]) -> None:
+def _refuse(connection: Connection, naming: Naming, fmt: Format, created: list[str]) -> None:
     if created:
-        refuse_second_store(connection, naming, store)
+        refuse_second_store(connection, naming, fmt.store)
 
 
-def _complete(connection: Connection, naming: Naming, store: str, created: list[str]) -> None:
+def _complete(connection: Connection, naming: Naming, fmt: Format, created: list[str]) -> None:
     """Create what the metadata does not have: side tables, triggers, the format marker, the tables of revisions."""
-    fmt = ALL_FORMATS[store]
+    store = fmt.store
     if len(created) == len(fmt.tables):
         with atomic(connection):
             for statement in fmt.schemas[connection.dialect.name].create(naming.of(store), existing=fmt.tables):
-                # A program can add the marker itself, with the mapped class. Otherwise, the first write does.
-                if not (naming.native and f"'{fmt.marker}'" in statement):
+                # A program can add the marker itself, with the mapped class. Otherwise, the first write does,
+                # but only with the marker of the first format.
+                if not (naming.native and fmt is ALL_FORMATS[store] and f"'{fmt.marker}'" in statement):
                     connection.exec_driver_sql(statement)
-            create_tables(connection, naming, revisions_up_to(newest(store)))
+            create_tables(connection, naming, revisions_up_to(newest(store, fmt)))
         return
     with suppress(FormatError):  # `create_all` leaves existing tables alone, whatever they look like
         state = inspect_store(connection, naming, store)
@@ -60,12 +68,12 @@ def _complete(connection: Connection, naming: Naming, store: str, created: list[
                 create_tables(connection, naming, state.lacking)
 
 
-def _drop(connection: Connection, naming: Naming, store: str, dropped: list[str]) -> None:
+def _drop(connection: Connection, naming: Naming, fmt: Format, dropped: list[str]) -> None:
     """Drop the tables that the metadata does not have."""
     if dropped:
-        names, fmt, dialect = naming.of(store), ALL_FORMATS[store], connection.dialect.name
+        names, dialect = naming.of(fmt.store), connection.dialect.name
         for schemas in (fmt.v1_1, fmt.schemas):
             for statement in schemas[dialect].drop_extras(names, kinds=("TABLE",)) if schemas else ():
                 connection.exec_driver_sql(statement)
-        for table in reversed(later_tables(REVISIONS[store])):
+        for table in reversed(later_tables(REVISIONS[fmt.store])):
             connection.exec_driver_sql(f"DROP TABLE IF EXISTS {names[table]}")

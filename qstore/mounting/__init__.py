@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, overload
 
 from pydantic import BaseModel, TypeAdapter
 from sqlalchemy import Connection, Engine, MetaData, delete
-from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.orm import Mapped, Session, scoped_session, sessionmaker
 
 from qstore import autogenerate, models
 from qstore.activity import ActivityRepository, AsyncActivityRepository
@@ -24,8 +24,8 @@ from qstore.formats import ALL_FORMATS
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.migrate.create_all import follow_metadata
-from qstore.mounting.arguments import check_names, check_prefixes, check_tables, wanted_stores
-from qstore.mounting.classes import map_classes
+from qstore.mounting.arguments import check_names, check_prefixes, check_tables, wanted_formats, wanted_stores
+from qstore.mounting.classes import map_classes, use_format
 from qstore.naming import Naming
 from qstore.stores import ACTIVITY, ALL_STORES, LOCALKV, LOCALQUEUE, TRANSPORT, Store
 from qstore.transport import AsyncTransportRepository, Event, TransportRepository
@@ -33,6 +33,12 @@ from qstore.transport.records import EventT
 from qstore.validation import check_int
 
 SYNC_BINDS = (Session, Connection, Engine, scoped_session, sessionmaker)
+
+if TYPE_CHECKING:
+
+    class _KvEntry(models.KvEntry):
+        version: Mapped[str]
+        """Only in a mount with the format `localkv.v2`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +75,7 @@ class MountedStores:
         TransportGroup: type[models.TransportGroup]
         TransportDeadLetter: type[models.TransportDeadLetter]
         KvMeta: type[models.KvMeta]
-        KvEntry: type[models.KvEntry]
+        KvEntry: type[_KvEntry]
         QueueMeta: type[models.QueueMeta]
         QueueMessage: type[models.QueueMessage]
         QueueDeadLetter: type[models.QueueDeadLetter]
@@ -239,6 +245,7 @@ def mount(
     queues: Iterable[str] | None = None,
     ordered_queues: Iterable[str] | None = None,
     max_payload: int | None = None,
+    formats: Iterable[str] | None = None,
 ) -> MountedStores:
     """Add the tables of the stores, with a prefix, to the metadata of your application.
 
@@ -251,6 +258,8 @@ def mount(
     the transport. `stores`: by default the transport, the localkv and the localqueue. If you pass one of these two
     arguments, the default is the localkv and the activity store.
     `max_payload`: the bytes that a payload can have in the localqueues of this call, in place of 65,536.
+    `formats`: `["localkv.v2"]` creates the localkv in this format, and lets autogenerate propose its revision for an
+    existing one. Nothing else converts a store, and repositories use the format that they find.
     """
     declarative = isinstance(base, type) and not hasattr(base, "__table__")
     metadata = base if isinstance(base, MetaData) else getattr(base, "metadata", None) if declarative else None
@@ -268,6 +277,7 @@ def mount(
         naming, new, (each for other in mounts.values() if other is not mounted for each in other._namings())
     )
     check_tables(metadata, new)
+    markers = wanted_formats(naming, formats, {*mounted.stores, *(store for each, store in new if each == naming)})
     if max_payload is not None:
         _set_max_payload(mounted, metadata, [each for each, store in wanted if store == LOCALQUEUE.name], max_payload)
     mounts[naming] = mounted
@@ -275,6 +285,9 @@ def mount(
     parent = base if isinstance(base, type) and not issubclass(base, BaseModel) else None
     for each, store in new:
         mounted._add(each, store, metadata, parent)
+    for store, marker in markers.items():
+        kind = ALL_STORES[store]
+        use_format(kind, marker, [getattr(mounted, native.__name__) for native in kind.mapped])
     if "alembic" in sys.modules:  # perhaps an Alembic command has imported the application's models
         autogenerate.register()
     return mounted

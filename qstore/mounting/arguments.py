@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from sqlalchemy import MetaData
 
 from qstore.errors import InvalidInput, short_repr
-from qstore.formats import ALL_FORMATS, table_names
+from qstore.formats import ALL_FORMATS, revisions_by_id, table_names
 from qstore.naming import Naming, check_queue_name
 from qstore.stores import ACTIVITY, LOCALKV, LOCALQUEUE, QUEUES, STORES, TRANSPORT
-from qstore.validation import check_list
+from qstore.validation import check_choice, check_list
 
 
 def wanted_stores(
@@ -29,6 +29,27 @@ def wanted_stores(
     if not (chosen or named) or not all(isinstance(store, str) and store in ALL_FORMATS for store in chosen):
         raise InvalidInput("stores", f"expected some of {', '.join(ALL_FORMATS)}, found {short_repr(stores)}")
     return [*((naming, store) for store in ALL_FORMATS if store in chosen), *named.values()]
+
+
+def wanted_formats(naming: Naming, formats: Iterable[str] | None, stores: Collection[str]) -> dict[str, str]:
+    """Return the marker that `formats` asks for, by store. `stores`: those that the mount has after this call."""
+    known = {each.format.marker: each.store for each in revisions_by_id().values()}
+    wanted: dict[str, str] = {}
+    for marker in () if formats is None else check_list("formats", formats, "formats, such as ['localkv.v2']"):
+        store = known[check_choice("formats", marker, known)]
+        if store not in stores:
+            raise InvalidInput(
+                "formats",
+                f"expected the format of a mounted store, found {marker!r}, but the {store} is not mounted. Add it to"
+                " the argument `stores` of mount()",
+            )
+        if (other := wanted.setdefault(store, marker)) != marker:
+            raise InvalidInput("formats", f"expected one format of the {store}, found {other!r} and {marker!r}")
+        if (earlier := naming.mounted_format(store)) not in (None, marker):
+            raise InvalidInput(
+                "formats", f"expected {earlier!r}, with which the {store} is already mounted, found {marker!r}"
+            )
+    return wanted
 
 
 def check_names(queues: Mapping[str, str], new: list[tuple[Naming, str]]) -> None:

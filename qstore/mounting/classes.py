@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
-from sqlalchemy import MetaData, Table
-from sqlalchemy.orm import registry
+from sqlalchemy import Column, MetaData, Table
+from sqlalchemy.orm import class_mapper, registry
 
 from qstore.naming import Naming
 from qstore.stores import Store
@@ -29,6 +29,18 @@ def map_classes(kind: Store, naming: Naming, metadata: MetaData, base: type | No
         mapped.append(_new_class(native, naming.queue, base))
         classes.map_imperatively(mapped[-1], table)
     return mapped
+
+
+def use_format(kind: Store, marker: str, mapped: list[type]) -> None:
+    """Note a format on the tables of mounted classes, and add its columns. An earlier `mount` can have mapped them."""
+    for native, each in zip(kind.mapped_in(marker), mapped, strict=True):
+        mapper = class_mapper(each, configure=False)
+        table = cast("Table", mapper.local_table)
+        table.info["qstore_format"] = marker
+        for column in native.__table__.columns:
+            if column.name not in table.columns:
+                table.append_column(added := Column(column.name, column.type, nullable=column.nullable))
+                mapper.add_property(column.name, added)
 
 
 def _new_class(native: type, queue: str | None, base: type | None) -> type:

@@ -53,7 +53,7 @@ class Tasks:
     """Mounts named queues on the base of your models, and registers the functions that workers call.
 
     The first of `queues` is the default of each task. In `ordered_queues`, the messages of a group are handled one at a
-    time, in order. `prefix`, `schema` and `max_payload` as in `mount`. `clock`: for tests on SQLite.
+    time, in order. `prefix`, `schema`, `max_payload` and `formats` as in `mount`. `clock`: for tests on SQLite.
     """
 
     def __init__(
@@ -66,6 +66,7 @@ class Tasks:
         schema: str | None = None,
         clock: Clock | None = None,
         max_payload: int | None = None,
+        formats: Iterable[str] | None = None,
     ) -> None:
         self.queues = tuple(check_list("queues", queues, "names"))
         self.ordered_queues = tuple(check_list("ordered_queues", ordered_queues, "names"))
@@ -79,6 +80,7 @@ class Tasks:
             queues=self.queues,
             ordered_queues=self.ordered_queues,
             max_payload=max_payload,
+            formats=formats,
         )
         """The mounted stores: the queues, the localkv and the activity store."""
         taken = _queues_with_tasks.setdefault(self.stores, set())
