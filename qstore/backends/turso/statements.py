@@ -65,6 +65,8 @@ class Statements:
             self._prepared.pop(sql, None)
             prepared.close()
             raise
+        if prepared.describes_schema:  # turso fixes the answer when it prepares the statement
+            self._prepared.pop(sql).close()
         return result
 
     def close(self) -> None:
@@ -114,7 +116,7 @@ class Statements:
 class _Prepared:
     """A prepared statement with its parameters, which are named or positional."""
 
-    __slots__ = ("_named", "_places", "columns", "inserts", "reads", "statement")
+    __slots__ = ("_named", "_places", "columns", "describes_schema", "inserts", "reads", "statement")
 
     def __init__(self, sql: str, statement: Any) -> None:
         self.statement: Any = statement
@@ -124,6 +126,7 @@ class _Prepared:
         self._places = len(self._named) + sum(place[0] == "?" for place in places)
         found = _FIRST_WORD.match(sql)
         word = found[1].upper() if found else ""
+        self.describes_schema = word == "PRAGMA" and "(" in sql  # such as table_info(kv)
         self.inserts = word in ("INSERT", "REPLACE", "WITH")
         self.reads = word in ("SELECT", "PRAGMA", "EXPLAIN", "VALUES", "WITH")
 
