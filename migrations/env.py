@@ -3,6 +3,8 @@
 `-x data_dir=DIR` runs a command on the three files of a directory, `-x url=URL` on one file or on a server's database.
 `-x prefix=` and `-x schema=` name the tables of mounted stores. `-x drop_data=yes` lets a downgrade delete rows. This
 module does not configure logging. `alembic check` runs `qstore.migrate.check`.
+
+Alembic sees the revision `localkv.v2` only if the command names it, or if the store has this format.
 """
 
 from __future__ import annotations
@@ -19,19 +21,19 @@ from sqlalchemy import URL, Connection, create_engine
 
 from qstore import migrate
 from qstore.backends.database.errors import ERRORS, hide_passwords, in_one_line
-from qstore.backends.database.inspection import inspect_store
-from qstore.backends.database.schema import create_missing, create_tables, lost_revisions
+from qstore.backends.database.inspection import StoreState, inspect_store
+from qstore.backends.database.schema import correct_version_table, create_missing, create_tables, lost_revisions
 from qstore.backends.engines import open_engine
 from qstore.backends.files import store_in_file
 from qstore.backends.sqlite.probe import on_turso
 from qstore.backends.targets import read_file_name
 from qstore.backends.urls import of_file
 from qstore.errors import QstoreError
-from qstore.formats import ACTIVITY, ALL_FORMATS, FORMATS
+from qstore.formats import ACTIVITY, ALL_FORMATS, FORMATS, LOCALKV_V2
 from qstore.migrate.activity import with_activity
 from qstore.migrate.lock import run_locked
 from qstore.migrate.renaming import add_prefix
-from qstore.migrate.runner import drop_empty_version_table
+from qstore.migrate.runner import all_revisions, drop_empty_version_table
 from qstore.migrate.steps import Migration
 from qstore.naming import SERVER, Naming
 
@@ -60,6 +62,9 @@ class Command:
         destinations = (destinations,) if isinstance(destinations, str) else destinations
         self.named = [store for store in FORMATS if any(re.match(rf"{store}[.@]", each) for each in destinations)]
         self.names_activity = any(re.match(rf"{ACTIVITY.store}[.@]", each) for each in destinations)
+        if LOCALKV_V2.marker in (*destinations, options.get("starting_rev")):
+            context.script.revision_map = all_revisions()
+        self.corrected: dict[str | None, str | None] = {}  # revisions in the version table that a marker contradicts
 
     def run(self) -> None:
         """Run the command on each database, or print its SQL."""
@@ -124,7 +129,9 @@ class Command:
     def read(self, connection: Connection, stores: Iterable[str]) -> None:
         """Run a command that changes nothing."""
         for store in stores:
-            inspect_store(connection, self.naming, store)  # refuses another application's database
+            state = inspect_store(connection, self.naming, store)  # refuses another application's database
+            self.corrected[state.noted] = state.revision
+            self.follow(state)
         if not self.checks:
             self.migrate(stores, connection=connection, dont_mutate=True)
         elif problems := migrate.check(connection, naming=self.naming, stores=stores):
@@ -136,20 +143,26 @@ class Command:
         for store in stores:
             if "prefix" not in self.given and self.naming == SERVER:
                 add_prefix(connection, store)
+            self.follow(correct_version_table(connection, self.naming, store))
         self.migrate(stores, connection=connection)
         for store in stores:
-            state = inspect_store(connection, self.naming, store)
+            state = correct_version_table(connection, self.naming, store)  # a stamp changes no format
             if state.revision not in (None, f"{store}.v1.1"):  # this revision has other side tables
                 create_missing(connection, self.naming, store)
                 create_tables(connection, self.naming, lost_revisions(state))
         drop_empty_version_table(connection, self.naming)
+
+    def follow(self, state: StoreState) -> None:
+        """Let Alembic see the revision of a store's format."""
+        if state.format is LOCALKV_V2:
+            context.script.revision_map = all_revisions()
 
     def migrate(self, stores: Iterable[str], **options: Any) -> None:
         """Run the command's steps for these stores."""
         undone = set[str]()
 
         def steps(current: Any, migration_context: Any) -> list[MigrationStep]:
-            planned = self.plan(current, migration_context)
+            planned = self.plan(tuple(self.corrected.get(each, each) for each in current), migration_context)
             chosen = [each for each in planned if each.info.up_revision_ids[0].partition(".")[0] in stores]
             chosen.sort(key=lambda each: each.info.up_revision_ids[0] == ACTIVITY.marker)  # after its queue
             undone.update(each.info.up_revision_ids[0] for each in chosen if not each.info.is_upgrade)

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from enum import StrEnum, auto
 from typing import Annotated
 
 import typer
+from sqlalchemy import Engine
 
 from qstore import migrate as migrations
+from qstore.backends.database.errors import display_name, opened_path, translating_errors
+from qstore.backends.database.inspection import inspect_store
+from qstore.backends.files import inspect_file
+from qstore.backends.postgresql.engine import connected
+from qstore.backends.sqlite.probe import on_turso
 from qstore.cli.databases import Options, open_databases
 from qstore.cli.output import Json, Place, Prefix, Queue, Schema, naming_of, print_json, with_name
 from qstore.errors import InvalidInput
-from qstore.formats import revisions_by_id
-from qstore.naming import SERVER, default_naming
+from qstore.formats import ALL_FORMATS, formats_of, revisions_by_id
+from qstore.naming import SERVER, Naming, default_naming
 from qstore.stores import QUEUES
 from qstore.validation import check_choice
 
@@ -52,25 +59,26 @@ def upgrade(
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
-    to: Annotated[str | None, typer.Option(help="Only up to this revision, such as transport.v1.2.")] = None,
+    to: Annotated[str | None, typer.Option(help="The revision to go to. Only localkv.v2 changes a format.")] = None,
 ) -> None:
     """Upgrade the stores of a place to the newest revision.
 
     In a directory without named queues, and in a database without stores, this creates all three stores. To add a
     store to others, name it with --store. The file of a queue also gets the activity store; other databases get it
-    with --store activity.
+    with --store activity. A store keeps its format, unless --to names a later one.
     """
     options = Options(place, _stores_for(to, store), queue, prefix, schema)
     for engine, naming, stores, _ in open_databases(options, make=True, add=to is None):
         is_default = prefix is None and naming == default_naming(engine.name)  # only then are old tables renamed
-        migrations.upgrade(engine, naming=None if is_default else naming, stores=stores, to=to)
+        with _reporting_format(engine, naming, to, json):
+            migrations.upgrade(engine, naming=None if is_default else naming, stores=stores, to=to)
     _print_revisions(options, json)
 
 
 @migrate.command()
 def downgrade(
     place: Place,
-    to: Annotated[str, typer.Option(help="The revision to return to, such as transport.v1.")],
+    to: Annotated[str, typer.Option(help="The revision to return to, such as transport.v1 or localkv.v1.")],
     drop_data: Annotated[bool, typer.Option("--drop-data", help="Also drop tables that have rows.")] = False,
     queue: Queue = None,
     json: Json = False,
@@ -80,7 +88,8 @@ def downgrade(
     """Undo the later revisions of a store, before you return to an earlier release. Its messages and keys stay."""
     options = Options(place, _stores_for(to, None), queue, prefix, schema)
     for engine, naming, *_ in open_databases(options, write=True):
-        migrations.downgrade(engine, naming=naming, to=to, drop_data=drop_data)
+        with _reporting_format(engine, naming, to, json):
+            migrations.downgrade(engine, naming=naming, to=to, drop_data=drop_data)
     _print_revisions(options, json)
 
 
@@ -157,6 +166,29 @@ def _stores_for(to: str | None, stores: list[Store] | None) -> list[str] | None:
     if to is None or stores:
         return _store_names(stores)
     return [revisions_by_id()[check_choice("to", to, revisions_by_id())].store]
+
+
+@contextmanager
+def _reporting_format(engine: Engine, naming: Naming, to: str | None, json: bool) -> Iterator[None]:
+    """Say what a migration to a revision has done to the format of a store that can have several."""
+    if to is None or len(formats_of(store := revisions_by_id()[to].store)) == 1:
+        yield
+        return
+    before = _marker(engine, naming, store)
+    yield
+    after = _marker(engine, naming, store)
+    if before != after and (before or after != ALL_FORMATS[store].marker):
+        done = f"converted the {store} from {before} to {after}" if before else f"created the {store} as {after}"
+        typer.echo(f"{display_name(engine)}: {done}", err=json)
+
+
+def _marker(engine: Engine, naming: Naming, store: str) -> str | None:
+    if (path := opened_path(engine)) is not None:  # a connection would change the journal mode of a foreign file
+        state = inspect_file(path, naming, store, turso=on_turso(engine.url))
+    else:
+        with translating_errors(engine), connected(engine) as connection:
+            state = inspect_store(connection, naming, store)
+    return state.format.marker if state is not None and state.exists else None
 
 
 def _store_names(stores: list[Store] | None) -> list[str] | None:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from inspect import signature
-from types import ModuleType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from sqlalchemy import Connection, Engine
@@ -35,6 +34,7 @@ from qstore.formats import (
 )
 from qstore.migrate.activity import refuse_misplaced, with_activity
 from qstore.migrate.faults import faults_of
+from qstore.migrate.goals import load_runner, prepare_downgrade, upgrade_stores
 from qstore.migrate.lock import run_locked
 from qstore.migrate.parts import (
     Parts,
@@ -44,6 +44,7 @@ from qstore.migrate.parts import (
     default_parts,
     naming_for,
     parts_of,
+    revision_to_create,
     translated,
 )
 from qstore.migrate.renaming import add_prefix
@@ -68,6 +69,13 @@ __all__ = [
     "upgrade",
     "upgrade_async",
     "version_location",
+    "correct_version_table",
+    "create_missing",
+    "create_tables",
+    "lost_revisions",
+    "Format",
+    "newest",
+    "revisions_up_to",
 ]
 
 P = ParamSpec("P")
@@ -106,31 +114,9 @@ def upgrade(
         if may_rename and naming == SERVER:
             for store in chosen:
                 add_prefix(connection, store)
-        _upgrade(connection, naming, chosen, goal, wanted)
+        upgrade_stores(connection, naming, chosen, goal, wanted)
 
     _change(bind, parts_of(bind, naming, stores, goal), work)
-
-
-def _upgrade(
-    connection: Connection, naming: Naming, stores: Sequence[str], to: Revision | None, wanted: Mapping[str, Format]
-) -> None:
-    behind = []
-    for store in stores:
-        state = correct_version_table(connection, naming, store)
-        goal = to or newest(store, state.format if state.exists else wanted.get(store))
-        if all(each.format is not state.format for each in revisions_up_to(goal)):
-            raise InvalidInput(
-                "to",
-                f"the {store} has the later format {state.format.marker}. To return to {goal.id}, call"
-                f" migrate.downgrade(to={goal.id!r}), or run `qstore migrate downgrade PLACE --to {goal.id}`",
-            )
-        if state.revision != goal.id:
-            behind.append(goal)
-        if state.revision in revisions_by_id() and not state.is_up_to_date:
-            create_missing(connection, naming, store)
-            create_tables(connection, naming, lost_revisions(state))
-    if behind:
-        _runner().upgrade(connection, naming, behind)
 
 
 def downgrade(
@@ -154,28 +140,14 @@ def downgrade(
 
     def work(connection: Connection, naming: Naming, chosen: Sequence[str]) -> None:
         if goal is not None:
-            _prepare_downgrade(connection, naming, goal)
+            prepare_downgrade(connection, naming, goal)
         if goal is None:
             chosen = with_activity(connection, naming, chosen, by_default=stores is None)
         elif goal.id == f"{goal.format.marker}.1":  # the first release refuses a file with the revision `activity.v1`
             chosen = with_activity(connection, naming, chosen, by_default=False)
-        _runner().downgrade(connection, naming, chosen, goal, drop_data=drop_data)
+        load_runner().downgrade(connection, naming, chosen, goal, drop_data=drop_data)
 
     _change(bind, parts_of(bind, naming, stores, goal), work)
-
-
-def _prepare_downgrade(connection: Connection, naming: Naming, goal: Revision) -> None:
-    """Let the version table say what the store has. A store in a later format need not have a version table."""
-    state = correct_version_table(connection, naming, goal.store)
-    if state.revision is not None:
-        return
-    if newest(goal.store, state.format) in revisions_up_to(newest(goal.store, goal.format)):
-        raise InvalidInput(
-            "to",
-            f"{naming.version_table} has no revision of the {goal.store}. If your application's revisions have"
-            " created it, use `alembic downgrade`",
-        )
-    _upgrade(connection, naming, [goal.store], None, {})
 
 
 def current(bind: Bind, *, naming: Naming | None = None) -> tuple[str, ...]:
@@ -238,16 +210,22 @@ def stamp(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | N
                     target=display_name(connection.engine),
                 )
         chosen = with_activity(connection, naming, chosen, by_default=stores is None, create=True)
-        _upgrade(connection, naming, chosen, None, {})
+        upgrade_stores(connection, naming, chosen, None, {})
 
     _change(bind, parts_of(bind, naming, stores), work)
 
 
-def sql(dialect: str = "sqlite", *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> str:
+def sql(
+    dialect: str = "sqlite",
+    *,
+    naming: Naming | None = None,
+    stores: Iterable[str] | None = None,
+    formats: Iterable[str] | None = None,
+) -> str:
     """The SQL script that creates stores in an empty database.
 
     Without `naming`, the tables have the prefix `qstore_`. If you choose a single store for SQLite, the script is for a
-    native file, whose tables have no prefix.
+    native file, whose tables have no prefix. `formats`: as in `upgrade`.
     """
     check_choice("dialect", dialect, ("sqlite", "postgresql"))
     stores = None if stores is None else check_stores(stores)
@@ -259,7 +237,9 @@ def sql(dialect: str = "sqlite", *, naming: Naming | None = None, stores: Iterab
         raise InvalidInput("stores", f"expected one of {', '.join(FORMATS)} (a native file contains one store)")
     if dialect == "sqlite" and naming.schema is not None:
         raise InvalidInput("naming", f"expected no schema on SQLite, found {naming.schema!r}")
-    script: str = _runner().sql(dialect, {each: [*map(newest, chosen)] for each, chosen in parts.items()})
+    wanted = check_formats(formats)
+    goals = {each: [revision_to_create(each, store, wanted) for store in chosen] for each, chosen in parts.items()}
+    script: str = load_runner().sql(dialect, goals)
     return script
 
 
@@ -287,12 +267,6 @@ current_async = _awaited(current)
 check_async = _awaited(check)
 repair_async = _awaited(repair)
 stamp_async = _awaited(stamp)
-
-
-def _runner() -> ModuleType:
-    from qstore.migrate import runner  # noqa: PLC0415  imports Alembic, which takes longer than opening a store
-
-    return runner
 
 
 def _check_revision(to: str | None) -> Revision | None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from qstore.backends.binds import Bind, engine_of, resolve
 from qstore.backends.database.errors import display_name, opened_path
 from qstore.backends.files import store_in_file
 from qstore.backends.sqlite.probe import on_turso
 from qstore.errors import InvalidInput, InvalidType
-from qstore.formats import ALL_FORMATS, FORMATS, Format, Revision, revisions_by_id
+from qstore.formats import ALL_FORMATS, FORMATS, Format, Revision, formats_of, newest, revisions_by_id
 from qstore.naming import Naming, default_naming
 from qstore.validation import check_choice, check_list
 
@@ -95,3 +95,8 @@ def check_formats(formats: Iterable[str] | None) -> dict[str, Format]:
     known = {revision.format.marker: revision.format for revision in revisions_by_id().values()}
     markers = () if formats is None else check_list("formats", formats, f"some of {', '.join(known)}")
     return {fmt.store: fmt for fmt in (known[check_choice("formats", marker, known)] for marker in markers)}
+
+
+def revision_to_create(naming: Naming, store: str, formats: Mapping[str, Format]) -> Revision:
+    """The revision of a new store: in the given format, or else the mounted one, or else the first one."""
+    return newest(store, formats.get(store) or formats_of(store).get(naming.mounted_format(store) or ""))

@@ -11,6 +11,7 @@ from typing import Any
 
 from alembic.runtime.migration import MigrationContext, MigrationStep
 from alembic.script import ScriptDirectory
+from alembic.script.revision import RevisionMap
 from sqlalchemy import Connection, MetaData, Table
 
 from qstore.backends.database.errors import display_name
@@ -24,6 +25,11 @@ from qstore.naming import Naming
 def _scripts() -> ScriptDirectory:
     root = files("qstore.migrations")
     return ScriptDirectory(str(root), version_locations=[str(root / "versions"), str(root / "localkv_v2")])
+
+
+def all_revisions() -> RevisionMap:
+    """Alembic's map of all revisions, also of those that change a format."""
+    return _scripts().revision_map
 
 
 def script_of(revision: Revision) -> ModuleType:

@@ -1,4 +1,4 @@
-"""What the scripts in `migrations/versions` do, on a connection or as SQL.
+"""What the scripts in `migrations` do, on a connection or as SQL.
 
 The id `*.v1` stands for different schemas in the first two releases. So each step looks at the database, and can run
 again. SQL cannot look, so its statements work on each of these schemas.

@@ -39,12 +39,13 @@ def changed(store: str, old: str, new: str) -> list[str]:
 
 
 FOREIGN: dict[str, Foreign] = {
-    "a later format": Foreign("localkv", changed("localkv", "localkv.v1", "localkv.v2"), "localkv.v2"),
+    "a later format": Foreign("localkv", changed("localkv", "localkv.v1", "localkv.v3"), "localkv.v3"),
+    "a marker of other columns": Foreign("localkv", changed("localkv", "localkv.v1", "localkv.v2"), "localkv.v2"),
     "a later format of the queue": Foreign(
         "localqueue", changed("localqueue", "localqueue.v1", "localqueue.v2"), "localqueue.v2"
     ),
     "a later format with nothing but its meta": Foreign(
-        "localkv", changed("localkv", "localkv.v1", "localkv.v2")[:2], "localkv.v2"
+        "localkv", changed("localkv", "localkv.v1", "localkv.v3")[:2], "localkv.v3"
     ),
     "a marker in capitals": Foreign("localkv", changed("localkv", "localkv.v1", "LOCALKV.V1"), "LOCALKV.V1"),
     "a marker with a space": Foreign("localkv", changed("localkv", "localkv.v1", "localkv.v1 "), "localkv.v1 "),

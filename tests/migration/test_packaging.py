@@ -88,9 +88,9 @@ def test_sdist_has_all_sources_of_the_wheel(built: Path) -> None:
 def test_installed_package_has_the_revisions_of_the_source_tree(installed: Path, tmp_path: Path) -> None:
     script = """
 from importlib.resources import files
-from alembic.script import ScriptDirectory
+from qstore.migrate.runner import all_revisions
 print(files("qstore.migrations"))
-print(*(script.revision for script in ScriptDirectory(str(files("qstore.migrations"))).walk_revisions()))
+print(*(script.revision for script in all_revisions().iterate_revisions("heads", "base", inclusive=True)))
 """
     location, revisions = run(installed, "-c", script, cwd=tmp_path).splitlines()
     assert sorted(revisions.split()) == sorted(revisions_by_id())

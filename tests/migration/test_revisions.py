@@ -45,8 +45,8 @@ ADD_NOTE = Statement("INSERT INTO {notes} (id, note) VALUES (1, 'a note')")
 
 
 def test_each_revision_has_a_script_in_the_same_order() -> None:
-    scripts = ScriptDirectory(str(files("qstore.migrations")))
-    assert {script.revision: script.down_revision for script in scripts.walk_revisions()} == {
+    scripts = runner.all_revisions().iterate_revisions("heads", "base", inclusive=True)
+    assert {script.revision: script.down_revision for script in scripts} == {
         revision.id: before and before.id
         for revisions in REVISIONS.values()
         for before, revision in zip((None, *revisions), revisions, strict=False)
@@ -78,7 +78,8 @@ class NextRelease:
         revisions = (*REVISIONS["localqueue"], Revision(self.id, LOCALQUEUE, (notes,)))
         self.monkeypatch.setitem(REVISIONS, "localqueue", revisions)
         package = Path(str(files("qstore.migrations")))
-        scripts = ScriptDirectory(str(package), version_locations=[str(package / "versions"), str(self.directory)])
+        locations = [package / "versions", package / "localkv_v2", self.directory]
+        scripts = ScriptDirectory(str(package), version_locations=[*map(str, locations)])
         scripts.generate_revision(self.id, "notes", head=self.before, version_path=str(self.directory))
         self.monkeypatch.setattr(runner, "_scripts", lambda: scripts)
 

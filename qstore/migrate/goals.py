@@ -1,0 +1,58 @@
+"""Decides from the format of a store, and from its version table, to which revision a migration leads."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from types import ModuleType
+
+from sqlalchemy import Connection
+
+from qstore.backends.database.schema import correct_version_table, create_missing, create_tables, lost_revisions
+from qstore.errors import InvalidInput
+from qstore.formats import Format, Revision, newest, revisions_by_id, revisions_up_to
+from qstore.migrate.parts import revision_to_create
+from qstore.naming import Naming
+
+
+def upgrade_stores(
+    connection: Connection, naming: Naming, stores: Sequence[str], to: Revision | None, wanted: Mapping[str, Format]
+) -> None:
+    """Upgrade stores to a revision, or else within their formats. `wanted`: the formats of those that are created."""
+    behind = []
+    for store in stores:
+        state = correct_version_table(connection, naming, store)
+        goal = to or (newest(store, state.format) if state.exists else revision_to_create(naming, store, wanted))
+        if all(each.format is not state.format for each in revisions_up_to(goal)):
+            raise InvalidInput(
+                "to",
+                f"the {store} has the later format {state.format.marker}. To return to {goal.id}, call"
+                f" migrate.downgrade(to={goal.id!r}), or run `qstore migrate downgrade PLACE --to {goal.id}`",
+            )
+        if state.revision != goal.id:
+            behind.append(goal)
+        if state.revision in revisions_by_id() and not state.is_up_to_date:
+            create_missing(connection, naming, store)
+            create_tables(connection, naming, lost_revisions(state))
+    if behind:
+        load_runner().upgrade(connection, naming, behind)
+
+
+def prepare_downgrade(connection: Connection, naming: Naming, goal: Revision) -> None:
+    """Let the version table say what the store has. A store in a later format need not have a version table."""
+    state = correct_version_table(connection, naming, goal.store)
+    if state.revision is not None:
+        return
+    if newest(goal.store, state.format) in revisions_up_to(newest(goal.store, goal.format)):
+        raise InvalidInput(
+            "to",
+            f"{naming.version_table} has no revision of the {goal.store}. If your application's revisions have"
+            " created it, use `alembic downgrade`",
+        )
+    upgrade_stores(connection, naming, [goal.store], None, {})
+
+
+def load_runner() -> ModuleType:
+    """Import the module that runs revisions."""
+    from qstore.migrate import runner  # noqa: PLC0415  imports Alembic, which takes longer than opening a store
+
+    return runner
