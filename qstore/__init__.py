@@ -18,7 +18,7 @@ from qstore.errors import (
     UndecodablePayload,
 )
 from qstore.explore import Finding, View, doctor, open_view
-from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository, ScanPage
+from qstore.localkv import AsyncLocalKvRepository, KeyEntry, LocalKvRepository, ScanPage
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository, ReceivedMessage
 from qstore.mounting import MountedQueue, MountedStores, mount
 from qstore.naming import NATIVE, Naming
@@ -48,6 +48,7 @@ __all__ = [
     "FormatError",
     "InvalidInput",
     "InvalidType",
+    "KeyEntry",
     "Lease",
     "LocalKvRepository",
     "LocalQueueRepository",

@@ -1,7 +1,7 @@
-"""The key-value store, with expiry and an atomic conditional put (`localkv.v1`)."""
+"""The key-value store, with expiry and an atomic conditional put (`localkv.v1` and `localkv.v2`)."""
 
 from qstore.localkv.async_repository import AsyncLocalKvRepository
-from qstore.localkv.records import ScanPage
+from qstore.localkv.records import KeyEntry, ScanPage
 from qstore.localkv.repository import LocalKvRepository
 
-__all__ = ["AsyncLocalKvRepository", "LocalKvRepository", "ScanPage"]
+__all__ = ["AsyncLocalKvRepository", "KeyEntry", "LocalKvRepository", "ScanPage"]

@@ -11,7 +11,8 @@ from qstore.backends.sqlite.file import Durability
 from qstore.backends.urls import FileBackend, Target, of_store
 from qstore.clock import Clock
 from qstore.deprecated import old_keywords
-from qstore.localkv.repository import LocalKvRepository, decode_keys
+from qstore.localkv.pages import decode_keys
+from qstore.localkv.repository import LocalKvRepository, format_to_create
 from qstore.naming import Naming
 from qstore.open_store import open_async
 from qstore.repository import AsyncRepository, Opening, awaited
@@ -44,6 +45,7 @@ class AsyncLocalKvRepository(AsyncRepository):
         backend: FileBackend = "sqlite",
         pooled: bool = False,
         portable: bool = False,
+        format: str = "localkv.v1",
     ) -> Opening[Self]:
         """As `LocalKvRepository.open`. Await the result, or use it in `async with`."""
         url = of_store(target, "localkv", backend, pooled=pooled)
@@ -55,11 +57,13 @@ class AsyncLocalKvRepository(AsyncRepository):
                 durability=durability,
                 fair=fair,
                 clock=clock,
+                format=format_to_create(format),
                 repository=lambda bind: cls(bind, clock=clock, portable=portable),
             )
         )
 
     get = awaited(LocalKvRepository.get)
+    get_entry = awaited(LocalKvRepository.get_entry)
     exists = awaited(LocalKvRepository.exists)
     get_many = awaited(LocalKvRepository.get_many)
     put = awaited(LocalKvRepository.put)

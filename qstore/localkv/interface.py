@@ -7,18 +7,46 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from qstore.backends.database.transaction import Transaction
+from qstore.backends.sql import Statement
 from qstore.errors import InvalidInput
 
 Items = list[tuple[bytes, bytes]]
 """Keys and values. Keys are bytes, because other programs can store keys that are not UTF-8."""
 
+Entry = tuple[bytes, int | None, str | None]
+"""The value, the expiry and the stored version of a key. The version is None in `localkv.v1`."""
 
 NUMBER = re.compile(rb"-?[0-9]{1,4000}")
 """The values that `increment` accepts."""
 
 
+VERSION = """(SELECT nullif(CAST(coalesce(version, '') AS text), 'localkv.v1') FROM {kv} WHERE key = entry.name)"""
+"""The version of a key, in SQL that runs on both formats. It needs a row `entry` with `name` and `version`.
+
+If the table has no column `version`, the name means that of `entry`, which must be 'localkv.v1'. The result is then
+NULL. A table that was converted by hand can have NULL in the column, which counts as an empty version.
+"""
+
+
+class OtherFormat(Exception):
+    """An operation has changed nothing, because `is_v2` was wrong."""
+
+
 class LocalKvOperations(Protocol):
-    """The operations. They do not commit. `ttl` is in milliseconds."""
+    """The operations. They do not commit. `ttl` is in milliseconds.
+
+    `is_v2`: whether the store is expected to have versions. If this is wrong, the operation changes nothing. It raises
+    OtherFormat, or an error that `is_of_other_format` recognizes.
+    """
+
+    def has_versions(self, tx: Transaction) -> bool:
+        """Whether the store has the format `localkv.v2`."""
+
+    def is_of_other_format(self, error: Exception, is_v2: bool) -> bool:
+        """Whether a statement has failed because `is_v2` was wrong."""
+
+    def get_entry(self, tx: Transaction, key: str) -> Entry | None:
+        """As `get`, with the expiry and the version."""
 
     def get(self, tx: Transaction, key: str) -> bytes | None:
         """Return the value of a key, or None if it does not exist or is expired."""
@@ -29,22 +57,29 @@ class LocalKvOperations(Protocol):
     def exists(self, tx: Transaction, key: str) -> bool:
         """Whether a key exists and is not expired."""
 
-    def put(self, tx: Transaction, key: str, value: bytes, ttl: int | None) -> bool:
+    def put(self, tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -> bool:
         """Insert or overwrite a key. Returns True."""
 
-    def put_if_absent(self, tx: Transaction, key: str, value: bytes, ttl: int | None) -> bool:
+    def put_if_absent(self, tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -> bool:
         """Insert a key if it does not exist or is expired. Returns whether it was inserted.
 
         If several callers do this at the same time, exactly one of them gets True.
         """
 
-    def put_if_value(self, tx: Transaction, key: str, value: bytes, ttl: int | None, expected: bytes) -> bool:
+    def put_if_value(
+        self, tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None, expected: bytes
+    ) -> bool:
         """Overwrite a key if it is live and has this value. Returns whether it was overwritten."""
 
-    def put_many(self, tx: Transaction, items: Sequence[tuple[str, bytes]], ttl: int | None) -> None:
+    def put_if_version(
+        self, tx: Transaction, key: str, value: bytes, ttl: int | None, expected: str, until: int | None
+    ) -> bool:
+        """Overwrite a key if it is live and has this version, unless the time `until` has come. Only for v2."""
+
+    def put_many(self, tx: Transaction, is_v2: bool, items: Sequence[tuple[str, bytes]], ttl: int | None) -> None:
         """Insert or overwrite keys, all with the same ttl."""
 
-    def increment(self, tx: Transaction, key: str, by: int, ttl: int | None) -> int:
+    def increment(self, tx: Transaction, is_v2: bool, key: str, by: int, ttl: int | None) -> int:
         """Add to the number in a key, which is stored as decimal digits. Returns the sum.
 
         `ttl` applies only if the key is created. InvalidInput as from `not_a_number_error`.
@@ -56,6 +91,9 @@ class LocalKvOperations(Protocol):
     def delete_if_value(self, tx: Transaction, key: str, expected: bytes) -> bool:
         """Delete a key if it is live and has this value. Returns whether it was deleted."""
 
+    def delete_if_version(self, tx: Transaction, key: str, expected: str, until: int | None) -> bool:
+        """Delete a key on the same condition as `put_if_version`. Returns whether it was deleted."""
+
     def purge_expired(self, tx: Transaction) -> int:
         """Delete all expired keys. Returns their number."""
 
@@ -64,6 +102,12 @@ class LocalKvOperations(Protocol):
 
     def scan_after(self, tx: Transaction, prefix: str, after: bytes, limit: int) -> Items:
         """Return the items whose keys start with a prefix and come after the key `after`, sorted by key."""
+
+
+def variants(text: str) -> tuple[Statement, Statement]:
+    """Return a statement for both formats, indexed by `is_v2`. `<v1>…</v1>` and `<v2>…</v2>` belong to only one."""
+    v1, v2 = (re.sub(rf"<{other}>.*?</{other}>|</?v[12]>", "", text, flags=re.DOTALL) for other in ("v2", "v1"))
+    return Statement(v1), Statement(v2)
 
 
 def not_a_number_error(key: str) -> InvalidInput:

@@ -4,13 +4,30 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from qstore.backends.database.errors import sqlstate
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, Statement
-from qstore.localkv.interface import Items, first_after, not_a_number_error
+from qstore.localkv.interface import VERSION, Entry, Items, OtherFormat, first_after, not_a_number_error, variants
 from qstore.localkv.sweep import portion
+from qstore.validation import check_text
+
+UNDEFINED_COLUMN = "42703"
+
+# If the table has no column `version`, the name means the outer one. PostgreSQL decides this when it parses the
+# statement, and again after a change of the table. So the answer does not depend on the snapshot, and reads no row.
+_HAS_VERSIONS = """(SELECT (SELECT version IS NULL FROM (SELECT) AS one LEFT JOIN {kv} ON false)
+      FROM (SELECT '' AS version) AS v1)"""
+
+HAS_VERSIONS = Statement(f"SELECT {_HAS_VERSIONS}")
 
 GET = Statement(f"""
     SELECT value, coalesce(expires_at <= {SERVER_MILLISECONDS}, false) FROM {{kv}} WHERE key = CAST(:key AS text)
+""")
+
+GET_ENTRY = Statement(f"""
+    SELECT value, expires_at, {VERSION}, coalesce(expires_at <= {SERVER_MILLISECONDS}, false)
+      FROM (SELECT key AS name, value, expires_at, 'localkv.v1' AS version
+              FROM {{kv}} WHERE key = CAST(:key AS text)) AS entry
 """)
 
 EXISTS = Statement(f"""
@@ -45,56 +62,79 @@ DELETE_IF_VALUE = Statement(f"""
 _EXPIRES_AT = f"""CAST(least(CAST({SERVER_MILLISECONDS} AS numeric) + CAST(:ttl AS bigint),
       CASE WHEN CAST(:ttl AS bigint) IS NOT NULL THEN 9223372036854775807 END) AS bigint)"""
 
-PUT = Statement(f"""
-    INSERT INTO {{kv}} AS kv (key, value, expires_at)
-    SELECT CAST(:key AS text), CAST(:value AS bytea), {_EXPIRES_AT}
-     WHERE {LIMIT_LOCK_WAIT}
-    ON CONFLICT (key) DO UPDATE SET value = excluded.value, expires_at = {_EXPIRES_AT}
-""")
+_NEW_VERSION = "replace(CAST(gen_random_uuid() AS text), '-', '')"
+
+_INSERT = "INSERT INTO {kv} AS kv (key, value, expires_at<v2>, version</v2>)"
+
+# An error would abort the caller's transaction. So on v2, a statement of v1 changes no row, and reports the format.
+_MAY_WRITE = f"<v1>NOT {_HAS_VERSIONS} AND </v1>{LIMIT_LOCK_WAIT}"
+
+_OVERWRITE = f"""
+    ON CONFLICT (key) DO UPDATE
+    SET value = excluded.value, expires_at = {_EXPIRES_AT}<v2>, version = excluded.version</v2>"""
+
+
+def _write(text: str, result: str = "1") -> tuple[Statement, Statement]:
+    """Return statements for `_run`. They select whether the store has versions, and the result if a row was written."""
+    return variants(f"""
+    WITH written AS ({text}
+    RETURNING {result} AS result)
+    SELECT <v1>{_HAS_VERSIONS}</v1><v2>true</v2>, (SELECT result FROM written LIMIT 1)""")
+
+
+_PUT = f"""
+    {_INSERT}
+    SELECT CAST(:key AS text), CAST(:value AS bytea), {_EXPIRES_AT}<v2>, {_NEW_VERSION}</v2>
+     WHERE {_MAY_WRITE}{_OVERWRITE}"""
+
+PUT = _write(_PUT)
 
 # PostgreSQL checks the condition after it has locked the row, with the current time. So if several callers do this at
 # the same time, exactly one of them inserts the key.
-PUT_IF_ABSENT = Statement(f"""
-    INSERT INTO {{kv}} AS kv (key, value, expires_at)
-    SELECT CAST(:key AS text), CAST(:value AS bytea), {_EXPIRES_AT}
-     WHERE {LIMIT_LOCK_WAIT}
-    ON CONFLICT (key) DO UPDATE SET value = excluded.value, expires_at = {_EXPIRES_AT}
-    WHERE kv.expires_at IS NOT NULL AND kv.expires_at <= {SERVER_MILLISECONDS}
-    RETURNING 1
+PUT_IF_ABSENT = _write(f"""{_PUT}
+    WHERE kv.expires_at IS NOT NULL AND kv.expires_at <= {SERVER_MILLISECONDS}""")
+
+PUT_IF_VALUE = _write(f"""
+    UPDATE {{kv}} SET value = CAST(:value AS bytea), expires_at = {_EXPIRES_AT}<v2>, version = {_NEW_VERSION}</v2>
+     WHERE key = CAST(:key AS text) AND value = CAST(:expected AS bytea) AND {_LIVE} AND {_MAY_WRITE}""")
+
+_HAS_VERSION = f"""key = CAST(:key AS text) AND coalesce(version, '') = CAST(:expected AS text) AND {_LIVE}
+       AND coalesce(CAST(:until AS bigint) > {SERVER_MILLISECONDS}, true) AND {LIMIT_LOCK_WAIT}"""
+
+PUT_IF_VERSION = Statement(f"""
+    UPDATE {{kv}} SET value = CAST(:value AS bytea), expires_at = {_EXPIRES_AT}, version = {_NEW_VERSION}
+     WHERE {_HAS_VERSION}
 """)
 
-PUT_IF_VALUE = Statement(f"""
-    UPDATE {{kv}} SET value = CAST(:value AS bytea), expires_at = {_EXPIRES_AT}
-     WHERE key = CAST(:key AS text) AND value = CAST(:expected AS bytea) AND {_LIVE} AND {LIMIT_LOCK_WAIT}
-""")
+DELETE_IF_VERSION = Statement(f"DELETE FROM {{kv}} WHERE {_HAS_VERSION}")
 
-# Returns no row if the value is not a number, or if the sum has more than 64 bits.
+# Writes no row if the value is not a number, or if the sum has more than 64 bits.
 _IS_LIVE = f"(kv.expires_at IS NULL OR kv.expires_at > {SERVER_MILLISECONDS})"
 _SUM = "CAST(encode(kv.value, 'escape') AS numeric) + CAST(:by AS bigint)"
-INCREMENT = Statement(f"""
-    INSERT INTO {{kv}} AS kv (key, value, expires_at)
-    SELECT CAST(:key AS text), convert_to(CAST(CAST(:by AS bigint) AS text), 'UTF8'), {_EXPIRES_AT}
-     WHERE {LIMIT_LOCK_WAIT}
-    ON CONFLICT (key) DO UPDATE SET (value, expires_at) = (
+INCREMENT = _write(
+    f"""
+    {_INSERT}
+    SELECT CAST(:key AS text), convert_to(CAST(CAST(:by AS bigint) AS text), 'UTF8'),
+           {_EXPIRES_AT}<v2>, {_NEW_VERSION}</v2>
+     WHERE {_MAY_WRITE}
+    ON CONFLICT (key) DO UPDATE SET <v2>version = excluded.version, </v2>(value, expires_at) = (
       SELECT CASE WHEN t.is_live THEN convert_to(CAST({_SUM} AS text), 'UTF8') ELSE excluded.value END,
              CASE WHEN t.is_live THEN kv.expires_at ELSE {_EXPIRES_AT} END
         FROM (SELECT {_IS_LIVE} AS is_live) AS t)
     WHERE CASE WHEN NOT {_IS_LIVE} THEN true
                WHEN length(kv.value) <= 4000 AND encode(kv.value, 'escape') ~ '^-?[0-9]+$'
                  THEN abs({_SUM}) <= 9223372036854775807
-               ELSE false END
-    RETURNING CAST(encode(value, 'escape') AS bigint)
-""")
+               ELSE false END""",
+    result="CAST(encode(value, 'escape') AS bigint)",
+)
 
 # Rows are locked in the order of their keys, which avoids deadlocks.
-PUT_MANY = Statement(f"""
-    INSERT INTO {{kv}} AS kv (key, value, expires_at)
-    SELECT i.key, i.value, {_EXPIRES_AT}
+PUT_MANY = _write(f"""
+    {_INSERT}
+    SELECT i.key, i.value, {_EXPIRES_AT}<v2>, {_NEW_VERSION}</v2>
       FROM unnest(CAST(:keys AS text[]), CAST(:values AS bytea[])) AS i (key, value)
-     WHERE {LIMIT_LOCK_WAIT}
-    ORDER BY i.key COLLATE "C"
-    ON CONFLICT (key) DO UPDATE SET value = excluded.value, expires_at = {_EXPIRES_AT}
-""")
+     WHERE {_MAY_WRITE}
+    ORDER BY i.key COLLATE "C"{_OVERWRITE}""")
 
 PURGE_EXPIRED = Statement(f"""
     WITH t AS MATERIALIZED (SELECT {SERVER_MILLISECONDS} AS now)
@@ -134,12 +174,30 @@ SCAN_AFTER = Statement(f"""
 """)
 
 
+def has_versions(tx: Transaction) -> bool:
+    """Whether the store has the format `localkv.v2`."""
+    return bool(tx.rows(HAS_VERSIONS)[0][0])
+
+
+def is_of_other_format(error: Exception, is_v2: bool) -> bool:
+    """Whether a statement has failed because `is_v2` was wrong. Those of v1 do not fail."""
+    return is_v2 and sqlstate(error) == UNDEFINED_COLUMN
+
+
 def get(tx: Transaction, key: str) -> bytes | None:
     """Return the value of a key, or None if it does not exist or is expired."""
     row = tx.row(GET, key=key)
     if row is None or _is_expired(tx, key, row[1]):
         return None
     return bytes(row[0])
+
+
+def get_entry(tx: Transaction, key: str) -> Entry | None:
+    """As `get`, with the expiry and the version."""
+    row = tx.row(GET_ENTRY, key=key)
+    if row is None or _is_expired(tx, key, row[3]):
+        return None
+    return bytes(row[0]), row[1], row[2]
 
 
 def get_many(tx: Transaction, keys: Sequence[str]) -> dict[str, bytes]:
@@ -172,42 +230,55 @@ def delete_if_value(tx: Transaction, key: str, expected: bytes) -> bool:
     return tx.change(DELETE_IF_VALUE, key=key, expected=expected) == 1
 
 
-def put(tx: Transaction, key: str, value: bytes, ttl: int | None) -> bool:
+def delete_if_version(tx: Transaction, key: str, expected: str, until: int | None) -> bool:
+    """Delete a key on the same condition as `put_if_version`. Returns whether it was deleted."""
+    return tx.change(DELETE_IF_VERSION, key=key, expected=expected, until=until) == 1
+
+
+def put(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -> bool:
     """Insert or overwrite a key. Returns True."""
-    tx.change(PUT, key=key, value=value, ttl=ttl)
+    _run(tx, PUT, is_v2, key=key, value=value, ttl=ttl)
     _sweep_if_due(tx, key, len(value))
     return True
 
 
-def put_if_absent(tx: Transaction, key: str, value: bytes, ttl: int | None) -> bool:
+def put_if_absent(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -> bool:
     """Insert a key if it does not exist or is expired. Returns whether it was inserted."""
-    if tx.row(PUT_IF_ABSENT, key=key, value=value, ttl=ttl) is None:
+    if _run(tx, PUT_IF_ABSENT, is_v2, key=key, value=value, ttl=ttl) is None:
         return False
     _sweep_if_due(tx, key, len(value))
     return True
 
 
-def put_if_value(tx: Transaction, key: str, value: bytes, ttl: int | None, expected: bytes) -> bool:
+def put_if_value(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None, expected: bytes) -> bool:
     """Overwrite a key if it is live and has this value. Returns whether it was overwritten."""
-    if tx.change(PUT_IF_VALUE, key=key, value=value, ttl=ttl, expected=expected) != 1:
+    if _run(tx, PUT_IF_VALUE, is_v2, key=key, value=value, ttl=ttl, expected=expected) is None:
         return False
     _sweep_if_due(tx, key, len(value))
     return True
 
 
-def increment(tx: Transaction, key: str, by: int, ttl: int | None) -> int:
+def put_if_version(tx: Transaction, key: str, value: bytes, ttl: int | None, expected: str, until: int | None) -> bool:
+    """Overwrite a key if it is live and has this version, unless the time `until` has come."""
+    if tx.change(PUT_IF_VERSION, key=key, value=value, ttl=ttl, expected=expected, until=until) != 1:
+        return False
+    _sweep_if_due(tx, key, len(value))
+    return True
+
+
+def increment(tx: Transaction, is_v2: bool, key: str, by: int, ttl: int | None) -> int:
     """Add to the number in a key, which is stored as decimal digits. Returns the sum."""
-    row = tx.row(INCREMENT, key=key, by=by, ttl=ttl)
-    if row is None:
+    total = _run(tx, INCREMENT, is_v2, key=key, by=by, ttl=ttl)
+    if total is None:
         raise not_a_number_error(key)
     _sweep_if_due(tx, key, 0)
-    return int(row[0])
+    return total
 
 
-def put_many(tx: Transaction, items: Sequence[tuple[str, bytes]], ttl: int | None) -> None:
+def put_many(tx: Transaction, is_v2: bool, items: Sequence[tuple[str, bytes]], ttl: int | None) -> None:
     """Insert or overwrite keys, all with the same ttl. If `items` contains a key twice, the last value is stored."""
     last = dict(items)
-    tx.change(PUT_MANY, keys=list(last), values=list(last.values()), ttl=ttl)
+    _run(tx, PUT_MANY, is_v2, keys=list(last), values=list(last.values()), ttl=ttl)
     if items:
         _sweep_if_due(tx, items[0][0], sum(map(len, last.values())), len(last))
 
@@ -227,8 +298,17 @@ def scan(tx: Transaction, prefix: str, offset: int, limit: int) -> Items:
 def scan_after(tx: Transaction, prefix: str, after: bytes, limit: int) -> Items:
     """Return the items whose keys start with a prefix and come after the key `after`, sorted by key."""
     end = first_after(prefix) or NO_END
-    rows = tx.rows(SCAN_AFTER, after=after.decode(), end=end, limit=limit)
+    text = check_text("cursor", after.decode(errors="surrogateescape"), or_empty=True)  # it can be one of a file
+    rows = tx.rows(SCAN_AFTER, after=text, end=end, limit=limit)
     return [(key.encode(), bytes(value)) for key, value in rows]
+
+
+def _run(tx: Transaction, statements: tuple[Statement, Statement], is_v2: bool, **binds: object) -> int | None:
+    """Run a statement from `_write`. Returns its result, or None if it has written no row."""
+    [(found_v2, result)] = tx.rows(statements[is_v2], **binds)
+    if found_v2 != is_v2:
+        raise OtherFormat
+    return None if result is None else int(result)
 
 
 def _sweep_if_due(tx: Transaction, key: str, size: int, keys: int = 1) -> None:

@@ -1,8 +1,19 @@
-"""The result of a scan of the key-value store."""
+"""The results of reads of the key-value store."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class KeyEntry:
+    """The value of a key, with its expiry and its version."""
+
+    value: bytes
+    expires_at: int | None
+    """The expiry in epoch milliseconds. None if the key never expires."""
+    version: str | None
+    """The token for `if_version`. Each write of the key changes it. None in the format `localkv.v1`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, ClassVar, Self
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, ClassVar, Self, TypeVar
 
 from qstore.backends.binds import Bind
 from qstore.backends.database.transaction import Transaction
@@ -13,13 +13,26 @@ from qstore.backends.urls import FileBackend, Target, of_store
 from qstore.clock import Clock
 from qstore.deprecated import old_keywords, warn
 from qstore.errors import InvalidInput, InvalidType, PayloadTooLarge, short_repr
-from qstore.localkv import postgresql, sqlite
+from qstore.formats import Format, formats_of
+from qstore.localkv import postgresql, sqlite, writing
 from qstore.localkv.interface import Items, LocalKvOperations
-from qstore.localkv.records import ScanPage
+from qstore.localkv.pages import decode_keys, read_page
+from qstore.localkv.records import KeyEntry, ScanPage
+from qstore.localkv.tokens import make_token, read_cursor
 from qstore.naming import Naming
 from qstore.open_store import open_store
 from qstore.repository import Repository, close_with
-from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_list, check_text, ttl_milliseconds
+from qstore.validation import (
+    HIGHEST_INTEGER,
+    Seconds,
+    check_choice,
+    check_int,
+    check_list,
+    check_text,
+    ttl_milliseconds,
+)
+
+R = TypeVar("R")
 
 LONGEST_KEY = 512
 """Bytes of UTF-8."""
@@ -33,21 +46,24 @@ EVERYTHING = HIGHEST_INTEGER
 Value = bytes | bytearray | memoryview
 
 _PORTABLE_KEY = re.compile(r"[A-Za-z0-9\-_:.]*")
-_CURSOR = re.compile(r"[0-9]+")
 
 
-class _AnyValue:
-    """The default of `if_value`. It differs from an explicit None, which warns."""
+class _NoCondition:
+    """The default of `if_value` and `if_version`. It differs from an explicit None."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
 
     def __repr__(self) -> str:
-        return "ANY_VALUE"
+        return self._name
 
 
-ANY_VALUE: Any = _AnyValue()
+ANY_VALUE: Any = _NoCondition("ANY_VALUE")
+ANY_VERSION: Any = _NoCondition("ANY_VERSION")
 
 
 class LocalKvRepository(Repository[LocalKvOperations]):
-    """A durable key-value store (`localkv.v1`).
+    """A durable key-value store (`localkv.v1`, or `localkv.v2` with a version for each key).
 
     With an Engine, each call is a transaction of its own, and any number of threads can share the repository. With a
     Connection or Session, each call is part of the caller's transaction, and takes effect when the caller commits.
@@ -82,16 +98,19 @@ class LocalKvRepository(Repository[LocalKvOperations]):
         backend: FileBackend = "sqlite",
         pooled: bool = False,
         portable: bool = False,
+        format: str = "localkv.v1",
     ) -> Self:
         """Open a store. `target`: a data directory (with the file `localkv.sqlite`), the path of a file, or a URL.
 
         If the store does not exist, it is created; with `create=False` you get a FormatError. The same error refuses a
         file of another application, and leaves it unchanged. `durability` and `fair` as in `open_engine`.
         `backend="turso"` opens the file with turso. `pooled=True`: the URL is that of PgBouncer in transaction pooling.
+        `format`: that of a new store, "localkv.v1" or "localkv.v2". An existing store keeps its format.
         Close the repository when you no longer need it.
         """
         url = of_store(target, "localkv", backend, pooled=pooled)
-        opened = open_store("localkv", url, create=create, durability=durability, fair=fair)
+        fmt = format_to_create(format)
+        opened = open_store("localkv", url, create=create, durability=durability, fair=fair, format=fmt)
         return close_with(opened, lambda: cls(opened, clock=clock, portable=portable))
 
     def get(self, key: str) -> bytes | None:
@@ -100,6 +119,10 @@ class LocalKvRepository(Repository[LocalKvOperations]):
         This does not wait for writers. It also deletes an expired key, if it can do so without waiting.
         """
         return self._database.read(self._operations.get, self._key(key))
+
+    def get_entry(self, key: str) -> KeyEntry | None:
+        """As `get`, but return the value together with its expiry and its version."""
+        return self._database.read(self._entry, self._key(key))
 
     def exists(self, key: str) -> bool:
         """Whether a key exists and is not expired. Otherwise as `get`."""
@@ -119,6 +142,7 @@ class LocalKvRepository(Repository[LocalKvOperations]):
         ttl: Seconds | None = None,
         if_not_exists: bool = False,
         if_value: Value | None = ANY_VALUE,
+        if_version: str = ANY_VERSION,
     ) -> bool:
         """Set the value of a key. Returns True.
 
@@ -126,7 +150,13 @@ class LocalKvRepository(Repository[LocalKvOperations]):
         value. If several callers put a new key with `if_not_exists` at the same time, exactly one of them gets True.
         `ttl`: seconds until the key expires, rounded up to milliseconds. None: never, also if it had an expiry before.
         `if_value=None` sets no condition, and warns. For a condition on the result of `get`, use `compare_and_set`.
+        `if_version`: change nothing and return False unless the key still has this version from `get_entry`. This needs
+        the format `localkv.v2`, otherwise you get a FormatError.
         """
+        if if_version is not ANY_VERSION:
+            _check_token(if_version, has_other_condition=if_not_exists or if_value is not ANY_VALUE)
+            put_if_version = self._operations.put_if_version
+            return self._write_if_version(put_if_version, if_version, self._key(key), self._value(value), _ttl(ttl))
         if if_value is None:
             _warn_of_no_condition("put", "new")
         elif if_value is not ANY_VALUE:
@@ -134,9 +164,9 @@ class LocalKvRepository(Repository[LocalKvOperations]):
                 raise InvalidInput("if_value", "expected only one of if_value and if_not_exists")
             put_if_value = self._operations.put_if_value
             arguments = self._key(key), self._value(value), _ttl(ttl), self._value(if_value)
-            return self._database.write(put_if_value, *arguments)
+            return self._write(put_if_value, *arguments)
         put = self._operations.put_if_absent if if_not_exists else self._operations.put
-        return self._database.write(put, self._key(key), self._value(value), _ttl(ttl))
+        return self._write(put, self._key(key), self._value(value), _ttl(ttl))
 
     def compare_and_set(self, key: str, old: Value | None, new: Value | None, ttl: Seconds | None = None) -> bool:
         """Set a key to `new` if it has the value `old`. Returns whether it had this value.
@@ -153,15 +183,15 @@ class LocalKvRepository(Repository[LocalKvOperations]):
             return self._database.write(self._operations.delete_if_value, key, expected)
         value = self._value(new, "new")
         if expected is None:
-            return self._database.write(self._operations.put_if_absent, key, value, milliseconds)
-        return self._database.write(self._operations.put_if_value, key, value, milliseconds, expected)
+            return self._write(self._operations.put_if_absent, key, value, milliseconds)
+        return self._write(self._operations.put_if_value, key, value, milliseconds, expected)
 
     def put_many(self, items: Mapping[str, Value], *, ttl: Seconds | None = None) -> None:
         """Set several keys in one transaction, all with the same `ttl`."""
         if not isinstance(items, Mapping):
             raise InvalidType.of("items", items, "a mapping of keys to values")
         checked = [(self._key(key), self._value(value)) for key, value in items.items()]
-        return self._database.write(self._operations.put_many, checked, _ttl(ttl))
+        return self._write(self._operations.put_many, checked, _ttl(ttl))
 
     def increment(self, key: str, by: int = 1, *, ttl: Seconds | None = None) -> int:
         """Add to a counter and return the sum. A key that does not exist counts as 0.
@@ -170,10 +200,13 @@ class LocalKvRepository(Repository[LocalKvOperations]):
         bits. `ttl` applies when the key is created, and an existing key keeps its expiry.
         """
         by = check_int("by", by, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
-        return self._database.write(self._operations.increment, self._key(key), by, _ttl(ttl))
+        return self._write(self._operations.increment, self._key(key), by, _ttl(ttl))
 
-    def delete(self, key: str, *, if_value: Value | None = ANY_VALUE) -> bool:
-        """Delete a key. Returns whether it existed. `if_value`: only if it has this value, as in `put`."""
+    def delete(self, key: str, *, if_value: Value | None = ANY_VALUE, if_version: str = ANY_VERSION) -> bool:
+        """Delete a key. Returns whether it existed. `if_value`, `if_version`: only on this condition, as in `put`."""
+        if if_version is not ANY_VERSION:
+            _check_token(if_version, has_other_condition=if_value is not ANY_VALUE)
+            return self._write_if_version(self._operations.delete_if_version, if_version, self._key(key))
         if if_value is None:
             _warn_of_no_condition("delete", "None")
         if if_value is None or if_value is ANY_VALUE:
@@ -183,13 +216,14 @@ class LocalKvRepository(Repository[LocalKvOperations]):
     def scan_prefix(self, prefix: str, *, limit: int | None = None, cursor: str | None = None) -> ScanPage:
         """Return a page of the items whose keys start with `prefix`, sorted by the bytes of the keys.
 
-        `limit`: the size of a page, or None for all items. `cursor`: the `next_cursor` of the previous page. It is an
-        offset. So if keys are added or deleted between two pages, you can miss an item or see it twice. `iter_prefix`
-        does not have this problem.
+        `limit`: the size of a page, or None for all items. `cursor`: the `next_cursor` of the previous page. In
+        `localkv.v1`, it is an offset. So if keys are added or deleted between two pages, you can miss a key or see it
+        twice. In `localkv.v2`, it names the last key, and does not have this problem. Nor does `iter_prefix`.
         """
-        offset = _offset(cursor)
-        size = None if limit is None else min(check_int("limit", limit, at_least=1), EVERYTHING - 1)
-        return self._database.read(self._page, self._prefix(prefix), offset, size)
+        prefix = self._prefix(prefix)
+        start = None if cursor is None else read_cursor(cursor, prefix)
+        size = EVERYTHING if limit is None else check_int("limit", limit, at_least=1)
+        return self._database.read(read_page, self._operations, prefix, start, min(size, EVERYTHING - 1))
 
     def iter_prefix(self, prefix: str) -> Iterator[tuple[str, bytes]]:
         """Iterate over the items whose keys start with `prefix`, sorted by the bytes of the keys.
@@ -206,11 +240,19 @@ class LocalKvRepository(Repository[LocalKvOperations]):
     def _is_absent(self, tx: Transaction, key: str) -> bool:
         return not self._operations.exists(tx, key)
 
-    def _page(self, tx: Transaction, prefix: str, offset: int, limit: int | None) -> ScanPage:
-        if limit is None:
-            return ScanPage(decode_keys(self._operations.scan(tx, prefix, offset, EVERYTHING)), None)
-        items = self._operations.scan(tx, prefix, offset, limit + 1)
-        return ScanPage(decode_keys(items[:limit]), str(offset + limit) if len(items) > limit else None)
+    def _write(self, operation: Callable[..., R], *args: object) -> R:
+        database = self._database
+        return database.write(writing.write, database.engine, self._operations, operation, *args)
+
+    def _write_if_version(self, operation: Callable[..., bool], token: str, key: str, *args: object) -> bool:
+        database = self._database
+        return database.write(writing.write_if_version, database.engine, self._operations, operation, token, key, *args)
+
+    def _entry(self, tx: Transaction, key: str) -> KeyEntry | None:
+        if (found := self._operations.get_entry(tx, key)) is None:
+            return None
+        value, expires_at, version = found
+        return KeyEntry(value, expires_at, None if version is None else make_token(key, version, expires_at))
 
     def _walk(self, prefix: str) -> Iterator[tuple[str, bytes]]:
         part = self._next_part(prefix, [])
@@ -266,26 +308,24 @@ def _check_portable(field: str, key: str) -> None:
         raise InvalidInput(field, f"expected only a-z A-Z 0-9 - _ : . (portable=True), found {short_repr(key)}")
 
 
-def decode_keys(items: Items) -> list[tuple[str, bytes]]:
-    """Decode the keys. Omit keys that are not UTF-8: other programs wrote them, and no qstore call can use them."""
-    try:
-        return [(key.decode(), value) for key, value in items]
-    except UnicodeDecodeError:
-        return [(key.decode(), value) for key, value in items if key == key.decode(errors="ignore").encode()]
-
-
 def _ttl(ttl: Seconds | None) -> int | None:
     return None if ttl is None else ttl_milliseconds("ttl", ttl)
 
 
-def _offset(cursor: str | None) -> int:
-    if cursor is None:
-        return 0
-    if not isinstance(cursor, str):
-        raise InvalidType.of("cursor", cursor, "str, the next_cursor of the previous page")
-    if not _CURSOR.fullmatch(cursor) or len(cursor) > 1000:
+def _check_token(token: str, *, has_other_condition: bool) -> None:
+    if token is None:
         raise InvalidInput(
-            "cursor",
-            f"expected the next_cursor of the previous page, which has only digits, found {short_repr(cursor)}",
+            "if_version",
+            "expected the version that get_entry returned, found None. To create a key, use if_not_exists=True. In the"
+            f" format localkv.v1, keys have no versions. {writing.MIGRATION}",
         )
-    return min(int(cursor), HIGHEST_INTEGER)
+    if not isinstance(token, str):
+        raise InvalidType.of("if_version", token, "str, the version that get_entry returned")
+    if has_other_condition:
+        raise InvalidInput("if_version", "expected only one of if_version, if_value and if_not_exists")
+
+
+def format_to_create(marker: str) -> Format:
+    """Return the format that the argument `format` of `open` names."""
+    formats = formats_of("localkv")
+    return formats[check_choice("format", marker, formats)]

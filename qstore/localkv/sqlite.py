@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
+from uuid import uuid4
 
+from qstore.backends.database.errors import in_one_line
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import Statement
 from qstore.clock import milliseconds
-from qstore.localkv.interface import NUMBER, Items, first_after, not_a_number_error
+from qstore.formats import LOCALKV
+from qstore.localkv.interface import NUMBER, VERSION, Entry, Items, first_after, not_a_number_error, variants
 from qstore.localkv.sweep import UNIT_BYTES, portion
 from qstore.validation import HIGHEST_INTEGER
 
@@ -16,6 +20,14 @@ from qstore.validation import HIGHEST_INTEGER
 _EXPIRES_AT = "CASE WHEN expires_at < '' THEN expires_at END"
 
 GET = Statement(f"SELECT CAST(value AS BLOB), {_EXPIRES_AT} FROM {{kv}} WHERE key = :key")
+
+GET_ENTRY = Statement(f"""
+    SELECT CAST(value AS BLOB), CAST({_EXPIRES_AT} AS INTEGER), {VERSION}
+    FROM (SELECT key AS name, value, expires_at, 'localkv.v1' AS version FROM {{kv}} WHERE key = :key) AS entry
+""")
+
+# One row with all columns, also of an empty table. On turso, `PRAGMA table_info` can repeat an outdated answer.
+COLUMNS = Statement("SELECT {kv}.* FROM (SELECT 1) LEFT JOIN {kv} ON key = ''")
 
 EXISTS = Statement(f"SELECT {_EXPIRES_AT} FROM {{kv}} WHERE key = :key")
 
@@ -29,23 +41,36 @@ GET_MANY = Statement(f"""
 
 DELETE_EXPIRED = Statement("DELETE FROM {kv} WHERE key = :key AND expires_at IS NOT NULL AND expires_at <= :now")
 
-PUT = Statement("""
-    INSERT INTO {kv} (key, value, expires_at) VALUES (:key, :value, :expires_at)
-    ON CONFLICT(key) DO UPDATE SET value = :value, expires_at = :expires_at
-""")
+# The subquery never runs. If the table has a column `version`, that name is ambiguous, and the statement does not
+# compile. So a statement of v1 fails on v2, as one of v2 does on v1, and the check costs nothing at run time.
+_VALUE = "<v1>coalesce(</v1>:value<v1>, (SELECT version FROM {kv}, (SELECT NULL AS version) WHERE key = NULL))</v1>"
 
-PUT_IF_ABSENT = Statement("""
-    INSERT INTO {kv} (key, value, expires_at) VALUES (:key, :value, :expires_at)
-    ON CONFLICT(key) DO UPDATE SET value = :value, expires_at = :expires_at
-    WHERE {kv}.expires_at IS NOT NULL AND {kv}.expires_at <= :now
-""")
+_RENEW = "<v2>, version = :version</v2>"
 
-PUT_IF_VALUE = Statement(f"""
-    UPDATE {{kv}} SET value = :value, expires_at = :expires_at
+_PUT = f"""
+    INSERT INTO {{kv}} (key, value, expires_at<v2>, version</v2>)
+    VALUES (:key, {_VALUE}, :expires_at<v2>, :version</v2>)
+    ON CONFLICT(key) DO UPDATE SET value = :value, expires_at = :expires_at{_RENEW}
+"""
+
+PUT = variants(_PUT)
+
+PUT_IF_ABSENT = variants(_PUT + "    WHERE {kv}.expires_at IS NOT NULL AND {kv}.expires_at <= :now")
+
+PUT_IF_VALUE = variants(f"""
+    UPDATE {{kv}} SET value = {_VALUE}, expires_at = :expires_at{_RENEW}
     WHERE key = :key AND CAST(value AS BLOB) = :expected AND {_LIVE}
 """)
 
-INCREMENT = Statement("UPDATE {kv} SET value = :value WHERE key = :key")
+_HAS_VERSION = f"key = :key AND coalesce(version, '') = :expected AND {_LIVE} AND (:until IS NULL OR :until > :now)"
+
+PUT_IF_VERSION = Statement(f"""
+    UPDATE {{kv}} SET value = :value, expires_at = :expires_at, version = :version WHERE {_HAS_VERSION}
+""")
+
+INCREMENT = variants(f"UPDATE {{kv}} SET value = {_VALUE}{_RENEW} WHERE key = :key")
+
+DELETE_IF_VERSION = Statement(f"DELETE FROM {{kv}} WHERE {_HAS_VERSION}")
 
 DELETE = Statement("DELETE FROM {kv} WHERE key = :key")
 
@@ -78,6 +103,17 @@ SCAN = Statement(_SCAN % "key >= :prefix" + " OFFSET :offset")
 SCAN_AFTER = Statement(_SCAN % "key > CAST(:after AS TEXT)")
 
 
+def has_versions(tx: Transaction) -> bool:
+    """Whether the store has the format `localkv.v2`."""
+    return len(tx.rows(COLUMNS)[0]) > len(LOCALKV.columns["kv"])
+
+
+def is_of_other_format(error: Exception, is_v2: bool) -> bool:
+    """Whether a statement has failed because `is_v2` was wrong. SQLite has no result code for this."""
+    pattern = r"(no such column:|no column named) \S*version" if is_v2 else "ambiguous column name: version"
+    return re.search(pattern, in_one_line(error)) is not None
+
+
 def get(tx: Transaction, key: str) -> bytes | None:
     """Return the value of a key, or None if it does not exist or is expired."""
     row = tx.row(GET, key=key)
@@ -85,6 +121,14 @@ def get(tx: Transaction, key: str) -> bytes | None:
         return None
     value: bytes = row[0]
     return value
+
+
+def get_entry(tx: Transaction, key: str) -> Entry | None:
+    """As `get`, with the expiry and the version."""
+    row = tx.row(GET_ENTRY, key=key)
+    if row is None or (row[1] is not None and _is_expired(tx, key, row[1])):
+        return None
+    return row[0], row[1], row[2]
 
 
 def get_many(tx: Transaction, keys: Sequence[str]) -> dict[str, bytes]:
@@ -104,54 +148,50 @@ def delete_expired(tx: Transaction, key: str) -> None:
     tx.change(DELETE_EXPIRED, key=key, now=milliseconds(tx.now()))
 
 
-def put(tx: Transaction, key: str, value: bytes, ttl: int | None) -> bool:
+def put(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -> bool:
     """Insert or overwrite a key. Returns True."""
-    tx.change(PUT, key=key, value=value, expires_at=None if ttl is None else _expiry(tx, ttl))
+    expires_at = None if ttl is None else _expiry(tx, ttl)
+    tx.change(PUT[is_v2], key=key, value=value, expires_at=expires_at, version=uuid4().hex if is_v2 else None)
     if units := portion(tx, key, len(value)):
         _sweep(tx, units)
     return True
 
 
-def put_if_absent(tx: Transaction, key: str, value: bytes, ttl: int | None) -> bool:
+def put_if_absent(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -> bool:
     """Insert a key if it does not exist or is expired. Returns whether it was inserted."""
-    now = milliseconds(tx.now())
-    expires_at = None if ttl is None else min(now + ttl, HIGHEST_INTEGER)
-    is_written = tx.change(PUT_IF_ABSENT, key=key, value=value, expires_at=expires_at, now=now) == 1
-    if is_written and (units := portion(tx, key, len(value))):
-        _sweep(tx, units)
-    return is_written
+    return _put_if(tx, PUT_IF_ABSENT[is_v2], is_v2, key, value, ttl)
 
 
-def put_if_value(tx: Transaction, key: str, value: bytes, ttl: int | None, expected: bytes) -> bool:
+def put_if_value(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None, expected: bytes) -> bool:
     """Overwrite a key if it is live and has this value. Returns whether it was overwritten."""
-    now = milliseconds(tx.now())
-    expires_at = None if ttl is None else min(now + ttl, HIGHEST_INTEGER)
-    is_written = tx.change(PUT_IF_VALUE, key=key, value=value, expires_at=expires_at, expected=expected, now=now) == 1
-    if is_written and (units := portion(tx, key, len(value))):
-        _sweep(tx, units)
-    return is_written
+    return _put_if(tx, PUT_IF_VALUE[is_v2], is_v2, key, value, ttl, expected=expected)
 
 
-def increment(tx: Transaction, key: str, by: int, ttl: int | None) -> int:
+def put_if_version(tx: Transaction, key: str, value: bytes, ttl: int | None, expected: str, until: int | None) -> bool:
+    """Overwrite a key if it is live and has this version, unless the time `until` has come."""
+    return _put_if(tx, PUT_IF_VERSION, True, key, value, ttl, expected=expected, until=until)
+
+
+def increment(tx: Transaction, is_v2: bool, key: str, by: int, ttl: int | None) -> int:
     """Add to the number in a key, which is stored as decimal digits. Returns the sum."""
     found = get(tx, key)
     if found is None:
-        put(tx, key, b"%d" % by, ttl)
+        put(tx, is_v2, key, b"%d" % by, ttl)
         return by
     total = int(found) + by if NUMBER.fullmatch(found) else None
     if total is None or abs(total) > HIGHEST_INTEGER:
         raise not_a_number_error(key)
-    tx.change(INCREMENT, key=key, value=b"%d" % total)
+    tx.change(INCREMENT[is_v2], key=key, value=b"%d" % total, version=uuid4().hex if is_v2 else None)
     if units := portion(tx, key, 0):
         _sweep(tx, units)
     return total
 
 
-def put_many(tx: Transaction, items: Sequence[tuple[str, bytes]], ttl: int | None) -> None:
+def put_many(tx: Transaction, is_v2: bool, items: Sequence[tuple[str, bytes]], ttl: int | None) -> None:
     """Insert or overwrite keys, all with the same ttl."""
     expires_at = None if ttl is None else _expiry(tx, ttl)
     for key, value in items:
-        tx.change(PUT, key=key, value=value, expires_at=expires_at)
+        tx.change(PUT[is_v2], key=key, value=value, expires_at=expires_at, version=uuid4().hex if is_v2 else None)
     if items and (units := portion(tx, items[0][0], sum([len(value) for _, value in items]), len(items))):
         _sweep(tx, units)
 
@@ -166,6 +206,11 @@ def delete(tx: Transaction, key: str) -> bool:
 def delete_if_value(tx: Transaction, key: str, expected: bytes) -> bool:
     """Delete a key if it is live and has this value. Returns whether it was deleted."""
     return tx.change(DELETE_IF_VALUE, key=key, expected=expected, now=milliseconds(tx.now())) == 1
+
+
+def delete_if_version(tx: Transaction, key: str, expected: str, until: int | None) -> bool:
+    """Delete a key on the same condition as `put_if_version`. Returns whether it was deleted."""
+    return tx.change(DELETE_IF_VERSION, key=key, expected=expected, until=until, now=milliseconds(tx.now())) == 1
 
 
 def purge_expired(tx: Transaction) -> int:
@@ -184,6 +229,18 @@ def scan_after(tx: Transaction, prefix: str, after: bytes, limit: int) -> Items:
     """Return the items whose keys start with a prefix and come after the key `after`, sorted by key."""
     rows = tx.rows(SCAN_AFTER, after=after, end=_end(prefix), now=milliseconds(tx.now()), limit=limit)
     return [(key, value) for key, value in rows]
+
+
+def _put_if(
+    tx: Transaction, statement: Statement, is_v2: bool, key: str, value: bytes, ttl: int | None, **condition: object
+) -> bool:
+    now = milliseconds(tx.now())
+    expires_at = None if ttl is None else min(now + ttl, HIGHEST_INTEGER)
+    version = uuid4().hex if is_v2 else None
+    changed = tx.change(statement, key=key, value=value, expires_at=expires_at, version=version, now=now, **condition)
+    if changed and (units := portion(tx, key, len(value))):
+        _sweep(tx, units)
+    return changed == 1
 
 
 def _sweep(tx: Transaction, units: int) -> None:
