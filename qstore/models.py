@@ -31,4 +31,5 @@ for _store in ALL_STORES.values():
         follow_metadata(_metadata, NATIVE, _store.name)
         for _table in _metadata.tables.values():
             _table.info["qstore"] = NATIVE, _store.name  # for Alembic
-            _table.info["qstore_format"] = _marker
+            if _marker in _store.later_mapped:  # `mount` copies the other tables, and can ask for any format
+                _table.info["qstore_format"] = _marker
