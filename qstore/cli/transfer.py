@@ -53,7 +53,7 @@ def copy(
     Stop the processes that write to the source first. Ids, order, leases, attempts and expiries do not change. If the
     copy is interrupted, run the same command again. --prefix and --schema choose tables of the source.
     """
-    rows = transfer.copy(source, target, naming=naming_of(prefix, schema), queue=queue, track=_progress_bar)
+    rows = transfer.copy(source, target, naming=naming_of(prefix, schema), queue=queue, track=_progress_bar, warn=_warn)
     _print(rows, json, "copied and compared")
 
 
@@ -118,13 +118,19 @@ def import_(
 ) -> None:
     """Create stores from an exported file. If the import is interrupted, run the same command again."""
     given = stdin("FILE") if file == "-" else file
-    rows = transfer.import_(given, target, naming=naming_of(prefix, schema), queue=queue, track=_progress_bar)
+    rows = transfer.import_(
+        given, target, naming=naming_of(prefix, schema), queue=queue, track=_progress_bar, warn=_warn
+    )
     _print(rows, json, "imported and compared")
 
 
 def _progress_bar(rows: Iterable[T], total: int) -> Iterable[T]:
     console = Console(stderr=True)
     return track(rows, "", total, console=console) if console.is_terminal else rows
+
+
+def _warn(sentence: str) -> None:
+    echo(sentence, err=True)
 
 
 def _print(rows: dict[str, int], json: bool, what: str, *, err: bool = False) -> None:

@@ -6,6 +6,8 @@ A queue takes its attempts, its totals and its pause along. The returned numbers
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable
 from contextlib import ExitStack
 
 from qstore.backends.urls import Target
@@ -20,6 +22,8 @@ from qstore.transfer.writing import open_output
 
 __all__ = ["copy", "export", "import_"]
 
+_log = logging.getLogger("qstore.transfer")
+
 
 def copy(
     source: Target,
@@ -28,6 +32,7 @@ def copy(
     naming: Naming | None = None,
     queue: str | None = None,
     track: Track = lambda rows, _: rows,
+    warn: Callable[[str], None] = _log.warning,
 ) -> dict[str, int]:
     """Copy all stores of a file, data directory or server to another one. Returns the number of rows of each store.
 
@@ -35,10 +40,13 @@ def copy(
     processes that write to the source first. InvalidInput, and nothing is copied, if one of them adds or removes rows
     during the copy, or if the target has rows. `naming`: copy only the stores with this prefix and schema. `queue`:
     copy only the queue with this name. `track` may show progress, like `rich.progress.track`.
+
+    A new store gets the format of its source, and an existing one keeps its own. If the versions of keys are left out
+    for that reason, `warn` gets a sentence. By default, it is logged.
     """
     with ExitStack() as closing:
         places = _stores(source, closing, naming, queue)
-        return write_stores(target, lambda: read_stores(places), track)
+        return write_stores(target, lambda: read_stores(places), track, warn)
 
 
 def export(
@@ -68,13 +76,14 @@ def import_(
     naming: Naming | None = None,
     queue: str | None = None,
     track: Track = lambda rows, _: rows,
+    warn: Callable[[str], None] = _log.warning,
 ) -> dict[str, int]:
     """Create stores from an exported file. Returns the number of rows of each store.
 
     `file` is a path or a binary stream. It can be compressed with gzip, and saved as UTF-8 or UTF-16.
     InvalidInput if the target has rows, or if the file is damaged or incomplete. Nothing is imported then. `naming`:
     how the tables are named in the database of an application. If the file has several prefixes, it chooses one of
-    them. `queue`: import only the queue with this name.
+    them. `queue`: import only the queue with this name. Formats and `warn`: as for `copy`.
     """
     with open_text(file) as text:
         in_target = naming
@@ -82,7 +91,7 @@ def import_(
             with read_file(text) as (stores, _):
                 if len(prefixes_of(stores)) > 1:  # then the naming only chooses
                     in_target = None
-        return write_stores(target, lambda: chosen(lambda: read_file(text), queue, naming), track, in_target)
+        return write_stores(target, lambda: chosen(lambda: read_file(text), queue, naming), track, warn, in_target)
 
 
 def _stores(source: Target, closing: ExitStack, naming: Naming | None, queue: str | None) -> list[StoreLocation]:

@@ -11,6 +11,7 @@ from pydantic import BaseModel, Field, model_validator
 
 from qstore.discovery import choose_queue
 from qstore.errors import InvalidInput, short_repr
+from qstore.formats import formats_of
 from qstore.naming import PREFIX, QUEUE_NAME, Naming
 from qstore.stores import QUEUES, STORES
 
@@ -48,6 +49,8 @@ class Content(Summary):
     prefix: Annotated[str, Field(pattern=f"^{PREFIX.pattern}$")] | None = None
     activity: Annotated[int, Field(ge=0, lt=2**63)] = 0
     """The number of rows that a queue has in the activity store. They are not among `rows`."""
+    format: str | None = None
+    """The marker of the store's format. None if it is the first format of its kind."""
 
     @model_validator(mode="after")
     def _is_a_queue_if_named(self) -> Self:
@@ -55,6 +58,12 @@ class Content(Summary):
             raise ValueError("only queues have names")
         if self.activity and self.store not in QUEUES:
             raise ValueError("only queues have activity")
+        return self
+
+    @model_validator(mode="after")
+    def _has_a_later_format(self) -> Self:
+        if self.format is not None and self.format not in list(formats_of(self.store))[1:]:
+            raise ValueError("the store has no such format")
         return self
 
 

@@ -18,9 +18,10 @@ from qstore.transfer import first_layout
 from qstore.transfer.activity import ACTIVITY_TABLES
 from qstore.transfer.contents import Content, Contents, Line, Source, StoreName, Summary, Track, lines_in, prefixes_of
 from qstore.transfer.reading import TextFile
-from qstore.transfer.tables import tables_of
+from qstore.transfer.tables import Table, tables_of
+from qstore.transfer.versions import check_version
 
-LAYOUT = 2
+LAYOUT = 3
 """The highest number in the first line. Raise it when the lines that `write_file` writes change."""
 
 _L = TypeVar("_L", bound=Line | first_layout.Highest)
@@ -33,16 +34,16 @@ class _Numbered(BaseModel):
 
 
 class Header(_Numbered):
-    """The first line of a file without named queues and activity, and with one prefix: earlier releases import it.
+    """The first line of a file without named queues, activity and later formats, and with one prefix.
 
-    The first layout has the same number, and a list of the stores.
+    Earlier releases import such a file. The first layout has the same number, and a list of the stores.
     """
 
     stores: Annotated[dict[StoreName, Summary] | list[StoreName], Field(min_length=1)]
 
 
 class HeaderWithNames(_Numbered):
-    """The first line of every other file."""
+    """The first line of every other file. The layout is 3 if it names a format, and otherwise 2."""
 
     stores: Annotated[list[Content], Field(min_length=1)]
 
@@ -59,11 +60,15 @@ def write_file(file: IO[bytes], source: Source, track: Track) -> dict[str, int]:
         counts = {store: summary.rows for store, summary in stores.items()}
         header: Header | HeaderWithNames
         are_plain = all(it.name == it.store and not it.queue and not it.activity for it in stores.values())
-        if are_plain and len(prefixes_of(stores)) < 2:
+        has_formats = any(it.format for it in stores.values())
+        if are_plain and not has_formats and len(prefixes_of(stores)) < 2:
             header = Header(stores={name: Summary(rows=it.rows, last_id=it.last_id) for name, it in stores.items()})
         else:
-            header = HeaderWithNames(qstore_export=LAYOUT, stores=list(stores.values()))
-        unused = {number: {"activity"} for number, each in enumerate(stores.values()) if not each.activity}
+            header = HeaderWithNames(qstore_export=3 if has_formats else 2, stores=list(stores.values()))
+        unused = {
+            number: {field for field in ("activity", "format") if not getattr(each, field)}
+            for number, each in enumerate(stores.values())
+        }
         exclude = {"stores": unused} if isinstance(header, HeaderWithNames) else None
         file.write(header.model_dump_json(exclude=exclude).encode() + b"\n")
         for line in track(lines, lines_in(stores)):
@@ -87,7 +92,7 @@ def read_file(file: TextFile) -> Iterator[Contents]:
             contents = _without_names(header.stores)
             yield contents, _counted(file.name, texts, contents)
             return
-        stores = {store: store for store in header.stores}
+        stores = {store: tables_of(store) for store in header.stores}
         summaries, groups = first_layout.summarize(stores, _lines(file.name, texts, stores, first_layout.parse))
         if missing := [name for name in stores if name not in summaries]:
             raise InvalidInput(
@@ -121,8 +126,8 @@ def _header(name: str, text: str) -> Header | HeaderWithNames:
 
 def _counted(name: str, texts: Iterable[tuple[int, str]], stores: dict[str, Content]) -> Iterator[Line]:
     expected, found = 1 + lines_in(stores), 1
-    kinds = {each.name: each.store for each in stores.values()}
-    for line in _lines(name, texts, kinds, lambda fields: Line(**fields)):
+    tables = {each.name: tables_of(each.store, each.format) for each in stores.values()}
+    for line in _lines(name, texts, tables, lambda fields: Line(**fields)):
         found += 1
         yield line
     if found != expected:
@@ -130,10 +135,13 @@ def _counted(name: str, texts: Iterable[tuple[int, str]], stores: dict[str, Cont
 
 
 def _lines(
-    name: str, texts: Iterable[tuple[int, str]], stores: Mapping[str, str], parse: Callable[[dict[str, Any]], _L]
+    name: str,
+    texts: Iterable[tuple[int, str]],
+    stores: Mapping[str, Iterable[Table]],
+    parse: Callable[[dict[str, Any]], _L],
 ) -> Iterator[_L]:
-    """Parse and check lines. `stores`: the kind of each store, by its name."""
-    columns = {(store, table.name): set(table.fields) for store, kind in stores.items() for table in tables_of(kind)}
+    """Parse and check lines. `stores`: the tables of each store, by its name."""
+    columns = {(store, table.name): set(table.fields) for store, tables in stores.items() for table in tables}
     columns |= {(store, table.name): set(table.fields) for store in stores for table in ACTIVITY_TABLES.values()}
     for number, text in texts:
         try:
@@ -152,6 +160,8 @@ def _lines(
                 f"line {number:,} of {name} is incomplete or damaged, or a newer version of qstore has written"
                 f" it: the {line.store} has no table {short_repr(line.table)}. Upgrade qstore, or export again",
             )
+        if isinstance(line, Line):
+            check_version(line, number, name)
         yield line
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from itertools import chain, filterfalse, groupby, zip_longest
@@ -17,14 +17,15 @@ from qstore.backends.database.errors import in_one_line
 from qstore.backends.urls import Target
 from qstore.discovery import StoreLocation, display_target
 from qstore.errors import InvalidInput
-from qstore.formats import later_tables
+from qstore.formats import formats_of, later_tables
 from qstore.formats.format import DEAD_LETTERS
 from qstore.naming import Naming
-from qstore.stores import LOCALQUEUE, TRANSPORT
+from qstore.stores import LOCALKV, LOCALQUEUE, TRANSPORT
 from qstore.transfer.activity import ActivityWriter, activity_lines, activity_of, is_activity
 from qstore.transfer.contents import Content, Contents, Line, Source, Track, batches, lines_in
 from qstore.transfer.tables import Table, tables_of
 from qstore.transfer.target import create_stores
+from qstore.transfer.versions import Conversion, has_version, valid_version
 
 BATCH = 10
 """Rows that are read at a time. Only a few, because a row can have 16 MiB or more."""
@@ -43,6 +44,9 @@ def read_stores(places: Iterable[StoreLocation]) -> Iterator[Contents]:
             if place.engine not in connections:
                 connections[place.engine] = snapshots.enter_context(_snapshot(place))
             stores.append(replace(place, bind=connections[place.engine]))
+            if place.kind is LOCALKV and place.engine.name == "postgresql":
+                # Wait for a change of format before the snapshot begins. An older one can list a dropped column.
+                _run(stores[-1], "LOCK TABLE {kv} IN ACCESS SHARE MODE")
         parts = activity_of(stores)
         contents = {place.name: _content(place) for place in stores}
         for name, part in parts.items():
@@ -78,10 +82,17 @@ def _run(place: StoreLocation, statement: str, parameters: Any = None, **options
         return connection.execute(sql, parameters, execution_options=options)
 
 
+def _later_format(place: StoreLocation) -> str | None:
+    """The marker of a store, unless it has the first format of its kind."""
+    found = place.state().format if len(formats_of(place.store)) > 1 else place.kind.format
+    return None if found is place.kind.format else found.marker
+
+
 def _tables(place: StoreLocation) -> list[Table]:
     """The tables of a store that exist. Files of other programs have no dead letters until qstore opens them."""
     has_dead_letters = place.has_dead_letters()
-    tables = [table for table in tables_of(place.store) if table.name != DEAD_LETTERS or has_dead_letters]
+    of_format = tables_of(place.store, _later_format(place))
+    tables = [table for table in of_format if table.name != DEAD_LETTERS or has_dead_letters]
     return [table for table in tables if table.later is None or _exists(place, table)]
 
 
@@ -104,6 +115,7 @@ def _content(place: StoreLocation) -> Content:
         store=place.store,
         queue=place.queue,
         prefix=place.mount.prefix,
+        format=_later_format(place),
     )
 
 
@@ -123,11 +135,15 @@ def _lines(places: Iterable[StoreLocation]) -> Generator[Line, None, None]:
             booleans = table.booleans
             with _run(place, query, yield_per=BATCH) as rows:
                 for row in rows.mappings():
-                    converted = {name: bool(row[name]) for name in booleans if row[name] is not None}
-                    yield Line(place.name, table.name, {**row, **converted})
+                    values = {**row, **{name: bool(row[name]) for name in booleans if row[name] is not None}}
+                    if has_version(table.name, values):
+                        values["version"] = valid_version(values)
+                    yield Line(place.name, table.name, values)
 
 
-def write_stores(target: Target, source: Source, track: Track, naming: Naming | None = None) -> dict[str, int]:
+def write_stores(
+    target: Target, source: Source, track: Track, warn: Callable[[str], None], naming: Naming | None = None
+) -> dict[str, int]:
     """Write all rows of a source to a target without rows, and compare them. Returns the rows of each store.
 
     `naming`: how the tables of the target are named. Rows of the activity store are not counted. They are read only
@@ -148,15 +164,17 @@ def write_stores(target: Target, source: Source, track: Track, naming: Naming | 
                 raise InvalidInput(
                     "target", f"expected {display_target(target)} to be empty, found rows in {', '.join(full)}"
                 )
+            conversion = Conversion(stores, found)
             activity = ActivityWriter(place for place in places if stores[place.name].activity)
             for of_activity, group in groupby(track(lines, lines_in(stores)), is_activity):
                 if of_activity:
                     activity.write(group)
                 else:
-                    _insert({place.name: place for place in places}, (it for it in group if it.store not in full))
+                    missing = (conversion.for_target(it) for it in group if it.store not in full)
+                    _insert({place.name: place for place in places}, missing)
             activity.finish()
         with source() as (_, lines), closing(_lines(places)) as written:
-            pairs = zip_longest(filterfalse(is_activity, lines), written)
+            pairs = zip_longest(conversion.comparable(filterfalse(is_activity, lines)), conversion.comparable(written))
             if different := next((one or other for one, other in pairs if one != other), None):
                 reason = (
                     "a process wrote to one of them during the copy (stop the processes that write, or use export and"
@@ -170,6 +188,8 @@ def write_stores(target: Target, source: Source, track: Track, naming: Naming | 
                 raise InvalidInput(
                     "source", "it was changed during the copy: stop the processes that write, and repeat the call"
                 )
+    for sentence in conversion.warnings():
+        warn(sentence)
     return counts
 
 
@@ -204,7 +224,7 @@ def _read_committed(engine: Engine) -> Engine:
 def _insert(places: dict[str, StoreLocation], lines: Iterable[Line]) -> None:
     for (store, name), group in groupby(lines, lambda line: line[:2]):
         place = places[store]
-        [table] = [each for each in tables_of(place.store) if each.name == name]
+        [table] = [each for each in tables_of(place.store, _later_format(place)) if each.name == name]
         for batch in batches(group, WRITTEN_ROWS):
             if place.engine.name == "sqlite":
                 _insert_batch(place, table, batch)

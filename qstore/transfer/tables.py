@@ -8,7 +8,16 @@ from dataclasses import dataclass
 import sqlalchemy
 from sqlalchemy.orm import DeclarativeBase
 
-from qstore.models import KvEntry, QueueDeadLetter, QueueMessage, TransportDeadLetter, TransportGroup, TransportMessage
+from qstore.formats import LOCALKV_V2
+from qstore.models import (
+    KvEntry,
+    KvEntryV2,
+    QueueDeadLetter,
+    QueueMessage,
+    TransportDeadLetter,
+    TransportGroup,
+    TransportMessage,
+)
 from qstore.stores import LOCALKV, LOCALQUEUE, STORES, TRANSPORT
 
 
@@ -94,14 +103,19 @@ TABLES: dict[str, tuple[Table, ...]] = {
         _mapped(TransportDeadLetter),
     ),
     LOCALKV.name: (_mapped(KvEntry),),
+    LOCALKV_V2.marker: (_mapped(KvEntryV2),),
     LOCALQUEUE.name: (_mapped(QueueMessage, added=GIVEN_BACK), _mapped(QueueDeadLetter)),
 }
-"""The tables of each format, in the order in which they are written. Triggers fill the side tables."""
+"""The tables of each format, in the order in which they are written. Triggers fill the side tables.
+
+The first format of a store is listed under the store's name, and a later one under its marker.
+"""
 
 
-def tables_of(store: str) -> tuple[Table, ...]:
+def tables_of(store: str, format: str | None = None) -> tuple[Table, ...]:
     """All tables of a store that are copied: those of its format, and then those of its later revisions."""
-    return (*TABLES[store], *(_later(table) for revision in STORES[store].revisions for table in revision.tables))
+    later = (_later(table) for revision in STORES[store].revisions for table in revision.tables)
+    return (*TABLES[format or store], *later)
 
 
 def _later(table: sqlalchemy.Table) -> Table:

@@ -22,7 +22,7 @@ def create_stores(
     """Create the missing ones of these stores in a target. Returns all of them, with the source's names and order.
 
     The stores of one mount get the prefix of `naming`, or else that of the target's stores. Those of several mounts
-    keep their prefixes.
+    keep their prefixes. A new store gets the format of its source, and an existing one keeps its own.
     """
     with ExitStack() as engines:
         found = stores_at(target, engines, read_only=True, naming=naming)
@@ -41,11 +41,13 @@ def create_stores(
     wanted = {name: (_tables(each, naming), each.store) for name, each in stores.items()}
     _refuse_same_place(wanted)
     existing = {(place.naming, place.store) for place in found}
-    if missing := [each for each in wanted.values() if each not in existing]:
+    if missing := [name for name, each in wanted.items() if each not in existing]:
         engine = open_application(target)
         closing.callback(engine.dispose)
-        for tables, store in missing:
-            migrate.upgrade(engine, naming=tables, stores=[store])
+        for name in missing:
+            tables, store = wanted[name]
+            marker = stores[name].format or STORES[store].format.marker
+            migrate.upgrade(engine, naming=tables, stores=[store], formats=[marker])
     places = {(each.naming, each.store): each for each in stores_at(target, closing, read_only=False, naming=naming)}
     return [replace(places[each], name=name) for name, each in wanted.items()]
 
@@ -78,9 +80,10 @@ def _opened_by_default(
 
     wanted = {name: key(each) for name, each in stores.items()}
     _refuse_same_place(wanted)
-    for store, queue in wanted.values():
+    for name, (store, queue) in wanted.items():
         if (store, queue) not in map(key, found):
-            STORES[store].repository.open(of_store(target, store, name=queue)).close()
+            options = {"format": stores[name].format} if stores[name].format else {}
+            STORES[store].repository.open(of_store(target, store, name=queue), **options).close()
     places = {key(place): place for place in stores_at(target, closing, read_only=False)}
     return [replace(places[each], name=name) for name, each in wanted.items()]
 
