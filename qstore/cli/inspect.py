@@ -174,7 +174,7 @@ def _summary_table(found: list[Summary], width: int, before: list[Summary] | Non
         headings = (*HEADINGS, "rows/s")
         speeds = [(new.rows - old.rows) / every for new, old in zip(found, before, strict=True)]
         rows = [(*row, f"{speed:+,.0f}" if speed else "") for row, speed in zip(rows, speeds, strict=True)]
-    hidden = set[str]() if width >= FULL_WIDTH else {"revision", "file", "log"}
+    hidden = set[str]() if width >= FULL_WIDTH else {"format", "file", "log"}
     if hidden and not any(each.count("dead") for each in found):
         hidden.add("dead")
     kept = [place for place, name in enumerate(headings) if name not in hidden]

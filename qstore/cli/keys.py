@@ -20,6 +20,12 @@ from qstore.localkv.repository import LARGEST_VALUE
 from qstore.stores import LOCALKV
 
 Key = Annotated[str, typer.Argument(metavar="KEY")]
+IfVersion = Annotated[
+    str | None,
+    typer.Option(metavar="TOKEN", help="Only if the key still has this version, from `kv get --json` (localkv.v2)."),
+]
+
+_OTHER_VERSION = "has another version, or no longer exists"
 
 kv = typer.Typer(help="Read and write keys.", no_args_is_help=True, rich_markup_mode=None)
 
@@ -33,12 +39,15 @@ def add_to(app: typer.Typer) -> None:
 def get(place: Place, key: Key, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
     """Print the value of a key. Exit code 1 if the key does not exist or has expired.
 
-    A file or pipe gets the exact bytes. In a terminal, control characters are escaped.
+    A file or pipe gets the exact bytes. In a terminal, control characters are escaped. In the format localkv.v2,
+    --json also prints the token for --if-version, as `version`.
     """
     with _reading(place, prefix, schema) as store:
-        value = store.get(key)
+        entry = store.get_entry(key)
+    value = None if entry is None else entry.value
     if json:
-        print_json({"key": key, "present": value is not None, **_json_fields(value)})
+        version = {"version": entry.version} if entry is not None and entry.version else {}
+        print_json({"key": key, "present": value is not None, **_json_fields(value), **version})
     elif value is None:
         typer.echo(f"qstore kv get: no key {key!r}", err=True)
     else:
@@ -63,19 +72,20 @@ def put(
     if_not_exists: Annotated[
         bool, typer.Option("--if-not-exists", help="Write only if the key does not exist.")
     ] = False,
+    if_version: IfVersion = None,
     create: Create = False,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Write a key. Exit code 1 if you passed --if-not-exists and the key exists."""
+    """Write a key. Exit code 1 if the condition of --if-not-exists or --if-version is not met."""
     data = read_bytes("VALUE", LARGEST_VALUE) if value == "-" else value.encode(errors="surrogateescape")
     with open_repository(LocalKvRepository, place, prefix, schema, create=create) as store:
-        written = store.put(key, data, ttl=ttl, if_not_exists=if_not_exists)
+        written = store.put(key, data, ttl=ttl, if_not_exists=if_not_exists, **_condition(if_version))
     if json:
         print_json({"key": key, "written": written})
     elif not written:
-        typer.echo(f"qstore kv put: {key!r} exists", err=True)
+        typer.echo(f"qstore kv put: {key!r} {'exists' if if_version is None else _OTHER_VERSION}", err=True)
     raise typer.Exit(0 if written else 1)
 
 
@@ -98,12 +108,28 @@ def scan(
 
 
 @kv.command()
-def delete(place: Place, key: Key, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
-    """Delete a key. This is not an error if the key does not exist."""
+def delete(
+    place: Place,
+    key: Key,
+    if_version: IfVersion = None,
+    json: Json = False,
+    prefix: Prefix = None,
+    schema: Schema = None,
+) -> None:
+    """Delete a key. This is not an error if the key does not exist. Exit code 1 if --if-version does not match."""
     with open_repository(LocalKvRepository, place, prefix, schema) as store:
-        store.delete(key)
+        deleted = store.delete(key, **_condition(if_version))
+    is_refused = if_version is not None and not deleted
     if json:
-        print_json({"key": key})
+        print_json({"key": key} if if_version is None else {"key": key, "deleted": deleted})
+    elif is_refused:
+        typer.echo(f"qstore kv delete: {key!r} {_OTHER_VERSION}", err=True)
+    raise typer.Exit(1 if is_refused else 0)
+
+
+def _condition(token: str | None) -> dict[str, Any]:
+    """Return the argument for --if-version. A repository refuses `if_version=None`."""
+    return {} if token is None else {"if_version": token}
 
 
 @contextmanager

@@ -92,6 +92,8 @@ class ContentsView(ABC):
 
         To include the values, pass `payload="bytes"`, `"text"` or `"json"`. The last one adds a column for each field,
         and converts the values to numbers if all of them are numbers.
+
+        In the format `localkv.v2`, the column `version` has the stored version. It is not the token for `if_version=`.
         """
         return self._frame("keys", None, library, payload, chunk, prefix)
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import islice
 from tempfile import gettempdir
-from typing import Any, NamedTuple
+from typing import Any
 
 from sqlalchemy import URL, Engine, NullPool, create_engine
 
@@ -22,12 +23,8 @@ UNBUFFERED = "/* unbuffered */ "
 """Begins a statement whose rows are not fetched at once. Its caller must close the result."""
 
 
-class TemporaryView(NamedTuple):
-    """The statement that creates a view, a table that it needs, and the statement for files without this table."""
-
-    statement: str
-    needs: str | None
-    fallback: str
+TemporaryViews = Callable[[Callable[[str], set[str]]], Iterable[str]]
+"""Returns the statements that create views. It gets a function that returns the columns of a table of the file."""
 
 
 def create(url: URL, *, immutable: bool = False) -> Engine:
@@ -61,11 +58,11 @@ def create(url: URL, *, immutable: bool = False) -> Engine:
     return engine
 
 
-def define(engine: Engine, views: tuple[TemporaryView, ...]) -> None:
+def define(engine: Engine, views: TemporaryViews) -> None:
     """Create temporary views on each new connection of an engine from `create`. Only SQLite has them."""
     file = engine.get_execution_options().get("qstore_file")
     if isinstance(file, _ViewedFile):
-        file.views += views
+        file.views = views
 
 
 def has_views(engine: Engine) -> bool:
@@ -80,6 +77,10 @@ def has_temporary_directory() -> bool:
     except FileNotFoundError:
         return False
     return True
+
+
+def _columns(connection: sqlite3.Connection, table: str) -> set[str]:
+    return {row[1] for row in connection.execute(f'PRAGMA table_info("{table}")').fetchall()}
 
 
 class _Cursor(sqlite3.Cursor):
@@ -134,7 +135,7 @@ class _ViewedFile(StoreFile):
     def __init__(self, path: str, *, immutable: bool) -> None:
         super().__init__(path, read_only=True, durability="full", fair=False)
         self._immutable = immutable
-        self.views: tuple[TemporaryView, ...] = ()
+        self.views: TemporaryViews | None = None
 
     def connect(self, *, timeout: float = BUSY_TIMEOUT) -> Any:
         """Open a connection and create the temporary views. They exist only in this connection, not in the file."""
@@ -143,9 +144,8 @@ class _ViewedFile(StoreFile):
             connection.execute("PRAGMA temp_store = FILE")
         if self.views:
             connection.execute("PRAGMA query_only = OFF")
-            for view in self.views:
-                lacks = view.needs and not connection.execute(f'PRAGMA table_info("{view.needs}")').fetchall()
-                connection.execute(view.fallback if lacks else view.statement)
+            for statement in self.views(partial(_columns, connection)):
+                connection.execute(statement)
             connection.execute("PRAGMA query_only = ON")
         return connection
 

@@ -69,7 +69,7 @@ _DEAD_LETTERS = Statement(f"SELECT seq, count(*) OVER () AS total FROM {_OF_GROU
 
 _MESSAGE = Statement(f"SELECT group_id, {states.STORED} AS state FROM {{messages}} WHERE seq = :seq")
 
-_KEY = Statement(f"SELECT {states.KEY} AS state, length(value) AS size, expires_at FROM {{kv}} WHERE key = :key")
+_KEY = f"SELECT {states.KEY} AS state, length(value) AS size, expires_at<version> FROM {{kv}} WHERE key = :key"
 
 
 def explain_group(reader: Reader, group_id: str, min_priority: int = 0, *, capped: bool = False) -> Explanation:
@@ -224,7 +224,8 @@ def explain_message(reader: Reader, seq: int, min_priority: int = 0, *, capped: 
 def explain_key(reader: Reader, key: str) -> Explanation:
     """Explain whether a key exists, and when it expires or has expired."""
     check_text("key", key)
-    now, row = fetch_row(reader, _KEY, key=key)
+    has_version = reader.has_versions()
+    now, row = fetch_row(reader, Statement(_KEY.replace("<version>", ", version" if has_version else "")), key=key)
     if row is None:
         return Explanation("absent", f"Key {key!r} does not exist.", {"key": key, "now": now})
     expires = None if row.expires_at is None else to_seconds(row.expires_at, 1000)
@@ -234,5 +235,11 @@ def explain_key(reader: Reader, key: str) -> Explanation:
     elif row.state == "live":
         sentence = f"is live, {_count_bytes(row.size)}, and expires at {time_until(row.expires_at, now, 1000)}."
     else:
-        sentence = f"expired at {format_time(expires)}, {format_duration(now - expires)} ago; the next read deletes it."
+        sentence = (
+            f"expired at {format_time(expires)}, {format_duration(now - expires)} ago; a later read or write deletes"
+            " it."
+        )
+    if has_version:
+        data["version"] = as_text(row.version)
+        sentence += f" Its stored version is {data['version']!r}."
     return Explanation(row.state, f"Key {key!r} {sentence}", data)

@@ -69,7 +69,7 @@ def explain_queued(reader: Reader, id: int) -> Explanation:
         case _:
             older = f"{row.ahead:,} older message{'' if row.ahead == 1 else 's'}"
             turn = f"will be received after {older}" if row.ahead else "will be received next"
-            sentence = f"has been visible for {format_duration(max(now - visible, 0))}, and {turn}."
+            sentence = f"has been ready for {format_duration(max(now - visible, 0))}, and {turn}."
             attempt = row.attempt if isinstance(row.attempt, int) else 0  # another program can store anything
             if attempt:
                 sentence += f" It was received {attempt:,} {'time' if attempt == 1 else 'times'} and not acked."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from importlib import import_module
 from importlib.util import find_spec
@@ -12,7 +13,7 @@ from typing import Any, Literal, Protocol
 from qstore.errors import BackendUnsupported, InvalidInput, short_repr
 from qstore.explore.columns import EPOCH, Column, Rows, to_dicts, transposed
 from qstore.explore.fields import expanded
-from qstore.explore.kinds import Payload, columns_of, name_column
+from qstore.explore.kinds import VERSION, Payload, columns_of, name_column
 from qstore.explore.pages import PAGE, first_rows, pages_of
 from qstore.explore.reading import Reader
 from qstore.validation import check_int
@@ -39,7 +40,7 @@ def frame(
     kind: str, readers: Sequence[Reader], *, library: Library | None, payload: Payload | None, prefix: str = ""
 ) -> Any:
     """Return all rows in one data frame."""
-    writer = _writer(library)
+    writer, readers = _writer(library), _with_versions(readers)
     columns, pages = _columns(kind, readers, payload), _pages(kind, readers, payload, prefix, PAGE)
     if payload == "json":
         rows = [row for page in pages for row in page]
@@ -57,7 +58,7 @@ def frames(
     prefix: str = "",
 ) -> Iterator[Any]:
     """Yield data frames of at most `chunk` rows each. If there are no rows, yield one empty data frame."""
-    writer = _writer(library)
+    writer, readers = _writer(library), _with_versions(readers)
     columns = _columns(kind, readers, payload)
     for rows in _pages(kind, readers, payload, prefix, min(chunk, sys.maxsize)):
         parts = expanded(columns, rows) if payload == "json" else (columns, transposed(columns, rows))
@@ -66,7 +67,7 @@ def frames(
 
 def records(kind: str, readers: Sequence[Reader], most: int, prefix: str, after: int | None) -> list[dict[str, Any]]:
     """Return the first rows of each store, or those after a key, as dicts with UTC datetimes and payloads as text."""
-    most = min(most, sys.maxsize)
+    most, readers = min(most, sys.maxsize), _with_versions(readers)
     pages = (_named(first_rows(kind, reader, most, prefix, after), reader, readers) for reader in readers)
     return to_dicts(_columns(kind, readers, "text"), [row for page in pages for row in page])
 
@@ -80,9 +81,16 @@ def of_records(columns: Sequence[Column], found: Sequence[dict[str, Any]], libra
     return _writer(library).frame(columns, values)
 
 
+def _with_versions(readers: Sequence[Reader]) -> Sequence[Reader]:
+    """If one localkv has versions, let the rows of all have that column."""
+    has_versions = any(each.has_versions() for each in readers)
+    return [replace(each, shows_versions=has_versions) for each in readers]
+
+
 def _columns(kind: str, readers: Sequence[Reader], payload: Payload | None) -> list[Column]:
     name = name_column([reader.place for reader in readers])
-    return [*([Column(name, "word")] if name else []), *columns_of(kind, payload)]
+    version = [VERSION] if readers[0].shows_versions else []
+    return [*([Column(name, "word")] if name else []), *columns_of(kind, payload), *version]
 
 
 def _named(rows: Rows, reader: Reader, readers: Sequence[Reader]) -> Rows:

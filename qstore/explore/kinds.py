@@ -157,6 +157,12 @@ KINDS = {
     ),
 }
 
+VERSION = Column("version", "text")
+"""The last column of keys, if one of the stores has the format `localkv.v2`."""
+
+NO_VERSION = replace(VERSION, sql="CAST(NULL AS TEXT)")
+"""That column for the keys of the other stores."""
+
 
 def name_column(places: Sequence[StoreLocation]) -> str | None:
     """Return the column with the name of each row's store, for stores of one kind. None if the rows need none."""

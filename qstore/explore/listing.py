@@ -9,6 +9,7 @@ from typing import Any
 from qstore.backends.database.dialects import has_one_writer
 from qstore.explore import limits, lookups, states
 from qstore.explore.columns import Column, to_dicts
+from qstore.explore.kinds import VERSION
 from qstore.explore.limits import Matches, Page
 from qstore.explore.message_kinds import has_kind, kind_in_sql
 from qstore.explore.pages import fetch, selected
@@ -101,8 +102,9 @@ def keys(reader: Reader, prefix: str, after: str | None, most: int) -> Page:
 
 
 def key(reader: Reader, name: str) -> dict[str, Any] | None:
-    """Return a key with its value."""
-    return _one(reader.where("m.key = :key", key=name), "{kv}", _OF_KEYS)
+    """Return a key with its value, and its version if the store has versions."""
+    columns = (*_OF_KEYS, VERSION) if reader.has_versions() else _OF_KEYS
+    return _one(reader.where("m.key = :key", key=name), "{kv}", columns)
 
 
 _OF_KEYS = (

@@ -87,5 +87,6 @@ def _opened(target: Target, naming: Naming | None, queue: str | None, clock: Clo
         places = _chosen(with_unique_names(places), queue)
         closing.pop_all()
     for engine in engines:
-        viewing.define(engine, temporary_views([place for place in places if place.bind is engine]))
+        if in_file := [place for place in places if place.bind is engine]:
+            viewing.define(engine, temporary_views(in_file))
     return View(places, clock=clock, owned=engines)

@@ -12,7 +12,7 @@ from typing import Any
 from qstore.backends.database.dialects import has_one_writer
 from qstore.backends.sql import Statement
 from qstore.explore.columns import Column, Rows
-from qstore.explore.kinds import KINDS, Payload, columns_of
+from qstore.explore.kinds import KINDS, NO_VERSION, VERSION, Payload, columns_of
 from qstore.explore.reading import Reader
 from qstore.explore.spool import spooled
 from qstore.localkv.interface import first_after
@@ -57,6 +57,8 @@ def pages_of(
         if len(rows) < size:
             return
         after = rows[-1][0]
+        if reader.shows_versions:  # the format can change between two pages
+            source = select(kind, reader, payload)
 
 
 def first_rows(kind: str, reader: Reader, most: int, prefix: str, after: int | None) -> Rows:
@@ -69,7 +71,8 @@ def first_rows(kind: str, reader: Reader, most: int, prefix: str, after: int | N
 def select(kind: str, reader: Reader, payload: Payload | None) -> str:
     """Return the query for all rows of a kind, in no order."""
     one_writer = has_one_writer(reader.place.engine.dialect)
-    columns = ", ".join(selected(each, one_writer) for each in columns_of(kind, payload))
+    version = [VERSION if reader.has_versions() else NO_VERSION] if reader.shows_versions else []
+    columns = ", ".join(selected(each, one_writer) for each in (*columns_of(kind, payload), *version))
     return reader.completed(f"SELECT {columns} FROM {KINDS[kind].source}")
 
 

@@ -14,7 +14,10 @@ from qstore.backends.database.dialects import has_one_writer
 from qstore.clock import Clock, milliseconds
 from qstore.discovery import StoreLocation
 from qstore.explore import states
-from qstore.stores import ACTIVITY
+from qstore.stores import ACTIVITY, LOCALKV
+
+VERSIONS = "kv.version"
+"""The column that the format `localkv.v2` adds."""
 
 _COLUMNS = text(
     "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass(:table) AND attnum > 0 AND NOT attisdropped"
@@ -31,6 +34,8 @@ class Reader:
     """SQL conditions. Data frames and `View.peek` contain only the rows that meet all of them."""
     values: Mapping[str, object] = field(default_factory=dict, compare=False)
     """The parameters of the conditions."""
+    shows_versions: bool = False
+    """Whether the rows of keys end with their `version`. It is NULL if the store has none."""
 
     def where(self, condition: str, **values: object) -> Reader:
         """Return a reader of only the rows that also meet a condition."""
@@ -47,6 +52,10 @@ class Reader:
         table, _, column = name.partition(".")
         found = self._columns(table)
         return column in found if column else bool(found)
+
+    def has_versions(self) -> bool:
+        """Whether the store is a localkv with a version for each key. That can change while a view is open."""
+        return self.place.store == LOCALKV.name and self.has(VERSIONS)
 
     def activity(self) -> Reader | None:
         """Return the activity store of the same mount or native file. None if it has none, or only a part of it."""

@@ -8,7 +8,7 @@ back to its pool. There, a query that names a view gets its definition in a WITH
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -20,10 +20,11 @@ from qstore.explore import states
 from qstore.explore.activity import ALIVE_FOR
 from qstore.explore.activity_tables import ATTEMPTS, PAUSES, TOTALS, WORKERS, Table, by_mount, names_of
 from qstore.explore.columns import Column
-from qstore.explore.engine import TemporaryView
-from qstore.explore.kinds import KINDS, name_column
+from qstore.explore.engine import TemporaryViews
+from qstore.explore.kinds import KINDS, NO_VERSION, VERSION, name_column
+from qstore.explore.reading import VERSIONS, Reader
 from qstore.naming import Naming
-from qstore.stores import ACTIVITY
+from qstore.stores import ACTIVITY, LOCALKV
 
 _NAME = re.compile(r"\bqstore_[a-z_]+_view\b", re.IGNORECASE)
 _DEFINED = re.compile(r"\b(qstore_[a-z_]+_view)\"?\s+AS\s*\(", re.IGNORECASE)
@@ -49,30 +50,41 @@ class _Part(NamedTuple):
     naming: Naming
     store: str
     query: str
-    needs: str | None = None
+    needs: str = ""
     fallback: str = ""
+    beside_others: str = ""
+    """Replaces `fallback` if another store of the view has the column, so that all rows have the same columns."""
 
-    def on(self, connection: Connection) -> str:
-        """Return the query that suits the store as it is now."""
-        if self.needs is None:
-            return self.query
+    def is_met_on(self, connection: Connection) -> bool:
+        """Whether the store now has the table or column that the query needs."""
         place = StoreLocation(connection, self.naming, self.store)
-        is_complete = place.activity() if self.store == ACTIVITY.name else place.has_extra(self.needs)
-        return self.query if is_complete else self.fallback
+        if self.needs == VERSIONS:
+            return Reader(place).has_versions()
+        return bool(place.activity() if self.store == ACTIVITY.name else place.has_extra(self.needs))
+
+    def is_met_by(self, columns_of: Callable[[str], set[str]]) -> bool:
+        """The same for a SQLite file, by the columns of its tables."""
+        table, _, column = self.needs.partition(".")
+        found = columns_of(self.naming.name(self.store, table))
+        return column in found if column else bool(found)
 
 
-def temporary_views(places: Sequence[StoreLocation]) -> tuple[TemporaryView, ...]:
-    """Return the statements that create the views of the stores of one SQLite file."""
-    views = []
-    for name, parts in _definitions(places).items():
-        names = [f'"{name}:{number}"' for number in range(len(parts))] if len(parts) > 1 else [name]
-        for each, part in zip(names, parts, strict=True):
-            create, needs = f"CREATE TEMP VIEW {each} AS ", part.needs and part.naming.name(part.store, part.needs)
-            views.append(TemporaryView(create + part.query, needs, create + part.fallback))
-        if len(parts) > 1:
-            union = f"CREATE TEMP VIEW {name} AS {' UNION ALL '.join(f'SELECT * FROM {each}' for each in names)}"
-            views.append(TemporaryView(union, None, union))
-    return tuple(views)
+def _query(parts: Sequence[_Part], is_met: Callable[[_Part], bool]) -> str:
+    """Return the query of a view that suits its stores as they are now."""
+    met = [not part.needs or is_met(part) for part in parts]
+    return " UNION ALL ".join(
+        part.query if has else (any(met) and part.beside_others) or part.fallback
+        for part, has in zip(parts, met, strict=True)
+    )
+
+
+def temporary_views(places: Sequence[StoreLocation]) -> TemporaryViews:
+    """Return what creates the views of the stores of one SQLite file."""
+    definitions = _definitions(places)
+    return lambda columns_of: [
+        f"CREATE TEMP VIEW {name} AS {_query(parts, lambda part: part.is_met_by(columns_of))}"
+        for name, parts in definitions.items()
+    ]
 
 
 _defined: WeakKeyDictionary[Engine, dict[str, list[_Part]]] = WeakKeyDictionary()
@@ -93,7 +105,7 @@ def _with_definitions(connection: Connection, _: Any, statement: str, parameters
         return statement, parameters
     named -= {name.lower() for name in _DEFINED.findall(statement)}
     clauses = ", ".join(
-        f"{name} AS ({' UNION ALL '.join(part.on(connection) for part in parts)})"
+        f"{name} AS ({_query(parts, lambda part: part.is_met_on(connection))})"
         for name, parts in _defined.get(connection.engine, {}).items()
         if name in named
     )
@@ -111,18 +123,26 @@ def _definitions(places: Sequence[StoreLocation]) -> dict[str, list[_Part]]:
 
 
 def _of_rows(kind: str, places: Sequence[StoreLocation]) -> Iterator[_Part]:
-    wanted = KINDS[kind]
-    of_kind = [place for place in places if place.store == wanted.store]
+    of_kind = [place for place in places if place.store == KINDS[kind].store]
     for place in of_kind:
-        dialect, label = place.engine.name, name_column(of_kind)
-        now, given_back = _EPOCH[dialect], states.GIVEN_BACK[dialect]
-        stored_now = now if place.kind.in_seconds else f"CAST({now} * 1000 AS BIGINT)"
-        columns = [f"CAST('{place.name}' AS TEXT) AS {label}"] if label else []
-        columns += [f"{_in_view(each, has_one_writer(place.engine.dialect))} AS {each.name}" for each in wanted.columns]
-        text = f"SELECT {', '.join(columns)} FROM {wanted.source}"
-        text = text.replace(":now_microseconds", f"CAST({now} * 1000000 AS BIGINT)").replace(":now", stored_now)
-        exact, plain = (place.naming.of(place.store).render(states.knowing(text, it)) for it in (given_back, None))
-        yield _Part(place.naming, place.store, exact, given_back.stored_in if exact != plain else None, plain)
+        label, render = name_column(of_kind), place.naming.of(place.store).render
+        text = _select(kind, place, label)
+        if place.kind is LOCALKV:
+            exact, empty = (render(_select(kind, place, label, each)) for each in (VERSION, NO_VERSION))
+            yield _Part(place.naming, place.store, exact, VERSIONS, render(text), empty)
+        else:
+            given_back = states.GIVEN_BACK[place.engine.name]
+            exact, plain = (render(states.knowing(text, it)) for it in (given_back, None))
+            yield _Part(place.naming, place.store, exact, given_back.stored_in if exact != plain else "", plain)
+
+
+def _select(kind: str, place: StoreLocation, label: str | None, *added: Column) -> str:
+    wanted, now, is_sqlite = KINDS[kind], _EPOCH[place.engine.name], has_one_writer(place.engine.dialect)
+    stored_now = now if place.kind.in_seconds else f"CAST({now} * 1000 AS BIGINT)"
+    columns = [f"CAST('{place.name}' AS TEXT) AS {label}"] if label else []
+    columns += [f"{_in_view(each, is_sqlite)} AS {each.name}" for each in (*wanted.columns, *added)]
+    text = f"SELECT {', '.join(columns)} FROM {wanted.source}"
+    return text.replace(":now_microseconds", f"CAST({now} * 1000000 AS BIGINT)").replace(":now", stored_now)
 
 
 def _in_view(column: Column, is_sqlite: bool) -> str:

@@ -46,7 +46,7 @@ _DEAD_LETTERS = Statement("SELECT count(*) FROM {dead_letters}")
 
 HEADINGS = (
     "store",
-    "revision",
+    "format",
     "rows",
     "ready",
     "waiting",
@@ -70,7 +70,7 @@ class Summary:
     `oldest`: in the queue, the seconds since the oldest message was sent. None for the other stores, which do not store
     this time.
     `oldest_ready`: the longest time for which a message of that queue has been ready. None if none is ready.
-    `revision`: the newest revision that the version table contains.
+    `format`: the format that the store has. `revision`: the newest revision that the version table contains.
     `file`, `log`: sizes in bytes. `log` is the write-ahead log of SQLite.
     `error`: why the store cannot be read. Then the figures are missing.
     `name`: the name of the queue, as in `View.queues`, or of the other store. `store` is its kind.
@@ -118,7 +118,7 @@ def summarise_each(readers: Iterable[Reader]) -> list[Summary]:
 def summarise(reader: Reader) -> Summary:
     """Count the rows of a store by state, in one statement."""
     place = reader.place
-    revision = place.state().revision  # FormatError if the tables belong to another program
+    stored = place.state()  # FormatError if the tables belong to another program
     statement = Statement(reader.completed(_COUNTS[place.store].text))
     with place.reading() as connection:
         now = reader.now(connection)
@@ -138,8 +138,8 @@ def summarise(reader: Reader) -> Summary:
     return Summary(
         store=place.store,
         target=display_name(place.engine),
-        format=place.kind.format.marker,
-        revision=revision,
+        format=stored.format.marker,
+        revision=stored.revision,
         rows=sum(counts.values()),
         states={state: count for state, count in counts.items() if count},
         groups=next((row[3] for row in rows), 0) if place.kind.has_groups else None,
@@ -176,7 +176,7 @@ def cells(summary: Summary) -> tuple[str, ...]:
     no_age = "" if kind.has_ages else "n/a"
     return (
         summary.name,
-        escape(summary.revision or summary.format),
+        summary.format,
         f"{summary.rows:,}",
         "" if kv else f"{summary.count('ready'):,}",
         f"{summary.count('waiting', 'stuck', 'orphaned'):,}" if kind.has_groups else "",

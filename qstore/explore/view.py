@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
-from types import TracebackType
+from types import SimpleNamespace, TracebackType
 from typing import Any, Self
 
 from sqlalchemy import Engine, MetaData
+from sqlalchemy.exc import SQLAlchemyError
 
 from qstore import models
 from qstore.backends.database.errors import display_name
@@ -33,7 +35,7 @@ from qstore.explore.kinds import KINDS
 from qstore.explore.reading import Reader
 from qstore.explore.sql_views import define_in_queries
 from qstore.explore.summary import as_html, as_text
-from qstore.formats import FORMATS
+from qstore.formats import FORMATS, LOCALKV_V2
 from qstore.mounting import mount
 from qstore.stores import LOCALKV, LOCALQUEUE, TRANSPORT
 from qstore.validation import Seconds, check_int
@@ -105,14 +107,19 @@ class View(ContentsView, ActivityView):
     def models(self) -> Any:
         """The mapped classes for `select()`, such as `view.models.QueueMessage`, with the table names of this view.
 
-        Those of a named queue in an application's database are in `view.models.queue(name)`.
+        Those of a named queue in an application's database are in `view.models.queue(name)`. `KvEntry` has
+        the columns of the format that the localkv has now.
         """
         places = self.places
         naming = places[0].naming
+        formats = [LOCALKV_V2.marker] if self._has_versions() else []
         if naming.native:
-            return models
+            in_v2 = {"KvMeta": models.KvMetaV2, "KvEntry": models.KvEntryV2}
+            return SimpleNamespace(**{it: getattr(models, it) for it in models.__all__} | in_v2) if formats else models
         if all(place.naming == naming for place in places):
-            return mount(MetaData(), prefix=naming.prefix or "", schema=naming.schema, stores=self.stores)
+            return mount(
+                MetaData(), prefix=naming.prefix or "", schema=naming.schema, stores=self.stores, formats=formats
+            )
         if len(prefixes := dict.fromkeys(repr(place.mount.prefix) for place in places)) > 1:
             raise InvalidInput(
                 "naming", f"expected one prefix, found {', '.join(prefixes)}: pass naming= or queue= to open_view"
@@ -124,6 +131,7 @@ class View(ContentsView, ActivityView):
             stores=[place.store for place in places if place.queue is None],
             queues=[place.queue for place in places if place.queue and not place.kind.has_groups],
             ordered_queues=[place.queue for place in places if place.queue and place.kind.has_groups],
+            formats=formats,
         )
 
     def dead_letters(
@@ -245,6 +253,11 @@ class View(ContentsView, ActivityView):
     def _target(self) -> str:
         targets = {display_name(place.engine) for place in self.places}
         return targets.pop() if len(targets) == 1 else os.path.commonpath(targets)
+
+    def _has_versions(self) -> bool:
+        with suppress(QstoreError, SQLAlchemyError):  # the other files of a directory can be readable
+            return any(each.has_versions() for each in self._readers)
+        return False
 
     def _choose(self, store: str | None, queue: str | None) -> list[Reader]:
         if self._is_closed:

@@ -80,9 +80,7 @@ def test_explain_describes_a_message_of_the_localqueue(view: View) -> None:
     found = [view.explain(id=number) for number in range(1, 6)]
     assert [each.state for each in found] == ["in flight", "ready", "ready", "ready", "absent"]
     assert "cannot be received until 2023-11-14 22:14:20 UTC, in 50 s: a worker has it (attempt 1)." in str(found[0])
-    assert "has been visible for 9.0 s, and will be received next. It was received 1 time and not acked." in str(
-        found[1]
-    )
+    assert "has been ready for 9.0 s, and will be received next. It was received 1 time and not acked." in str(found[1])
     assert "will be received after 1 older message" in str(found[2])
 
 
@@ -117,7 +115,7 @@ def test_explain_describes_a_key(view: View) -> None:
     found = {key: view.explain(key=key) for key in ("user:1", "user:2", "zone", "absent")}
     assert str(found["user:1"]) == "Key 'user:1' is live, 15 bytes, and never expires."
     assert "is live, 1 byte, and expires at 2023-11-14 22:15:00 UTC, in 1 min 30 s." in str(found["user:2"])
-    assert "expired at 2023-11-14 22:13:21 UTC, 9.0 s ago; the next read deletes it" in str(found["zone"])
+    assert "expired at 2023-11-14 22:13:21 UTC, 9.0 s ago; a later read or write deletes it" in str(found["zone"])
     assert found["absent"].state == "absent"
 
 

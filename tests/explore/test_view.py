@@ -61,7 +61,7 @@ def test_the_age_of_a_ready_message_begins_when_its_delay_ends(tmp_path: Path) -
 def test_a_view_prints_a_small_table_as_text_and_html(view: View) -> None:
     lines = repr(view).splitlines()
     assert lines[0].startswith("View of ")
-    assert lines[1].split()[:4] == ["store", "revision", "rows", "ready"]
+    assert lines[1].split()[:4] == ["store", "format", "rows", "ready"]
     assert [line.split()[0] for line in lines[2:]] == list(STORES)
     assert re.search(r"transport +transport\.v1\S* +8 +2 +4 +1 +1 +0 +n/a +\d", lines[2])
     assert re.search(r"localkv +localkv\.v1\S* +3 +1 +n/a +\d", lines[3])
