@@ -162,6 +162,8 @@ class Command:
         undone = set[str]()
 
         def steps(current: Any, migration_context: Any) -> list[MigrationStep]:
+            if self.named and not self.names_activity and not set(self.named) & set(stores):
+                return []  # Alembic would refuse to downgrade this file to the revision of another file
             planned = self.plan(tuple(self.corrected.get(each, each) for each in current), migration_context)
             chosen = [each for each in planned if each.info.up_revision_ids[0].partition(".")[0] in stores]
             chosen.sort(key=lambda each: each.info.up_revision_ids[0] == ACTIVITY.marker)  # after its queue

@@ -13,25 +13,10 @@ from qstore.backends.aio.database import run_sync
 from qstore.backends.binds import Bind, engine_of, reading, write_for
 from qstore.backends.database.errors import display_name, translating_errors
 from qstore.backends.database.inspection import inspect_store
-from qstore.backends.database.schema import (
-    correct_version_table,
-    create_missing,
-    create_tables,
-    lost_revisions,
-    repair_store,
-)
+from qstore.backends.database.schema import repair_store
 from qstore.deprecated import store_of, version_location
 from qstore.errors import FormatError, InvalidInput
-from qstore.formats import (
-    ALL_FORMATS,
-    FORMATS,
-    Format,
-    Revision,
-    newest,
-    revisions_by_id,
-    revisions_up_to,
-    supported_markers,
-)
+from qstore.formats import ALL_FORMATS, FORMATS, Revision, revisions_by_id, supported_markers
 from qstore.migrate.activity import refuse_misplaced, with_activity
 from qstore.migrate.faults import faults_of
 from qstore.migrate.goals import load_runner, prepare_downgrade, upgrade_stores
@@ -54,14 +39,21 @@ from qstore.validation import check_choice
 __all__ = [
     "AsyncBind",
     "Bind",
+    "Format",
     "check",
     "check_async",
+    "correct_version_table",
+    "create_missing",
+    "create_tables",
     "current",
     "current_async",
     "downgrade",
     "downgrade_async",
+    "lost_revisions",
+    "newest",
     "repair",
     "repair_async",
+    "revisions_up_to",
     "sql",
     "stamp",
     "stamp_async",
@@ -69,13 +61,6 @@ __all__ = [
     "upgrade",
     "upgrade_async",
     "version_location",
-    "correct_version_table",
-    "create_missing",
-    "create_tables",
-    "lost_revisions",
-    "Format",
-    "newest",
-    "revisions_up_to",
 ]
 
 P = ParamSpec("P")

@@ -18,6 +18,8 @@ class Foreign:
     store: str
     script: Sequence[str]
     found: str
+    supported: str | None = None
+    """What the error names as supported, if not the markers of the store."""
 
 
 def in_state(path: Path, foreign: Foreign, state: str) -> Path:
@@ -40,7 +42,9 @@ def changed(store: str, old: str, new: str) -> list[str]:
 
 FOREIGN: dict[str, Foreign] = {
     "a later format": Foreign("localkv", changed("localkv", "localkv.v1", "localkv.v3"), "localkv.v3"),
-    "a marker of other columns": Foreign("localkv", changed("localkv", "localkv.v1", "localkv.v2"), "localkv.v2"),
+    "a marker of other columns": Foreign(
+        "localkv", changed("localkv", "localkv.v1", "localkv.v2"), "localkv.v2", supported="localkv.v1"
+    ),
     "a later format of the queue": Foreign(
         "localqueue", changed("localqueue", "localqueue.v1", "localqueue.v2"), "localqueue.v2"
     ),

@@ -26,6 +26,7 @@ __all__ = [
     "NOW",
     "SIDE_TABLES",
     "STORES",
+    "SUPPORTED",
     "TABLES",
     "USING",
     "crash",
@@ -41,6 +42,9 @@ __all__ = [
 GOLDEN = Path(__file__).parents[1] / "golden"
 
 MARKERS = {"transport": "transport.v1", "localkv": "localkv.v1", "localqueue": "localqueue.v1"}
+SUPPORTED = {**MARKERS, "localkv": "localkv.v1 or localkv.v2"}
+"""What an error says about the formats of each store."""
+
 NEWEST = {store: newest(store).id for store in MARKERS}
 IN_FILE = {store: (id,) if store == "localkv" else ("activity.v1", id) for store, id in NEWEST.items()}
 """The revisions in the file of each store, sorted."""

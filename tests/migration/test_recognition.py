@@ -15,7 +15,7 @@ from tests.made_files import made
 from tests.migration.file_state import bytes_of, opened, unchanged
 from tests.migration.foreign_files import FOREIGN, in_state
 from tests.migration.opening import REPOSITORIES, WAYS, host_engine, open_store, qstore_engine
-from tests.migration.reference_files import MARKERS, STORES, crash_in_commit, make, rows, run
+from tests.migration.reference_files import STORES, SUPPORTED, crash_in_commit, make, rows, run
 
 SOME = ("a later format", "another application's messages", "another application's tables")
 
@@ -51,7 +51,7 @@ def test_foreign_database_is_refused_and_not_changed(tmp_path: Path, name: str, 
     assert refused.value.code == "BINDING_SETUP_FAILED"
     assert refused.value.target == str(path)
     assert foreign.found in refused.value.found
-    assert refused.value.supported == MARKERS[foreign.store]
+    assert refused.value.supported == (foreign.supported or SUPPORTED[foreign.store])
     for said in (refused.value.found, refused.value.supported, refused.value.target):
         assert said in str(refused.value)
 

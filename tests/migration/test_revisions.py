@@ -33,6 +33,7 @@ FROZEN = {
     "transport.v1.1": "e3b0c44298fc",
     "transport.v1.2": "20673573b354",
     "localkv.v1": "e671c036338b",
+    "localkv.v2": "d06a2ce22dac",
     "localqueue.v1": "dfe9dbf6414f",
     "localqueue.v1.1": "e3b0c44298fc",
     "localqueue.v1.2": "dfe9dbf6414f",
