@@ -86,8 +86,8 @@ def test_foreign_database_with_an_interrupted_commit_is_refused_and_keeps_commit
     crash_in_commit(path, "kv")
     with pytest.raises(FormatError) as refused:
         open_store(path, "localkv")
-    assert refused.value.found == "localkv.v2"
-    assert rows(path, "localkv") == {"meta": [("format", "localkv.v2")], "kv": [("k", b"\x00", 7)]}
+    assert refused.value.found == "localkv.v3"
+    assert rows(path, "localkv") == {"meta": [("format", "localkv.v3")], "kv": [("k", b"\x00", 7)]}
     assert [beside.name for beside in tmp_path.iterdir()] == [path.name]
 
 
