@@ -7,7 +7,7 @@ import shlex
 import signal
 import tempfile
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -20,10 +20,11 @@ from rich.table import Table
 from qstore import demo as demonstration
 from qstore.backends.targets import read_file_name
 from qstore.cli.output import echo, echo_lines
-from qstore.cli.web import PORT, application, serve
+from qstore.cli.web import PORT, application, listen, serve
 from qstore.errors import InvalidInput
 
 SHOP = "shop.sqlite"
+HOST = "127.0.0.1"
 
 THINGS_TO_TRY = """\
 A shop is taking orders, and two workers handle them. Three things to try:
@@ -68,15 +69,16 @@ def _place(directory: Path | None) -> AbstractContextManager[str]:
 
 
 def _show_dashboard(directory: Path | None, port: int) -> None:
-    application(SHOP, host="127.0.0.1")  # names a missing extra before any file exists
+    application(SHOP, host=HOST)  # names a missing extra before any file exists
     from qstore.demo.running import running_shop  # noqa: PLC0415  the other commands do not wait for its tasks
 
-    with _until_interrupted(), _place(directory) as path:
+    with _until_interrupted(), listen(HOST, port) as listener, _place(directory) as path:
         demonstration.prepare_directory(path, [SHOP])
         file = os.path.join(path, SHOP)
-        with running_shop(file):
+        # `closing` waits for a run of `doctor`, which needs the file.
+        with running_shop(file), closing(application(file, host=HOST, allow_changes=True)) as app:
             echo_lines(THINGS_TO_TRY)
-            serve(file, port=port, allow_changes=True)
+            serve(app, listener, file, host=HOST, allow_changes=True)
         if directory:
             echo(f"The shop has stopped. To look at it again: qstore web {shlex.quote(file)}")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import signal
 import socket
@@ -75,54 +76,37 @@ def web(
 
     It speaks plain HTTP. In a network that you do not trust, use an SSH tunnel or a proxy with HTTPS.
     """
-    serve(
-        place,
-        host=host,
-        port=port,
-        allow_changes=allow_changes,
-        show_payloads=not hide_payloads,
-        password=password,
-        allowed_hosts=allowed_host or (),
-        naming=naming_of(prefix, schema),
-    )
-
-
-def serve(
-    place: str,
-    *,
-    host: str = "127.0.0.1",
-    port: int = PORT,
-    allow_changes: bool = False,
-    show_payloads: bool = True,
-    password: str | None = None,
-    allowed_hosts: Sequence[str] = (),
-    naming: Naming | None = None,
-) -> None:
-    """Print the URL of the dashboard and serve it. Returns after SIGINT or SIGTERM."""
+    naming = naming_of(prefix, schema)
     app = application(
         place,
         host=host,
         allow_changes=allow_changes,
-        show_payloads=show_payloads,
+        show_payloads=not hide_payloads,
         password=password,
-        allowed_hosts=allowed_hosts,
+        allowed_hosts=allowed_host or (),
         naming=naming,
     )
+    open_view(place, naming=naming).close()  # a misspelled place is an error now, and not a page
+    with listen(host, port) as listener:
+        serve(app, listener, place, host=host, allow_changes=allow_changes)
+    app.close(GRACE)
+
+
+def serve(app: AsgiDashboard, listener: socket.socket, place: str, *, host: str, allow_changes: bool) -> None:
+    """Print the URL of a dashboard and serve it. Returns after SIGINT or SIGTERM."""
     import uvicorn  # noqa: PLC0415  needs the extra
 
-    open_view(place, naming=naming).close()  # a misspelled place is an error now, and not a page
     server = uvicorn.Server(
         uvicorn.Config(
             app, lifespan="off", ws="none", log_config=None, access_log=False, timeout_graceful_shutdown=GRACE
         )
     )
-    with _listen(host, port) as listener, _logging_actions(), _on_signals(lambda: setattr(server, "should_exit", True)):
+    with _logging_actions(), _on_signals(lambda: setattr(server, "should_exit", True)):
         echo(f"The dashboard of {display_target(place)} is at {_url(host, listener.getsockname()[1])}")
         echo(
             f"{'It can make changes' if allow_changes else 'It is read-only, without --allow-changes'}. Ctrl-C ends it."
         )
         server.run([listener])
-        app.close(GRACE)
 
 
 def application(
@@ -199,12 +183,14 @@ def _has_password(authorization: str, password: str) -> bool:
     return scheme.lower() == "basic" and compare_digest(given, password.encode(errors="surrogateescape"))
 
 
-def _listen(host: str, port: int) -> socket.socket:
+def listen(host: str, port: int) -> socket.socket:
+    """Open the port."""
     try:
         return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as error:
         reason = (error.strerror or str(error)).partition(" (while")[0]
-        raise OSError(f"cannot listen on port {port} of {host}: {reason}. Pass another --port or --host") from error
+        option = "--port" if error.errno in (errno.EADDRINUSE, errno.EACCES) else "--host"
+        raise OSError(f"cannot listen on port {port} of {host}: {reason}. Pass another {option}") from error
 
 
 def _url(host: str, port: int) -> str:

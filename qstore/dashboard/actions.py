@@ -10,18 +10,15 @@ from datetime import UTC, datetime
 from typing import Any
 
 from qstore.backends.database.errors import hide_passwords, in_one_line
+from qstore.dashboard.reasons import FILTERS, dead_filters
 from qstore.dashboard.source import Reachable, repository_of
 from qstore.discovery import choose_queue
 from qstore.errors import InvalidInput, QstoreError, short_repr
 from qstore.escaping import escape
 from qstore.explore import View
 from qstore.explore.dead_letters import DeadLetters
-from qstore.explore.durations import parse_duration
 from qstore.explore.states import LAST
 from qstore.validation import HIGHEST_INTEGER, check_choice, check_int
-
-FILTERS = ("reason", "exact_reason", "kind", "older_than")
-"""The fields that choose dead letters."""
 
 BATCH = 1000
 """Dead letters that one transaction returns or deletes. Other writers get their turn between two batches."""
@@ -41,14 +38,6 @@ _log = logging.getLogger("qstore.dashboard")
 
 class Interrupted(QstoreError):
     """A bulk action has failed after it had changed some dead letters."""
-
-
-def dead_filters(args: Mapping[str, str]) -> dict[str, Any]:
-    """Return the filters of a query as keyword arguments of `View.dead_letters`. `older_than` has a unit, as in 7d."""
-    filters: dict[str, Any] = {name: args[name] for name in FILTERS if name in args}
-    if "older_than" in filters:
-        filters["older_than"] = parse_duration("older_than", filters["older_than"])
-    return filters
 
 
 @dataclass(frozen=True)
@@ -115,7 +104,7 @@ class Action:
 
     def _counted(self, view: View) -> DeadLetters:
         """Choose the dead letters that matched when the confirmation counted them. Others can have died since."""
-        filters = dead_filters(self.fields)
+        filters = dead_filters(view.browse, self.queue, self.fields)
         if "counted_at" in self.fields:
             counted_at = min(self._number("counted_at", "epoch microseconds") / 1e6, LAST)
             filters["older_than"] = datetime.fromtimestamp(max(counted_at - filters.get("older_than", 0), 0), UTC)

@@ -67,6 +67,11 @@ def counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
+def allowed(visit: Visit | None, text: str) -> str:
+    """If payloads are hidden, cut a text before the first value that an error quotes."""
+    return text if visit is None or visit.show_payloads else _QUOTED_VALUES.sub(r"\1", text)
+
+
 def _describe_result(args: Mapping[str, str]) -> str | None:
     """Say what the last action has changed. Any site can link here, so no text of the address is shown."""
     action, digits = args.get("done", ""), args.get("count", "")
@@ -83,15 +88,17 @@ def _visible(context: Context, value: object) -> object:
     """Prepare each value that a template prints."""
     if not isinstance(value, str) or isinstance(value, Markup):
         return value
-    allowed = _allowed(context, value)
-    return escape(value if allowed == value else f"{allowed}(hidden)")
+    shown = _allowed(context, value)
+    return escape(value if shown == value else f"{shown}(hidden)")
 
 
 @pass_context
 def _allowed(context: Context, text: str) -> str:
-    """If payloads are hidden, cut a text before the first value that an error quotes."""
-    visit = context.get("visit")
-    return text if visit is None or visit.show_payloads else _QUOTED_VALUES.sub(r"\1", text)
+    return allowed(context.get("visit"), text)
+
+
+def _one_line(text: str) -> str:
+    return " ".join(text.split())
 
 
 def _lines(text: str) -> Markup:
@@ -146,5 +153,6 @@ _TEMPLATES.filters.update(
     duration=_duration,
     lines=_lines,
     number=_number,
+    one_line=_one_line,
     span=_span,
 )

@@ -160,6 +160,9 @@ def _narrowed_by_index(reader: Reader, state: str) -> Reader:
     """If an index has few messages that can be in this state, read only these. They can be anywhere in the queue."""
     if state in ("in flight", "delayed"):
         found = lookups.held(reader)
+        if reader.place.kind.has_groups and not has_one_writer(reader.place.engine.dialect):
+            # Only delayed groups have an index. With a literal, the server does not read all groups for the others.
+            found = f"SELECT id FROM ({found}) AS h WHERE state = '{state}'"
     elif not reader.place.kind.has_groups:
         found = lookups.backlog(reader)
     else:

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from qstore import LocalQueueRepository, dashboard
+from qstore import LocalQueueRepository, dashboard, open_engine
+from tests.dashboard.reading import Shop
 
 
 @pytest.fixture
@@ -30,3 +31,10 @@ def create(tmp_path: Path) -> Iterator[Callable[..., Any]]:
     yield create
     for app in apps:
         app.close()
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Iterator[Shop]:
+    engine = open_engine(tmp_path / "shop.sqlite", durability="normal")
+    yield Shop(engine)
+    engine.dispose()

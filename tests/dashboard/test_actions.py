@@ -36,7 +36,7 @@ def try_each_action(app: Any, queue: Any, target: Any) -> None:
     assert contents(target, name) == {"messages": ready, "dead": [], "pauses": []}
 
 
-@pytest.mark.parametrize("as_url", [False, True], ids=["engine", "url"])
+@pytest.mark.parametrize("as_url", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["engine", "url"])
 def test_each_action_on_mounted_queues(empty_engine: Engine, create: Any, as_url: bool) -> None:
     stores = mount(MetaData(), queues=["mail"], ordered_queues=["orders"])
     migrate.upgrade(empty_engine, naming=stores.naming)

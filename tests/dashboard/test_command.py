@@ -14,9 +14,12 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
+from typer.testing import CliRunner
 
 from qstore import InvalidInput
+from qstore.cli import app as command_line
 from qstore.cli import web
+from qstore.dashboard import AsgiDashboard
 from tests.command import refused
 from tests.dashboard.calling import SAME_ORIGIN, act, call
 
@@ -47,7 +50,7 @@ def test_another_address_than_loopback_needs_a_password(tmp_path: Path, monkeypa
     for host in ("0.0.0.0", "::", "", "192.0.2.1", "queues.example"):
         for password in (None, ""):
             with pytest.raises(InvalidInput, match="Set QSTORE_WEB_PASSWORD"):
-                web.serve(str(tmp_path), host=host, password=password)
+                web.web(str(tmp_path), host=host, password=password)
 
 
 def test_with_a_password_each_request_needs_it_and_a_known_host(tmp_path: Path) -> None:
@@ -59,6 +62,7 @@ def test_with_a_password_each_request_needs_it_and_a_known_host(tmp_path: Path) 
         assert call(app, "/", basic("ann:pä:ss") | {"Host": "other.example"}).status_code == 400
 
 
+@pytest.mark.slow
 def test_a_port_in_use_and_a_place_without_stores_are_errors_of_one_line(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -66,6 +70,7 @@ def test_a_port_in_use_and_a_place_without_stores_are_errors_of_one_line(tmp_pat
         assert "there is no store" in refused("web", "other.sqlite", "--port", port, cwd=tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM], ids=lambda each: each.name)
 def test_it_prints_its_url_logs_actions_and_ends_at_a_signal(tmp_path: Path, stop: signal.Signals) -> None:
     command = [sys.executable, "-m", "qstore", "web", str(tmp_path), "--port", "0", "--allow-changes"]
@@ -86,3 +91,20 @@ def test_it_prints_its_url_logs_actions_and_ends_at_a_signal(tmp_path: Path, sto
     assert (statuses, run.returncode) == ([401, 400, 303], 0)
     [line] = log.splitlines()
     assert line.endswith("pause queue='localqueue' from 127.0.0.1: 1 changed")
+
+
+def test_the_demo_begins_nothing_on_a_busy_port(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = str(taken.getsockname()[1])
+        result = CliRunner().invoke(command_line, ["demo", "--web", "--port", port, "--dir", str(tmp_path / "demo")])
+    assert str(result.exception).endswith("Pass another --port")
+    assert (result.stdout, (tmp_path / "demo").exists()) == ("", False)
+
+
+@pytest.mark.slow
+def test_the_demo_waits_for_doctor_before_it_removes_its_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    files, waits = [], []
+    monkeypatch.setattr("qstore.cli.demo.serve", lambda _, __, file, **___: files.append(Path(file)))
+    monkeypatch.setattr(AsgiDashboard, "close", lambda _, timeout=None: waits.append((timeout, files[0].exists())))
+    assert CliRunner().invoke(command_line, ["demo", "--web", "--port", "0"]).exit_code == 0
+    assert (waits, files[0].exists()) == ([(None, True)], False)

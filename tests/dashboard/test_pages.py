@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-from contextlib import closing, contextmanager
-from html.parser import HTMLParser
-from urllib.parse import quote
-
 import pytest
 from sqlalchemy import MetaData
-from werkzeug.test import Client
 
 import qstore
-from qstore import dashboard
 from qstore.activity.records import Attempt, Presence, RunningMessage, Total
 from qstore.dashboard.pages import PAGES
 from qstore.dashboard.pages.payloads import indented
-from qstore.dashboard.visit import Checkup, Visit
-from qstore.explore import doctor, limits, open_view
+from qstore.explore import doctor, limits
+from tests.dashboard.reading import Shop, browsing, crawl
 
 FIELDS = ("payload", "event", "key", "value", "group", "kind", "error", "reason", "traceback", "worker", "note")
 SECRETS = ("payload", "event", "value", "traceback")
@@ -24,74 +18,6 @@ SECRETS = ("payload", "event", "value", "traceback")
 
 def markup(field):
     return f"\"'><x-{field} x-on=1>&amp;#?"
-
-
-class Html(HTMLParser):
-    """A page as a browser reads it."""
-
-    def __init__(self, source):
-        super().__init__()
-        self.source, self.names, self.links, self.forms, self._texts = source, set(), [], [], []
-        self.feed(source)
-        self.text = " ".join("".join(self._texts).split())
-
-    def handle_starttag(self, tag, attributes):
-        self.names |= {tag, *dict(attributes)}
-        self._tag = tag
-        if tag == "a":
-            self.links.append([dict(attributes)["href"], ""])
-        if tag == "form" and dict(attributes).get("method") == "post":
-            self.forms.append(dict(attributes)["action"])
-        if tag == "input" and dict(attributes).get("name") == "back":
-            self.forms[-1] += f"&back={quote(dict(attributes)['value'])}"
-
-    def handle_endtag(self, tag):
-        self._tag = None
-
-    def handle_data(self, data):
-        self._texts.append(data)
-        if getattr(self, "_tag", None) == "a":
-            self.links[-1][1] += data
-
-    def link(self, label):
-        return next((address for address, text in self.links if text == label), None)
-
-    @property
-    def ids(self):
-        return [int(text[1:]) for _, text in self.links if text.startswith("#")]
-
-
-class Shop:
-    """A database with a queue of each kind, keys and an activity store."""
-
-    def __init__(self, engine):
-        metadata = MetaData()
-        stores = qstore.mount(metadata, stores=["localkv", "activity"], queues=["mails"], ordered_queues=["orders"])
-        metadata.create_all(engine)
-        self.engine, self.keys, self.activity = engine, stores.localkv(engine), stores.activity(engine)
-        self.mails, self.orders = stores.localqueue(engine, name="mails"), stores.transport(engine, name="orders")
-
-    def add_dead_letters(self, count, reason):
-        self.mails.send_many([{"kind": "welcome"}] * count)
-        for _ in range(count):
-            self.mails.dead_letter(self.mails.receive()[0], reason)
-
-    def add_failures(self, count, error):
-        self.activity.record_many(
-            Attempt("mails", id, None, "welcome", 1, "failed", "w", 0.1, error) for id in range(1, count + 1)
-        )
-
-    def overview(self, findings):
-        checkup = None if findings is None else Checkup(findings, 12)
-        with open_view(self.engine) as view:
-            return Html(PAGES[""](Visit(view, {}, True, True, checkup, "my shop.sqlite")))
-
-
-@pytest.fixture
-def shop(tmp_path):
-    engine = qstore.open_engine(tmp_path / "shop.sqlite", durability="normal")
-    yield Shop(engine)
-    engine.dispose()
 
 
 @pytest.fixture(scope="module")
@@ -115,36 +41,6 @@ def marked(tmp_path_factory):
     shop.activity.note_worker(Presence(worker, ["mails", "orders"], 5, "1.0", kinds=[kind], messages=running))
     yield shop
     engine.dispose()
-
-
-@contextmanager
-def browsing(target, access="write", **options):
-    with closing(dashboard.wsgi(target, authorize=lambda request: access, **options)) as app:
-        client = Client(app)
-
-        def visit(address, method="GET", status=200):
-            response = client.open(
-                f"/{address.removeprefix('./')}",
-                method=method,
-                headers={"Origin": "http://localhost"},
-                follow_redirects=True,
-            )
-            assert response.status_code == status, (address, response.text)
-            return Html(response.text)
-
-        yield visit
-
-
-def crawl(target, access="write", **options):
-    """Follow all links. Each must be relative, and lead to a page."""
-    pages, waiting = {}, ["./"]
-    with browsing(target, access, **options) as visit:
-        while waiting:
-            if (address := waiting.pop()) not in pages and address != "#main":
-                assert address.partition("?")[0] in {"./", *PAGES}
-                pages[address] = visit(address)
-                waiting += [link for link, _ in pages[address].links]
-    return pages
 
 
 def test_html_in_stored_text_stays_text_on_every_page(marked):
@@ -260,7 +156,7 @@ def test_a_filter_that_stopped_says_so_and_can_go_on(shop, monkeypatch):
 
 def test_rare_errors_of_dead_letters_are_folded(shop):
     for number in range(12):
-        shop.add_dead_letters(1, f"KeyError: {number}")
+        shop.add_dead_letters(1, f"KeyError: {'x' * (number + 1)}")
     with browsing(shop.engine) as visit:
         page = visit("dead-letters")
     assert "2 more errors" in page.text
@@ -345,3 +241,10 @@ def test_each_problem_is_listed_once_and_leaves_before_doctor_runs_again(shop):
     shop.mails.redrive()
     shop.orders.release(seq)
     assert "All is well" in shop.overview(findings).text
+
+
+def test_the_table_counts_the_failures_of_a_concern_before_workers_write_their_totals(shop):
+    shop.add_failures(7, "Timeout")
+    page = shop.overview([])
+    assert "7 attempts failed" in page.text
+    assert page.link("7") == page.link("See the failures")

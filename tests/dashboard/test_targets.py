@@ -75,7 +75,9 @@ def test_the_dashboard_recovers_after_an_outage_and_shows_no_password(engine: En
     assert f":{url.password}@" not in text_of(down) + text_of(up)
 
 
-@pytest.mark.parametrize("driver", ["sqlite+aiosqlite", "postgresql+asyncpg", "postgresql+psycopg"])
+@pytest.mark.parametrize(
+    "driver", ["sqlite+aiosqlite", "postgresql+asyncpg", pytest.param("postgresql+psycopg", marks=pytest.mark.slow)]
+)
 def test_an_async_engine_is_used_outside_of_the_applications_loop(
     create: Any, tmp_path: Path, visits: list[Visit], driver: str
 ) -> None:
@@ -142,6 +144,7 @@ def test_doctor_runs_in_the_background_once_a_minute_and_its_failure_is_a_findin
     assert "broken" in visits[-1].checkup.findings[0].sentence
 
 
+@pytest.mark.slow
 def test_qstore_needs_no_web_library_and_the_dashboard_names_its_extra() -> None:
     program = """if True:
         import sys

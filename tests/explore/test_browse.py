@@ -208,3 +208,12 @@ def test_failures_totals_and_schedules(shop: Shop) -> None:
     for field, call in refused.items():
         with pytest.raises(InvalidInput, match=field):
             call()
+
+
+def test_on_a_server_a_search_for_one_held_state_does_not_read_the_other(tmp_path: Path, clock: ManualClock) -> None:
+    with filled("postgres", tmp_path, clock) as backend, view_of("postgres", backend, clock) as view:
+        transport = backend.transport(clock=clock)
+        for number in range(4):
+            transport.publish(f"late {number}", Event(kind="first"), 4)
+            transport.claim("worker", 60, min_priority=4)
+        assert walk(partial(view.browse.messages, "transport", state="delayed")) == [[3]]

@@ -6,7 +6,7 @@ import re
 
 from werkzeug.exceptions import NotFound
 
-from qstore.dashboard.actions import FILTERS
+from qstore.dashboard.reasons import FILTERS
 from qstore.dashboard.visit import Visit
 from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput, short_repr

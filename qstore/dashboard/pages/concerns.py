@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any
 
 from qstore.dashboard.pages.status import Status
 from qstore.dashboard.rendering import counted, url
@@ -42,21 +41,19 @@ class Concern:
 def find_concerns(visit: Visit, statuses: list[Status], now: datetime) -> list[Concern]:
     """Return the problems and hints of all queues, and then those of other stores and of the databases."""
     findings = visit.checkup.findings if visit.checkup else []
-    errors = visit.view.browse.errors(most=50)
     concerns: list[Concern] = []
     for status in statuses:
         if status.counts.error:
             concerns.append(Concern(status.name, "The queue cannot be read:", quote=status.counts.error))
             continue
-        own_errors = [each for each in errors if each["queue"] == status.name]
         found = [each for each in findings if each.subject == str(status.place) and _holds(visit, each, status)]
         concerns += _pause_and_dead_letters(status, now)
         if not any(each.kind in _NO_WORKER for each in found):
             concerns += _absent_workers(status)
         if not any(each.kind == "blocked" for each in found):
             concerns += _delayed_groups(visit, status)
-        concerns += _failures(status, own_errors, now)
-        concerns += [_of_queue(each, status.name) for each in found if not (each.kind == "failing" and own_errors)]
+        concerns += _failures(status, now)
+        concerns += [_of_queue(each, status.name) for each in found if not (each.kind == "failing" and status.errors)]
     queues = {str(status.place) for status in statuses}
     names = {str(place): place.name for place in visit.view.places}
     return concerns + [
@@ -108,8 +105,8 @@ def _waits_for_a_worker(status: Status) -> bool:
     return bool(status.counts.backlog.value) and not status.alive and not status.pause
 
 
-def _failures(status: Status, errors: list[dict[str, Any]], now: datetime) -> Iterator[Concern]:
-    failed = max(status.hour.failed, sum(each["count"] for each in errors))  # workers write their totals later
+def _failures(status: Status, now: datetime) -> Iterator[Concern]:
+    failed, errors = status.failed, status.errors
     if not failed:
         return
     times = [each["last"] for each in errors] + [each.start for each in status.hour.minutes if each.failed]

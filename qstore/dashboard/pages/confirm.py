@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from werkzeug.exceptions import NotFound
 
-from qstore.dashboard.actions import dead_filters
 from qstore.dashboard.pages.arguments import chosen_queue, given_filters, integer, required
+from qstore.dashboard.reasons import dead_filters
 from qstore.dashboard.rendering import render, url
 from qstore.dashboard.visit import Visit
 from qstore.errors import InvalidInput, short_repr
@@ -29,6 +29,6 @@ def confirm(visit: Visit) -> str:
         values |= {"message": message, "fields": {"id": id}, "back": listing}
         return render("confirm.html", visit, "confirm", cancel=url("message", queue=queue, id=id), **values)
     counted_at = round(visit.view.browse.now().timestamp() * 1e6)
-    matches = visit.view.browse.dead_matches(queue, **dead_filters(visit.args))
+    matches = visit.view.browse.dead_matches(queue, **dead_filters(visit.view.browse, queue, visit.args))
     values |= {"matches": matches, "fields": {**filters, "up_to": matches.up_to, "counted_at": counted_at}}
     return render("confirm.html", visit, "confirm", cancel=listing, back=url("dead-letters", queue=queue), **values)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from qstore.dashboard.actions import dead_filters
+from typing import Any
+
 from qstore.dashboard.pages.arguments import after_id, chosen_queue, given_filters
-from qstore.dashboard.rendering import render
+from qstore.dashboard.reasons import dead_filters, exactly, part_in, with_similar
+from qstore.dashboard.rendering import allowed, render
 from qstore.dashboard.visit import Visit
+from qstore.explore.browse import Matches, Page
 
 
 def failures(visit: Visit) -> str:
@@ -13,13 +16,13 @@ def failures(visit: Visit) -> str:
     view, args = visit.view, visit.args
     queue = chosen_queue(visit).name if "queue" in args else None
     is_search = any(name in args for name in ("kind", "error", "before"))
+    page = view.browse.failures(queue=queue, kind=args.get("kind"), error=args.get("error"), before=args.get("before"))
     return render(
         "failures.html",
         visit,
         "failures",
-        page=view.browse.failures(
-            queue=queue, kind=args.get("kind"), error=args.get("error"), before=args.get("before")
-        ),
+        page=page,
+        dead_reason=_dead_reason(visit, page) if "error" in args else None,
         errors=[] if is_search else view.browse.errors(queue),
         has_activity=bool(view.activity.sources(queue)),
     )
@@ -27,9 +30,10 @@ def failures(visit: Visit) -> str:
 
 def dead_letters(visit: Visit) -> str:
     """Show the dead letters of each queue by their error. If they are all in one queue, also list them."""
-    browse, filters = visit.view.browse, dead_filters(visit.args)
+    browse = visit.view.browse
     queues = [chosen_queue(visit).name] if "queue" in visit.args else visit.view.queues
-    matches = {queue: browse.dead_matches(queue, **filters) for queue in queues}
+    filters = {queue: dead_filters(browse, queue, visit.args) for queue in queues}
+    matches = {queue: browse.dead_matches(queue, **filters[queue]) for queue in queues}
     matches = {queue: found for queue, found in matches.items() if found.count or found.stopped}
     listed = next(iter(matches)) if len(matches) == 1 else None
     return render(
@@ -38,6 +42,31 @@ def dead_letters(visit: Visit) -> str:
         "dead-letters",
         filters=given_filters(visit),
         matches=matches,
+        groups={queue: _groups(visit, queue, filters[queue], found) for queue, found in matches.items()},
         listed=listed,
-        page=browse.dead_letters(listed, **filters, after=after_id(visit)) if listed else None,
+        page=browse.dead_letters(listed, **filters[listed], after=after_id(visit)) if listed else None,
     )
+
+
+def _dead_reason(visit: Visit, page: Page) -> str | None:
+    """Return the search for the dead letters of the failures that were found. None if there are none."""
+    ended = [row for row in page.rows if row["outcome"] == "dead-lettered"]
+    for row in ended[:5]:
+        message = visit.view.browse.message(row["queue"], row["message_id"])
+        if message and message["reason"]:
+            return part_in(allowed(visit, message["reason"]), visit.args["error"])
+    return visit.args["error"] if ended[5:] else None
+
+
+def _groups(visit: Visit, queue: str, filters: dict[str, Any], found: Matches) -> list[dict[str, Any]]:
+    """Return the rows of the table of errors, each with its `filters`. A search for an error shows each one apart."""
+    groups = found.reasons
+    if "reason" not in filters and "after" not in visit.args:
+        shown = [allowed(visit, each["reason"] or "") for each in groups]
+        groups = with_similar(visit.view.browse, queue, filters, groups, shown)
+    rows = []
+    for group in groups:
+        reason = group["reason"] or ""
+        own = exactly(reason, is_hidden=allowed(visit, reason) != reason)
+        rows.append(group | {"filters": given_filters(visit) | ({"reason": group["part"]} if "part" in group else own)})
+    return rows

@@ -22,11 +22,18 @@ class Status:
     pause: dict[str, Any] | None
     workers: list[dict[str, Any]]
     hour: Hour
+    errors: list[dict[str, Any]]
+    """The most frequent ones of the last hour."""
 
     @property
     def name(self) -> str:
         """The name of the queue."""
         return self.place.name
+
+    @property
+    def failed(self) -> int:
+        """The number of attempts that failed in the last hour. Workers write their totals later than the errors."""
+        return max(self.hour.failed, sum(each["count"] for each in self.errors))
 
     @property
     def alive(self) -> int:
@@ -40,6 +47,7 @@ def read_statuses(view: View, now: datetime, queue: str | None = None) -> list[S
     recorded = {name for source in view.activity.sources(queue) for name in source.names.values()}
     pauses = {each["queue"]: each for each in view.activity.pauses(queue=queue)}
     workers, minutes = view.activity.workers(queue=queue), view.browse.minutes(queue)
+    errors = view.browse.errors(queue, most=50)
     return [
         Status(
             places[counts.name],
@@ -48,6 +56,7 @@ def read_statuses(view: View, now: datetime, queue: str | None = None) -> list[S
             pauses.get(counts.name),
             [each for each in workers if counts.name in each["queues"]],
             last_hour(minutes, counts.name, now),
+            [each for each in errors if each["queue"] == counts.name],
         )
         for counts in view.browse.counts(queue)
     ]

@@ -1,0 +1,51 @@
+"""Dead letters with the errors of real applications: long ones, and those with values or several lines."""
+
+from __future__ import annotations
+
+import pytest
+
+from qstore.activity.records import Attempt
+from tests.dashboard.reading import browsing
+
+
+def test_errors_that_differ_in_a_value_are_one_group_without_other_errors(shop):
+    for id in (10, 11, 12):
+        shop.add_dead_letters(1, f"LookupError: order {id} has no card")
+        shop.add_dead_letters(1, f"IntegrityError: UNIQUE\n[parameters: ({id},)]")
+    shop.add_dead_letters(1, "LookupError: order 13 is cancelled")
+    with browsing(shop.engine) as visit:
+        page = visit("dead-letters")
+        assert [text for _, text in page.links].count("Redrive all") == 3
+        assert "\\n" not in page.text
+        assert visit(page.link("IntegrityError: UNIQUE [parameters: (10,)]")).ids == [2, 4, 6]
+        apart = visit(page.link("LookupError: order 10 has no card"))
+        assert [text for _, text in apart.links].count("Redrive all") == 3
+        result = visit(visit(apart.link("Redrive all 3")).forms[0], "POST")
+    assert result.ids == [2, 4, 6, 7]
+
+
+@pytest.mark.parametrize(
+    ("start", "show_payloads"), [("ошибка " * 280, True), ("[parameters: ", False)], ids=["long", "hidden"]
+)
+def test_an_error_that_an_address_cannot_contain_is_chosen_exactly(shop, start, show_payloads):
+    shop.add_dead_letters(2, f"{start}a")
+    shop.add_dead_letters(1, f"{start}b")
+    with browsing(shop.engine, show_payloads=show_payloads) as visit:
+        page = visit("dead-letters")
+        confirmation = visit(page.link("Delete all"))
+        assert max(len(address) for address in (*dict(page.links), *confirmation.forms)) < 1000
+        assert visit(confirmation.forms[0], "POST").ids == [3]
+        assert visit(confirmation.forms[0], "POST").ids == [3]
+
+
+def test_a_search_for_failures_leads_to_dead_letters_whose_error_has_several_lines(shop):
+    for id in (1, 2):
+        shop.add_dead_letters(1, f"IntegrityError: UNIQUE\n[SQL: INSERT]\n[parameters: ({id},)]")
+    shop.add_dead_letters(1, "Timeout")
+    error = "IntegrityError: UNIQUE [SQL: INSERT] [parameters: hidden]"
+    shop.activity.record_many([Attempt("mails", 1, None, "welcome", 1, "dead-lettered", "w", 0.1, error)])
+    with browsing(shop.engine) as visit:
+        for search in (visit("failures").link(error), "failures?error=UNIQUE+[SQL:+INSERT]"):
+            assert visit(visit(search).link("Show those with this error")).ids == [1, 2]
+        shop.mails.redrive()
+        assert visit(search).link("Show those with this error") is None
