@@ -10,7 +10,7 @@ from difflib import SequenceMatcher
 from hashlib import sha256
 from typing import Any
 
-from qstore.explore.browse import Browse
+from qstore.explore.browse import Browse, Matches
 from qstore.explore.durations import parse_duration
 
 FILTERS = ("reason", "exact_reason", "digest", "kind", "older_than")
@@ -23,7 +23,7 @@ FEWEST_SIMILAR = 3
 """The number of similar errors that become one group."""
 
 MOST_SIMILAR = 3
-"""The number of such groups in a queue. Each costs a search."""
+"""The number of such groups in a queue. Each can cost a search."""
 
 _VALUE = re.compile(r"""\B'[^']*'|\B"[^"]*"|\w*\d[\w-]*""")
 
@@ -46,19 +46,23 @@ def exactly(reason: str, *, is_hidden: bool) -> dict[str, str]:
 
 
 def with_similar(
-    browse: Browse, queue: str, filters: Mapping[str, Any], groups: Sequence[dict[str, Any]], shown: Sequence[str]
+    browse: Browse, queue: str, filters: Mapping[str, Any], found: Matches, shown: Sequence[str]
 ) -> list[dict[str, Any]]:
     """Join the groups whose errors differ in values, such as an id. `shown`: what the page may show of each error.
 
-    A joined group has the `part` that its errors contain. A search for it gives the count, as it does for an action.
+    A joined group has the `part` that its errors contain. Its count is that of a search for this part.
     """
     joined: list[dict[str, Any]] = []
     for part in list(_shared_parts(shown))[:MOST_SIMILAR]:
-        found = browse.dead_matches(queue, **filters, reason=part)
-        if rows := found.reasons:
+        rows = [each for each in found.reasons if part in (each["reason"] or "")]
+        count = sum(each["count"] for each in rows)
+        if found.other_reasons:
+            searched = browse.dead_matches(queue, **filters, reason=part)
+            rows, count = searched.reasons, searched.count
+        if rows:
             first, last = min(each["first"] for each in rows), max(each["last"] for each in rows)
-            joined.append(rows[0] | {"part": part, "count": found.count, "first": first, "last": last})
-    single = [each for each in groups if not any(other["part"] in (each["reason"] or "") for other in joined)]
+            joined.append(rows[0] | {"part": part, "count": count, "first": first, "last": last})
+    single = [each for each in found.reasons if not any(other["part"] in (each["reason"] or "") for other in joined)]
     return sorted(joined + single, key=lambda each: -each["count"])
 
 

@@ -78,14 +78,15 @@ def dead_matches(reader: Reader) -> Matches:
         Column("count", "integer", "count(*)"),
         Column("first", "instant", microseconds("min(dead_at)", unit)),
         Column("last", "instant", microseconds("max(dead_at)", unit)),
-        Column("total", "integer", "CAST(sum(count(*)) OVER () AS BIGINT)"),
-        Column("up_to", "integer", f"max(max({key})) OVER ()"),
+        Column("up_to", "integer", f"max({key})"),
     )
     searched = reader.where(f"{key} <= :last", last=HIGHEST_INTEGER if last is None else last)
     rows = _rows(searched, "{dead_letters}", columns, f"GROUP BY m.reason ORDER BY 2 DESC, 3, 1 LIMIT {MOST_REASONS}")
-    count, up_to = (rows[0]["total"], rows[0]["up_to"]) if rows else (0, None)
+    # Window functions would give the totals too, but take longer than a second query if there are many reasons.
+    totals = rows if len(rows) < MOST_REASONS else _rows(searched, "{dead_letters}", (columns[1], columns[4]))
+    count, up_to = sum(each["count"] for each in totals), max((each["up_to"] for each in totals), default=None)
     reasons = [{each.name: row[each.name] for each in columns[:4]} for row in rows]
-    return Matches(count, up_to, last is not None, reasons, count - sum(each["count"] for each in reasons))
+    return Matches(count, up_to, last is not None, reasons, max(count - sum(each["count"] for each in reasons), 0))
 
 
 def keys(reader: Reader, prefix: str, after: str | None, most: int) -> Page:

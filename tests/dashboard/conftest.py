@@ -38,3 +38,9 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
     engine = open_engine(tmp_path / "shop.sqlite", durability="normal")
     yield Shop(engine)
     engine.dispose()
+
+
+@pytest.fixture
+def without_doctor(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each dashboard runs `doctor` once, which takes longer than most tests."""
+    monkeypatch.setattr("qstore.dashboard.checkup.doctor", lambda *_, **__: [])

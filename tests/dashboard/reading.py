@@ -22,7 +22,8 @@ class Html(HTMLParser):
 
     def __init__(self, source):
         super().__init__()
-        self.source, self.names, self.links, self.forms, self._texts = source, set(), [], [], []
+        self._texts: list[str] = []
+        self.source, self.names, self.links, self.forms = source, set(), [], []
         self.feed(source)
         self.text = " ".join("".join(self._texts).split())
 

@@ -17,6 +17,8 @@ from starlette.responses import RedirectResponse
 from qstore import InvalidType, LocalQueueRepository, dashboard
 from tests.dashboard.calling import FORM, SAME_ORIGIN, act, add, call, contents, text_of
 
+pytestmark = pytest.mark.usefixtures("without_doctor")
+
 both = pytest.mark.parametrize("kind", ["asgi", "wsgi"])
 
 

@@ -23,7 +23,7 @@ from qstore.dashboard import AsgiDashboard
 from tests.command import refused
 from tests.dashboard.calling import SAME_ORIGIN, act, call
 
-pytestmark = pytest.mark.usefixtures("queue")
+pytestmark = pytest.mark.usefixtures("queue", "without_doctor")
 
 
 def basic(credentials: str) -> dict[str, str]:

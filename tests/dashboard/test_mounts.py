@@ -14,7 +14,7 @@ from werkzeug.middleware.dispatcher import DispatcherMiddleware
 
 from tests.dashboard.calling import SAME_ORIGIN, call, text_of
 
-pytestmark = pytest.mark.usefixtures("queue")
+pytestmark = pytest.mark.usefixtures("queue", "without_doctor")
 
 
 def walk(host: Any, mount: str, **scope: Any) -> None:
@@ -31,7 +31,7 @@ def walk(host: Any, mount: str, **scope: Any) -> None:
     assert call(host, f"{mount}/other", **scope).status_code == 404
 
 
-@pytest.mark.parametrize("mount", ["/admin/queues", "/queue"])
+@pytest.mark.parametrize("mount", [pytest.param("/admin/queues", marks=pytest.mark.slow), "/queue"])
 def test_below_a_path_in_starlette_and_in_werkzeug(create: Any, mount: str) -> None:
     host = Starlette()
     host.mount(mount, create(kind="asgi"))

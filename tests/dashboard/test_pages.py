@@ -12,6 +12,8 @@ from qstore.dashboard.pages.payloads import indented
 from qstore.explore import doctor, limits
 from tests.dashboard.reading import Shop, browsing, crawl
 
+pytestmark = pytest.mark.usefixtures("without_doctor")
+
 FIELDS = ("payload", "event", "key", "value", "group", "kind", "error", "reason", "traceback", "worker", "note")
 SECRETS = ("payload", "event", "value", "traceback")
 

@@ -5,7 +5,10 @@ from __future__ import annotations
 import pytest
 
 from qstore.activity.records import Attempt
+from qstore.explore import listing
 from tests.dashboard.reading import browsing
+
+pytestmark = pytest.mark.usefixtures("without_doctor")
 
 
 def test_errors_that_differ_in_a_value_are_one_group_without_other_errors(shop):
@@ -49,3 +52,14 @@ def test_a_search_for_failures_leads_to_dead_letters_whose_error_has_several_lin
             assert visit(visit(search).link("Show those with this error")).ids == [1, 2]
         shop.mails.redrive()
         assert visit(search).link("Show those with this error") is None
+
+
+def test_a_group_of_similar_errors_counts_also_the_rare_ones(shop, monkeypatch):
+    monkeypatch.setattr(listing, "MOST_REASONS", 3)
+    for reason in (*(f"KeyError: {id}" for id in range(5)), "Timeout"):
+        shop.add_dead_letters(1, reason)
+    with browsing(shop.engine) as visit:
+        page = visit("dead-letters")
+        assert "“KeyError: ” 5 " in page.text
+        assert "Not in these groups: 1 dead letter " in page.text
+        assert "Redrove 6 dead letters" in visit(visit(page.link("Redrive all 6")).forms[0], "POST").text

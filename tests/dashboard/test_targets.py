@@ -47,6 +47,7 @@ def test_stores_and_queues_appear_when_they_are_created(create: Any, tmp_path: P
         assert f"queue?name={name}" in text_of(call(app, "/"))
 
 
+@pytest.mark.slow
 def test_a_queue_appears_after_the_migration_that_adds_it(empty_engine: Engine, create: Any) -> None:
     apps = create(empty_engine), create(empty_engine.url)
     assert [call(app, "/").status_code for app in apps] == [503, 503]

@@ -63,7 +63,7 @@ def _groups(visit: Visit, queue: str, filters: dict[str, Any], found: Matches) -
     groups = found.reasons
     if "reason" not in filters and "after" not in visit.args:
         shown = [allowed(visit, each["reason"] or "") for each in groups]
-        groups = with_similar(visit.view.browse, queue, filters, groups, shown)
+        groups = with_similar(visit.view.browse, queue, filters, found, shown)
     rows = []
     for group in groups:
         reason = group["reason"] or ""
