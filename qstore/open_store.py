@@ -68,7 +68,7 @@ def open_store(
         if on_turso(url):
             engine.connect().close()  # keeps the file open until `dispose`, and raises an error if SQLite has it open
         if state is None or not state.is_up_to_date or (create and state.revision is None):
-            migrate.upgrade(engine, naming=NATIVE, stores=(store,), formats=format and [format.marker])
+            migrate.upgrade(engine, naming=NATIVE, stores=(store,), formats=[format.marker] if format else None)
         elif add_activity:
             _add_activity(engine)
     except BaseException:
@@ -102,7 +102,7 @@ def _create_on_server(store: str, engine: Engine, naming: Naming, fmt: Format | 
             error = missing_tables_error(connection, StoreContext(naming, store, None))
             raise error or _missing_store_error("no store", store, display_name(engine))
     if not state.is_complete:
-        migrate.upgrade(engine, naming=naming, stores=(store,), formats=fmt and [fmt.marker])
+        migrate.upgrade(engine, naming=naming, stores=(store,), formats=[fmt.marker] if fmt else None)
     elif state.lacking and state.revision is not None:  # without a revision, the application's own ones upgrade it
         with unless_forbidden():
             migrate.upgrade(engine, naming=naming, stores=(store,))
