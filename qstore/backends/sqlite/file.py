@@ -19,7 +19,7 @@ from qstore.backends.database.errors import (
     translating_errors,
     translating_probe_errors,
 )
-from qstore.backends.sqlite.file_lock import sqlite_open_lock, uri
+from qstore.backends.sqlite.file_lock import remove_turso_index, sqlite_open_lock, uri
 from qstore.backends.sqlite.fork import Identity, leave_file_to_parent, used_by_parent
 from qstore.backends.sqlite.probe import log_waits, refuse_other_files, retry_while_busy
 from qstore.errors import BackendUnsupported, FormatError
@@ -115,6 +115,8 @@ class StoreFile:
             try:
                 with translating_probe_errors(self.path):
                     retry_while_busy(lambda: self._configure(connection))
+                if not self.read_only:
+                    remove_turso_index(self.path)
                 connection.log = _identities(self.path)[1]
                 connection.open_directory(self._directory)
                 if timeout == 0:

@@ -130,6 +130,16 @@ def sqlite_open_lock(path: str, patience: float = PATIENCE) -> Iterator[None]:
             os.close(file)
 
 
+def remove_turso_index(path: str) -> None:
+    """Delete the `-tshm` that turso has left beside a file. Call it while the file is open with SQLite.
+
+    After SQLite has written to the file, turso refuses this index. Programs without qstore do not delete it themselves.
+    """
+    if not is_open_in_turso(path):
+        with suppress(OSError):  # SQLite works with or without it
+            os.remove(os.path.realpath(path) + "-tshm")
+
+
 def is_open_in_turso(path: str) -> bool:
     """Whether a process has the file open with turso, with or without qstore. turso itself locks the file `-tshm`."""
     if fcntl is None:
