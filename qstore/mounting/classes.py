@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, cast
 
 from sqlalchemy import Column, MetaData, Table
-from sqlalchemy.orm import class_mapper, registry
+from sqlalchemy.orm import Mapper, class_mapper, registry
 
 from qstore.naming import Naming
 from qstore.stores import Store
@@ -34,7 +34,7 @@ def map_classes(kind: Store, naming: Naming, metadata: MetaData, base: type | No
 def use_format(kind: Store, marker: str, mapped: list[type]) -> None:
     """Note a format on the tables of mounted classes, and add its columns. An earlier `mount` can have mapped them."""
     for native, each in zip(kind.mapped_in(marker), mapped, strict=True):
-        mapper = class_mapper(each, configure=False)
+        mapper: Mapper[Any] = class_mapper(each, configure=False)
         table = cast("Table", mapper.local_table)
         table.info["qstore_format"] = marker
         for column in native.__table__.columns:
