@@ -94,6 +94,9 @@ class Backend:
     one_writer = True
     """Whether the database is SQLite. It then has one writer at a time, and tests read it with sqlite3."""
 
+    kv_format = "localkv.v1"
+    """The format in which the localkv is created. The fixture `kv_format` of the contract sets it."""
+
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._closing: list[Callable[[], None]] = []
@@ -151,7 +154,7 @@ class Backend:
     def make(self, store: str) -> None:
         """Create the store's file with the migrations, unless it exists. Copies a prepared file, which is faster."""
         if not self.path(store).exists():
-            copyfile(made(store if self.naming.native else "host"), self.path(store))
+            copyfile(made(store if self.naming.native else "host", self.kv_format), self.path(store))
 
     def _repository(self, store: str, kind: Any, arguments: dict[str, Any]) -> Any:
         self.make(store)
@@ -324,7 +327,7 @@ class ServerBackend(Backend):
     def __init__(self, directory: Path, url: URL | None = None) -> None:
         super().__init__(directory)
         self._sets_clock = url is None
-        self._url = url or postgres.emptied_database()
+        self._url = url or postgres.emptied_database(self.kv_format)
         self._schema_changed = False
         if url is None:
             self._closing.insert(0, self._release)
@@ -340,7 +343,7 @@ class ServerBackend(Backend):
         if self._schema_changed:
             postgres.drop(self._url)
         else:
-            postgres.reuse(self._url)
+            postgres.reuse(self._url, self.kv_format)
 
     def make(self, store: str) -> None:
         """Do nothing: the database exists already."""

@@ -15,12 +15,16 @@ from qstore import NATIVE, Naming, migrate, open_engine
 HOSTS = Naming("qstore_")
 
 
-@cache
-def made(store: str) -> Path:
+def made(store: str, kv_format: str = "localkv.v1") -> Path:
     """Return a new file with one store, or with all stores mounted (`host`)."""
+    return _made(store, kv_format)
+
+
+@cache
+def _made(store: str, kv_format: str) -> Path:
     path = _directory() / f"{store}.sqlite"
     engine = create_engine(f"sqlite:///{path}") if store == "host" else open_engine(path)
-    migrate.upgrade(engine, naming=HOSTS if store == "host" else NATIVE)
+    migrate.upgrade(engine, naming=HOSTS if store == "host" else NATIVE, formats=[kv_format])
     engine.dispose()
     return path
 

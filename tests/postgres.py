@@ -13,6 +13,7 @@ import signal
 import subprocess
 import sys
 import warnings
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
@@ -24,7 +25,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from sqlalchemy import URL, create_engine, make_url
+from sqlalchemy import URL, NullPool, create_engine, make_url
 
 from qstore import Naming, migrate
 
@@ -47,8 +48,8 @@ __all__ = [
 _numbers = count(1)
 _there: dict[str, None] = {}
 """Databases that the tests created and have not dropped yet."""
-_emptied: list[URL] = []
-"""Databases that the next tests can use."""
+_emptied: defaultdict[str, list[URL]] = defaultdict(list)
+"""Databases that the next tests can use, by the format of their localkv."""
 _running: list[tuple[int, Any, Path, subprocess.Popen[bytes]]] = []
 """The server that the tests started: the id of the process that started it, its handle, its directory, and its guard.
 """
@@ -122,16 +123,18 @@ def tablespace(directory: Path) -> Iterator[str]:
             connection.execute(f"DROP TABLESPACE {name}".encode())
 
 
-def emptied_database() -> URL:
+def emptied_database(kv_format: str = "localkv.v1") -> URL:
     """Return a database with empty stores and a manual clock. It can be one that another test used before."""
-    if _emptied:
-        return _emptied.pop()
+    if _emptied[kv_format]:
+        return _emptied[kv_format].pop()
     url = database()
+    if kv_format != "localkv.v1":
+        migrate.upgrade(create_engine(url, poolclass=NullPool), naming=Naming("qstore_"), to=kv_format)
     use_manual_clock(url)
     return url
 
 
-def reuse(url: URL) -> None:
+def reuse(url: URL, kv_format: str = "localkv.v1") -> None:
     """Empty the stores of a database for the next test. Drops the database if a session is still using it."""
     with connect(url) as connection:
         connection.execute("SET lock_timeout = '1s'")
@@ -146,7 +149,7 @@ def reuse(url: URL) -> None:
     if in_use:
         drop(url)
     else:
-        _emptied.append(url)
+        _emptied[kv_format].append(url)
 
 
 def drop(url: URL) -> None:

@@ -66,9 +66,12 @@ def guaranteed() -> set[str]:
 
 
 def sample(items: Iterable[pytest.Item], size: int = SAMPLE_SIZE) -> set[pytest.Item]:
-    """Return some cases of each test. They are the same in every run, and differ from test to test."""
+    """Return some cases of each test. They are the same in every run, and differ from test to test.
+
+    Cases on `localkv.v2` come first, because the contract has run on the first format before.
+    """
     cases = defaultdict(list)
-    for item in sorted(items, key=lambda item: crc32(item.nodeid.encode())):
+    for item in sorted(items, key=lambda item: (not _repeats_on_v2(item), crc32(item.nodeid.encode()))):
         cases[name_of(item)].append(item)
     return {item for of_test in cases.values() for item in of_test[:size]}
 
@@ -92,7 +95,13 @@ def _runs_by_default(item: pytest.Item) -> bool:
     return not item.get_closest_marker("slow") and (SLOW | NEEDS_TEST_ALL).isdisjoint(parts)
 
 
+def _repeats_on_v2(item: pytest.Item) -> bool:
+    return hasattr(item, "callspec") and item.callspec.params.get("kv_format") == "localkv.v2"
+
+
 def _is_sampled(item: pytest.Item) -> bool:
+    if _repeats_on_v2(item):
+        return True
     name = name_of(item)
     values = item.callspec.params.values() if hasattr(item, "callspec") else ()
     if name.startswith("contract/") and any(isinstance(value, str) and value in SESSIONS for value in values):

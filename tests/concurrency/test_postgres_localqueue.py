@@ -200,9 +200,9 @@ def test_exactly_one_of_sixteen_conditional_puts_succeeds_also_over_an_expired_v
 def test_rounds_detect_a_wrong_conditional_put(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, right: str, wrong: str
 ) -> None:
-    text = kv_statements.PUT_IF_ABSENT.text
+    text = kv_statements.PUT_IF_ABSENT[0].text
     assert right in text
-    monkeypatch.setattr(kv_statements, "PUT_IF_ABSENT", Statement(text.replace(right, wrong)))
+    monkeypatch.setattr(kv_statements, "PUT_IF_ABSENT", (Statement(text.replace(right, wrong)),))
     assert put_rounds(engine, 3) != [1] * 3
 
 

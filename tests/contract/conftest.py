@@ -9,8 +9,29 @@ from pathlib import Path
 import pytest
 
 from tests.backends import Backend, parameters
+from tests.contract.filled import READS, WRITES
+from tests.contract.formats import V1, V2
 from tests.contract.hosts import ASYNC_HOSTS, SYNC_HOSTS, Host, host_of
 from tests.contract.locks import IMPATIENT
+
+
+@pytest.fixture(params=[V1, pytest.param(V2, marks=pytest.mark.slow)])
+def kv_format(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Return each format of the localkv, and let the back ends of the test create it."""
+    monkeypatch.setattr(Backend, "kv_format", request.param)
+    return str(request.param)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Drop the cases that would repeat an operation of a queue for the second format of the localkv."""
+    of_queues = {name for name, (store, _) in (WRITES | READS).items() if store != "localkv"}
+
+    def is_repeated(item: pytest.Item) -> bool:
+        values = item.callspec.params if hasattr(item, "callspec") else {}
+        return values.get("kv_format") == V2 and values.get("write", values.get("read")) in of_queues
+
+    items[:] = [item for item in items if not is_repeated(item)]
 
 
 @pytest.fixture(params=parameters(IMPATIENT))

@@ -83,6 +83,7 @@ READS: dict[str, Operation] = {
     "now": ("localkv", lambda it, _: it.now() > 0),
     "get": ("localkv", lambda it, _: it.get("live") == b"v"),
     "get an expired key": ("localkv", lambda it, _: it.get("expired") is None),
+    "get_entry": ("localkv", lambda it, _: it.get_entry("live").value == b"v"),
     "exists": ("localkv", lambda it, _: it.exists("live")),
     "exists of an expired key": ("localkv", lambda it, _: not it.exists("expired")),
     "scan_prefix": ("localkv", lambda it, _: it.scan_prefix("", limit=5).items == [("live", b"v")]),

@@ -12,6 +12,7 @@ from qstore import QstoreError, StoreBusy
 from tests.backends import STORES, ManualClock
 from tests.contract.contents import contents, unchanged
 from tests.contract.filled import MULTI_STATEMENT_WRITES, READS, WRITES, fill
+from tests.contract.formats import each_format
 from tests.contract.hosts import OPENED, PLAIN, Host
 from tests.contract.locks import lock_is_free
 
@@ -19,6 +20,7 @@ each_write = pytest.mark.parametrize("write", WRITES)
 
 
 @pytest.mark.parametrize("read_first", [False, True], ids=["first", "after a read"])
+@each_format
 def test_the_callers_rollback_undoes_the_operation(host: Host, clock: ManualClock, read_first: bool) -> None:
     filled = fill(host, clock)
     for store, call in WRITES.values():
@@ -32,6 +34,7 @@ def test_the_callers_rollback_undoes_the_operation(host: Host, clock: ManualCloc
 
 
 @each_write
+@each_format
 def test_an_operation_takes_effect_only_when_the_caller_commits(host: Host, clock: ManualClock, write: str) -> None:
     store, call = WRITES[write]
     filled = fill(host, clock)
@@ -67,6 +70,7 @@ def test_an_operation_does_not_begin_commit_roll_back_or_close_the_callers_trans
 
 @pytest.mark.parametrize("resolution", ["ABORT", "FAIL"])
 @pytest.mark.parametrize("write", MULTI_STATEMENT_WRITES)
+@each_format
 def test_an_error_undoes_only_the_operation_and_the_caller_can_commit(
     host: Host, clock: ManualClock, write: str, resolution: str
 ) -> None:
@@ -84,6 +88,7 @@ def test_an_error_undoes_only_the_operation_and_the_caller_can_commit(
 
 
 @pytest.mark.parametrize("write", MULTI_STATEMENT_WRITES)
+@each_format
 def test_an_error_in_the_first_operation_of_a_transaction_undoes_it(host: Host, clock: ManualClock, write: str) -> None:
     store, call = WRITES[write]
     filled = fill(host, clock)
@@ -96,6 +101,7 @@ def test_an_error_in_the_first_operation_of_a_transaction_undoes_it(host: Host, 
 
 
 @pytest.mark.parametrize("write", MULTI_STATEMENT_WRITES)
+@each_format
 def test_an_error_that_rolls_back_the_transaction_leaves_nothing_to_commit(
     host: Host, clock: ManualClock, write: str
 ) -> None:
@@ -158,6 +164,7 @@ def test_the_trap_is_real_releasing_a_savepoint_commits_with_sqlalchemys_default
 
 
 @each_write
+@each_format
 def test_an_outdated_snapshot_raises_store_busy_and_the_caller_can_retry(
     host: Host, clock: ManualClock, write: str
 ) -> None:
@@ -186,6 +193,7 @@ def test_an_outdated_snapshot_raises_store_busy_and_the_caller_can_retry(
 
 
 @pytest.mark.parametrize("read", READS)
+@each_format
 def test_a_read_in_the_callers_transaction_writes_nothing_and_takes_no_lock(
     host: Host, clock: ManualClock, read: str
 ) -> None:
@@ -197,6 +205,7 @@ def test_a_read_in_the_callers_transaction_writes_nothing_and_takes_no_lock(
         host.bind.commit()
 
 
+@each_format
 def test_a_joined_repository_sees_uncommitted_rows_of_the_transaction(host: Host) -> None:
     kv, queue = host.joined("localkv"), host.joined("localqueue")
     kv.put("k", b"v")

@@ -10,6 +10,9 @@ import pytest
 
 from qstore import InvalidInput, InvalidType
 from tests.backends import Backend, ManualClock
+from tests.contract.formats import each_format
+
+pytestmark = each_format
 
 
 def test_put_with_if_value_changes_only_a_key_with_this_value(backend: Backend) -> None:

@@ -9,6 +9,9 @@ import pytest
 from qstore import LocalKvRepository
 from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
+from tests.contract.formats import each_format
+
+pytestmark = each_format
 
 LATEST = 2**63 - 1
 

@@ -13,6 +13,9 @@ import pytest
 from qstore import PayloadTooLarge
 from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
+from tests.contract.formats import each_format
+
+pytestmark = each_format
 
 
 def test_put_stores_the_value_without_expiry_and_returns_true(backend: Backend) -> None:
@@ -187,12 +190,12 @@ def test_put_many_sets_every_key_with_the_same_expiry(
     kv.put("b", b"old")
     kv.put_many(make({"a": b"1", "b": b"2"}), ttl=1.5)  # type: ignore[call-arg]  # every class here takes a dict
     expires_at = round(clock.now * 1000) + 1500
-    assert backend.sql("localkv", "SELECT * FROM {kv} ORDER BY key") == [
+    assert backend.sql("localkv", "SELECT key, value, expires_at FROM {kv} ORDER BY key") == [
         ("a", b"1", expires_at),
         ("b", b"2", expires_at),
     ]
     kv.put_many({"a": b"3"})
-    assert backend.sql("localkv", "SELECT * FROM {kv} WHERE key = 'a'") == [("a", b"3", None)]
+    assert backend.sql("localkv", "SELECT key, value, expires_at FROM {kv} WHERE key = 'a'") == [("a", b"3", None)]
 
 
 def test_put_many_keeps_the_last_value_of_a_key_that_occurs_twice(backend: Backend) -> None:
@@ -226,4 +229,4 @@ def test_the_format_marker_is_correct_and_no_operation_changes_it(backend: Backe
     kv.put("format", b"x")
     kv.delete("format")
     kv.purge_expired()
-    assert backend.sql("localkv", "SELECT * FROM {meta}") == [("format", "localkv.v1")]
+    assert backend.sql("localkv", "SELECT * FROM {meta}") == [("format", backend.kv_format)]

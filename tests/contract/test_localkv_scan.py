@@ -5,8 +5,12 @@ from __future__ import annotations
 import pytest
 
 from qstore import InvalidInput
+from qstore.localkv.tokens import make_cursor
 from tests.backends import Backend, ManualClock
+from tests.contract.formats import each_format, only_v1
 from tests.contract.locks import lock_is_free
+
+pytestmark = each_format
 
 HIGHEST = "\U0010ffff"
 
@@ -129,6 +133,7 @@ def test_a_limit_above_the_number_of_keys_returns_all_keys(backend: Backend) -> 
         assert (len(page.items), page.next_cursor) == (2, None)
 
 
+@only_v1
 def test_the_cursor_is_a_decimal_offset_that_starts_at_0(backend: Backend) -> None:
     _put(backend, *(f"k{n}" for n in range(6)))
     kv = backend.localkv()
@@ -145,8 +150,9 @@ def test_the_cursor_counts_only_live_keys(backend: Backend, clock: ManualClock) 
     kv.put_many({"k1": b"", "k3": b"", "k4": b""})
     clock.advance(1)
     page = kv.scan_prefix("k", limit=2)
-    assert ([key for key, _ in page.items], page.next_cursor) == (["k1", "k3"], "2")
-    page = kv.scan_prefix("k", limit=2, cursor="2")
+    assert [key for key, _ in page.items] == ["k1", "k3"]
+    assert page.next_cursor == ("2" if backend.kv_format == "localkv.v1" else make_cursor("k", b"k3"))
+    page = kv.scan_prefix("k", limit=2, cursor=page.next_cursor)
     assert ([key for key, _ in page.items], page.next_cursor) == (["k4"], None)
 
 
@@ -159,6 +165,7 @@ def test_the_last_page_has_no_cursor_even_if_expired_keys_follow(backend: Backen
     assert (len(page.items), page.next_cursor) == (2, None)
 
 
+@only_v1
 def test_a_cursor_past_the_end_returns_an_empty_page_without_a_cursor(backend: Backend) -> None:
     _put(backend, "k0", "k1")
     kv = backend.localkv()
@@ -190,6 +197,7 @@ def test_portable_refuses_the_empty_prefix(checking_backend: Backend) -> None:
     assert kv.scan_prefix("a").items == [("a", b"a")]
 
 
+@only_v1
 def test_the_trap_is_real_an_offset_cursor_can_skip_a_key_and_iter_prefix_does_not(shared_backend: Backend) -> None:
     """The format defines the cursor as an offset, so a deletion between two pages moves the keys behind it."""
     kv = shared_backend.localkv()

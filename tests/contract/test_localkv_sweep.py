@@ -12,6 +12,7 @@ import pytest
 from qstore import LocalKvRepository
 from qstore.localkv import sweep
 from tests.backends import Backend, ManualClock
+from tests.contract.formats import each_format
 
 WRITES: dict[str, Callable[[Any, int], object]] = {
     "put": lambda kv, _: kv.put("same", b""),
@@ -29,6 +30,7 @@ def fill(kv: Any, clock: ManualClock, live: int, expired: int, value: bytes = b"
     clock.advance(1)
 
 
+@each_format
 def test_each_kind_of_write_deletes_a_portion_and_keeps_live_keys(
     backend: Backend, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -46,9 +48,9 @@ def test_each_kind_of_write_deletes_a_portion_and_keeps_live_keys(
 
 
 def test_repositories_that_write_only_once_reach_expired_keys_behind_many_live_ones(
-    tmp_path: Path, clock: ManualClock
+    tmp_path: Path, clock: ManualClock, kv_format: str
 ) -> None:
-    with LocalKvRepository.open(tmp_path, clock=clock, durability="normal") as kv:
+    with LocalKvRepository.open(tmp_path, clock=clock, durability="normal", format=kv_format) as kv:
         fill(kv, clock, live=1000, expired=300)
         for number in range(700):
             LocalKvRepository(kv._database.engine, clock=clock).put(f"request {number}", b"")
@@ -56,9 +58,11 @@ def test_repositories_that_write_only_once_reach_expired_keys_behind_many_live_o
         assert len(kv.scan_prefix("").items) == 1701
 
 
-def test_portion_has_few_large_values_and_a_large_write_sweeps_more(tmp_path: Path, clock: ManualClock) -> None:
+def test_portion_has_few_large_values_and_a_large_write_sweeps_more(
+    tmp_path: Path, clock: ManualClock, kv_format: str
+) -> None:
     value = bytes(sweep.INTERVAL * sweep.UNIT_BYTES)
-    with LocalKvRepository.open(tmp_path, clock=clock, durability="normal") as kv:
+    with LocalKvRepository.open(tmp_path, clock=clock, durability="normal", format=kv_format) as kv:
         fill(kv, clock, live=0, expired=10, value=value)
         kv.put("large", value)
         assert kv.purge_expired() == 10 - sweep.PACE

@@ -16,6 +16,7 @@ from qstore import LocalQueueRepository, StaleLease, UndecodablePayload
 from qstore.localqueue.sqlite import count_available
 from tests.backends import Backend
 from tests.contract.events import event
+from tests.contract.formats import each_format
 
 VALUES = (
     *("'text'", "''", "x'00ff'", "CAST(x'61FF' AS TEXT)", "NULL", "1.5", "-5", "0", "1e300", "9e999", "-9e999"),
@@ -110,6 +111,7 @@ def test_an_invalid_message_does_not_block_the_queue(file_backend: Backend, colu
         queue.purge()
 
 
+@each_format
 def test_an_invalid_expiry_does_not_block_other_keys(file_backend: Backend) -> None:
     """SQLite sorts values that are not numbers after all numbers, so such a key never expires."""
     kv: Any = file_backend.localkv()
@@ -121,14 +123,18 @@ def test_an_invalid_expiry_does_not_block_other_keys(file_backend: Backend) -> N
         if value in ("1.5", "-5", "0", "-9e999", "-9223372036854775808", "'1e3'"):
             live.remove(("ab", b"1"))
         assert kv.scan_prefix("").items == list(kv.iter_prefix("")) == live, value
-        paged = [kv.scan_prefix("", limit=1, cursor=str(number)).items for number in range(3)]
-        assert [item for page in paged for item in page] == live, value
+        paged = [kv.scan_prefix("", limit=1)]
+        while paged[-1].next_cursor is not None:
+            paged.append(kv.scan_prefix("", limit=1, cursor=paged[-1].next_cursor))
+        assert [item for page in paged for item in page.items] == live, value
         assert kv.put("ab", b"4", if_not_exists=True) is (len(live) == 2), value
         assert [kv.get(key) for key in ("a", "b")] == [b"2", b"3"]
         _change_first_row(file_backend, "localkv", "kv.expires_at", value)
         assert (kv.get("ab") is not None) is kv.exists("ab") is (len(live) == 3), value
+        assert (kv.get_entry("ab") is not None) is (len(live) == 3), value
 
 
+@each_format
 def test_an_invalid_key_does_not_block_other_keys(file_backend: Backend) -> None:
     """No call can name a key that is not text or not valid UTF-8, so scans skip it."""
     kv: Any = file_backend.localkv()
@@ -151,17 +157,19 @@ def test_an_invalid_key_does_not_block_other_keys(file_backend: Backend) -> None
         assert kv.get("k") == b"2"
 
 
+@each_format
 def test_many_keys_that_are_not_utf8_do_not_block_other_keys(any_bytes_backend: Backend) -> None:
     """There are more invalid keys in a row than an iteration reads at once."""
     kv: Any = any_bytes_backend.localkv()
     good = {f"k{number:02}": b"good" for number in range(0, 100, 25)}
-    kv.put_many(good)
+    kv.put_many(good | {f"bad {number}": b"bad" for number in range(100)})
     for number in range(100):
         bad = f"CAST(CAST('k{number:02}' AS BLOB) || x'FF' AS TEXT)"
-        any_bytes_backend.sql("localkv", f"INSERT INTO {{kv}} (key, value) VALUES ({bad}, x'00')")
+        any_bytes_backend.sql("localkv", f"UPDATE {{kv}} SET key = {bad} WHERE key = 'bad {number}'")
     assert dict(kv.iter_prefix("k")) == dict(kv.scan_prefix("k").items) == good
 
 
+@each_format
 def test_a_value_of_any_type_is_returned_as_bytes(file_backend: Backend) -> None:
     kv: Any = file_backend.localkv()
     for value in VALUES:

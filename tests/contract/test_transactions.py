@@ -19,6 +19,7 @@ from tests.backends import STORES, Backend, ManualClock, backend_of
 from tests.contract.contents import contents, unchanged
 from tests.contract.events import drained, event
 from tests.contract.filled import MULTI_STATEMENT_WRITES, READS, WRITES, WRITES_WITHOUT_CLOCK, fill
+from tests.contract.formats import each_format
 from tests.contract.locks import lock_is_free, write_locked
 
 R = TypeVar("R")
@@ -29,6 +30,7 @@ each_read = pytest.mark.parametrize("read", READS)
 
 
 @each_write
+@each_format
 def test_a_write_changes_its_store(backend: Backend, clock: ManualClock, write: str) -> None:
     """The other tests rely on this when they check that a failed write changes nothing."""
     store, call = WRITES[write]
@@ -39,6 +41,7 @@ def test_a_write_changes_its_store(backend: Backend, clock: ManualClock, write: 
 
 
 @pytest.mark.parametrize("write", MULTI_STATEMENT_WRITES)
+@each_format
 def test_a_write_that_fails_midway_changes_nothing_and_raises_the_database_error(
     backend: Backend, clock: ManualClock, write: str
 ) -> None:
@@ -47,6 +50,7 @@ def test_a_write_that_fails_midway_changes_nothing_and_raises_the_database_error
 
 @pytest.mark.parametrize("resolution", ["FAIL", "ROLLBACK"])
 @pytest.mark.parametrize("write", MULTI_STATEMENT_WRITES)
+@each_format
 def test_a_write_that_fails_midway_changes_nothing_whatever_sqlite_rolls_back(
     file_backend: Backend, clock: ManualClock, write: str, resolution: str
 ) -> None:
@@ -71,6 +75,7 @@ def _assert_failure_changes_nothing(backend: Backend, clock: ManualClock, write:
 
 
 @each_timed_write
+@each_format
 def test_an_interrupted_operation_changes_nothing_and_releases_the_lock(
     file_backend: Backend, clock: ManualClock, write: str
 ) -> None:
@@ -102,6 +107,7 @@ def test_call_that_failed_in_its_own_thread_leaves_no_undo_for_the_background_th
 
 
 @each_timed_write
+@each_format
 def test_the_time_is_read_with_the_write_lock_held(file_backend: Backend, clock: ManualClock, write: str) -> None:
     """Otherwise the time that a claim waits for the lock would count as part of the lease."""
     store, call = WRITES[write]
@@ -117,6 +123,7 @@ def test_the_time_is_read_with_the_write_lock_held(file_backend: Backend, clock:
 
 
 @each_write
+@each_format
 def test_a_locked_store_raises_store_busy_and_the_call_can_be_repeated(
     impatient_backend: Backend, clock: ManualClock, write: str
 ) -> None:
@@ -144,6 +151,7 @@ def test_a_repository_can_be_used_after_many_busy_calls(impatient_backend: Backe
 
 
 @each_read
+@each_format
 def test_a_read_does_not_need_the_write_lock(impatient_backend: Backend, clock: ManualClock, read: str) -> None:
     store, call = READS[read]
     filled = fill(impatient_backend, clock)
@@ -153,6 +161,7 @@ def test_a_read_does_not_need_the_write_lock(impatient_backend: Backend, clock: 
 
 
 @each_read
+@each_format
 def test_a_read_of_live_keys_never_takes_the_write_lock(file_backend: Backend, clock: ManualClock, read: str) -> None:
     store, call = READS[read]
     filled = fill(file_backend, clock)
@@ -169,6 +178,7 @@ def test_a_read_of_live_keys_never_takes_the_write_lock(file_backend: Backend, c
 
 
 @pytest.mark.parametrize("write", ["publish", "claim", "put", "conditional put", "send", "receive"])
+@each_format
 def test_a_write_waits_for_the_write_lock(backend: Backend, clock: ManualClock, write: str) -> None:
     store, call = WRITES[write]
     filled = fill(backend, clock)
@@ -211,6 +221,7 @@ def test_threads_can_share_one_transport(shared_backend: Backend) -> None:
     assert contents(shared_backend, "transport") == {"messages": [], "groups": []}
 
 
+@each_format
 def test_threads_can_share_one_localkv(shared_backend: Backend) -> None:
     kv = shared_backend.localkv()
 

@@ -113,7 +113,13 @@ def hot(store: str) -> dict[str, list[Statement]]:
 
 def plan(connection: sqlite3.Connection, statement: Statement, store: str, naming: Naming) -> list[str]:
     sql = f"EXPLAIN QUERY PLAN {naming.of(store).render(statement.text)}"
-    return [row[3] for row in connection.execute(sql, defaultdict(lambda: 1)).fetchall()]
+    needs_v2 = store == "localkv" and re.search(r":version|:until", sql)
+    connection.execute("BEGIN")
+    if needs_v2:
+        connection.execute(naming.of(store).render("ALTER TABLE {kv} ADD COLUMN version TEXT"))
+    lines = [row[3] for row in connection.execute(sql, defaultdict(lambda: 1)).fetchall()]
+    connection.execute("ROLLBACK")
+    return lines
 
 
 def test_frequent_statements_neither_scan_nor_sort(filled: sqlite3.Connection, store: str, naming: Naming) -> None:

@@ -83,6 +83,7 @@ def operations(stores: Stores) -> dict[str, Callable[[], Any]]:
         "put if absent": lambda: kv.put("k", b"w", if_not_exists=True),
         "put_many": lambda: kv.put_many({"k": b"w", "n": b"w"}),
         "get": lambda: kv.get("l"),
+        "get_entry": lambda: kv.get_entry("l"),
         "exists": lambda: kv.exists("l"),
         "delete": lambda: kv.delete("n"),
         "scan": lambda: kv.scan_prefix("k", limit=5),
@@ -123,7 +124,7 @@ def test_call_in_the_applications_transaction_is_a_single_statement(proxy: Proxy
         assert lease is not None
         messages.ack(lease)
     engine.dispose()
-    assert statements == ["INSERT", "SELECT", "WITH", "WITH", "WITH"]
+    assert statements == ["WITH", "SELECT", "WITH", "WITH", "WITH"]
 
 
 def test_proxy_counts_the_round_trips_of_a_transaction(proxy: Proxy) -> None:

@@ -33,6 +33,11 @@ def test_ci_selects_every_guarantee_every_file_and_the_contract_in_a_session() -
     assert files - {case.partition("::")[0] for case in selected} == set()
 
     in_a_session = re.compile(r"[\[-](\w+ )?session[\]-]")
-    contract = {case for case in collected("--all", "tests/contract") if in_a_session.search(case)}
+    every = collected("--all", "tests/contract")
+    on_v2 = {case for case in every if re.search(r"\[(.*-)?localkv\.v2[\]-]", case)}
+    contract = {case for case in every - on_v2 if in_a_session.search(case)}
     assert len(contract) > 1000
     assert contract - selected == set()
+
+    assert len(on_v2) > 1000
+    assert {case.partition("[")[0] for case in on_v2} == {case.partition("[")[0] for case in on_v2 & selected}
