@@ -15,8 +15,8 @@ UNDEFINED_COLUMN = "42703"
 
 # If the table has no column `version`, the name means the outer one. PostgreSQL decides this when it parses the
 # statement, and again after a change of the table. So the answer does not depend on the snapshot, and reads no row.
-_HAS_VERSIONS = """(SELECT (SELECT version IS NULL FROM (SELECT) AS one LEFT JOIN {kv} ON false)
-      FROM (SELECT '' AS version) AS v1)"""
+_HAS_VERSIONS = """(SELECT found FROM (SELECT '' AS version) AS v1,
+      LATERAL (SELECT version IS NULL AS found FROM (SELECT) AS one LEFT JOIN {kv} ON false) AS v2)"""
 
 HAS_VERSIONS = Statement(f"SELECT {_HAS_VERSIONS}")
 
@@ -66,7 +66,7 @@ _NEW_VERSION = "replace(CAST(gen_random_uuid() AS text), '-', '')"
 
 _INSERT = "INSERT INTO {kv} AS kv (key, value, expires_at<v2>, version</v2>)"
 
-# An error would abort the caller's transaction. So on v2, a statement of v1 changes no row, and reports the format.
+# An error would abort the caller's transaction. So on v2, a statement of v1 changes no row.
 _MAY_WRITE = f"<v1>NOT {_HAS_VERSIONS} AND </v1>{LIMIT_LOCK_WAIT}"
 
 _OVERWRITE = f"""
@@ -75,7 +75,7 @@ _OVERWRITE = f"""
 
 
 def _write(text: str, result: str = "1") -> tuple[Statement, Statement]:
-    """Return statements for `_run`. They select whether the store has versions, and the result if a row was written."""
+    """Return a conditional write for `_run`. It selects whether the store has versions, and a written row's result."""
     return variants(f"""
     WITH written AS ({text}
     RETURNING {result} AS result)
@@ -87,7 +87,7 @@ _PUT = f"""
     SELECT CAST(:key AS text), CAST(:value AS bytea), {_EXPIRES_AT}<v2>, {_NEW_VERSION}</v2>
      WHERE {_MAY_WRITE}{_OVERWRITE}"""
 
-PUT = _write(_PUT)
+PUT = variants(_PUT)
 
 # PostgreSQL checks the condition after it has locked the row, with the current time. So if several callers do this at
 # the same time, exactly one of them inserts the key.
@@ -129,7 +129,7 @@ INCREMENT = _write(
 )
 
 # Rows are locked in the order of their keys, which avoids deadlocks.
-PUT_MANY = _write(f"""
+PUT_MANY = variants(f"""
     {_INSERT}
     SELECT i.key, i.value, {_EXPIRES_AT}<v2>, {_NEW_VERSION}</v2>
       FROM unnest(CAST(:keys AS text[]), CAST(:values AS bytea[])) AS i (key, value)
@@ -237,7 +237,8 @@ def delete_if_version(tx: Transaction, key: str, expected: str, until: int | Non
 
 def put(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -> bool:
     """Insert or overwrite a key. Returns True."""
-    _run(tx, PUT, is_v2, key=key, value=value, ttl=ttl)
+    if not tx.change(PUT[is_v2], key=key, value=value, ttl=ttl):
+        raise OtherFormat
     _sweep_if_due(tx, key, len(value))
     return True
 
@@ -278,7 +279,8 @@ def increment(tx: Transaction, is_v2: bool, key: str, by: int, ttl: int | None) 
 def put_many(tx: Transaction, is_v2: bool, items: Sequence[tuple[str, bytes]], ttl: int | None) -> None:
     """Insert or overwrite keys, all with the same ttl. If `items` contains a key twice, the last value is stored."""
     last = dict(items)
-    _run(tx, PUT_MANY, is_v2, keys=list(last), values=list(last.values()), ttl=ttl)
+    if tx.change(PUT_MANY[is_v2], keys=list(last), values=list(last.values()), ttl=ttl) < len(last):
+        raise OtherFormat
     if items:
         _sweep_if_due(tx, items[0][0], sum(map(len, last.values())), len(last))
 

@@ -124,7 +124,7 @@ def test_call_in_the_applications_transaction_is_a_single_statement(proxy: Proxy
         assert lease is not None
         messages.ack(lease)
     engine.dispose()
-    assert statements == ["WITH", "SELECT", "WITH", "WITH", "WITH"]
+    assert statements == ["INSERT", "SELECT", "WITH", "WITH", "WITH"]
 
 
 def test_proxy_counts_the_round_trips_of_a_transaction(proxy: Proxy) -> None:
