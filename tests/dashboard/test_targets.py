@@ -56,6 +56,7 @@ def test_a_queue_appears_after_the_migration_that_adds_it(empty_engine: Engine, 
         assert [f"queue?name={name}" in text_of(call(app, "/")) for app in apps] == [True, True]
 
 
+@pytest.mark.slow
 def test_the_dashboard_recovers_after_an_outage_and_shows_no_password(engine: Engine, create: Any) -> None:
     url = engine.url if engine.url.password else engine.url.set(password="secret-word")
     own, is_down = create_engine(url), True
@@ -77,7 +78,11 @@ def test_the_dashboard_recovers_after_an_outage_and_shows_no_password(engine: En
 
 
 @pytest.mark.parametrize(
-    "driver", ["sqlite+aiosqlite", "postgresql+asyncpg", pytest.param("postgresql+psycopg", marks=pytest.mark.slow)]
+    "driver",
+    [
+        "sqlite+aiosqlite",
+        *(pytest.param(f"postgresql+{each}", marks=pytest.mark.slow) for each in ("asyncpg", "psycopg")),
+    ],
 )
 def test_an_async_engine_is_used_outside_of_the_applications_loop(
     create: Any, tmp_path: Path, visits: list[Visit], driver: str
