@@ -43,7 +43,7 @@ DELETE_EXPIRED = Statement("DELETE FROM {kv} WHERE key = :key AND expires_at IS 
 
 # The subquery never runs. If the table has a column `version`, that name is ambiguous, and the statement does not
 # compile. So a statement of v1 fails on v2, as one of v2 does on v1, and the check costs nothing at run time.
-_VALUE = "<v1>coalesce(</v1>:value<v1>, (SELECT version FROM {kv}, (SELECT NULL AS version) WHERE 0))</v1>"
+_VALUE = "<v1>coalesce(</v1>:value<v1>, (SELECT version FROM {kv}, (SELECT NULL AS version) WHERE key = NULL))</v1>"
 
 _RENEW = "<v2>, version = :version</v2>"
 
