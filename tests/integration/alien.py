@@ -78,7 +78,7 @@ def _serve(pipe: Connection, directory: Path) -> None:
     os.environ["ALIEN_STORE_BINDING"] = json.dumps({"service": "local-kv", "dataDir": str(directory)})
     import alienplatform  # only in this process
 
-    kv = alienplatform.kv("store")
+    kv: Any = alienplatform.kv("store")
     with asyncio.Runner() as runner, suppress(EOFError):
         while True:
             method, args, options = pipe.recv()

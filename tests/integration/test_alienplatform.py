@@ -64,6 +64,18 @@ def test_in_turns_each_side_reads_the_values_and_tokens_of_the_other(tmp_path: P
         assert entries_of(alien) == ours
 
 
+def test_alienplatform_opens_a_well_used_file_again_after_qstore_has_written_with_sqlite(tmp_path: Path) -> None:
+    """With a few small values, turso accepts its old `-tshm`."""
+    LocalKvRepository.open(tmp_path, format="localkv.v2").close()
+    with alien_on(tmp_path) as alien:
+        for number in range(50):  # more than 1,000 pages
+            alien("put", f"key:{number}", VALUES["a:largest"])
+    with LocalKvRepository.open(tmp_path) as kv:
+        kv.put("new", b"value")
+    with alien_on(tmp_path) as alien:
+        assert alien("get", "new").value == b"value"
+
+
 def test_qstore_takes_a_file_that_alienplatform_refuses_to_v2_and_back(tmp_path: Path) -> None:
     with LocalKvRepository.open(tmp_path) as kv:
         kv.put_many(VALUES)

@@ -64,7 +64,7 @@ late_calls = pytest.mark.parametrize("call", ["ack", "nack"])
 
 
 @late_calls
-def test_the_trap_is_real_without_the_wrapper_the_sync_worker_ends_at_a_late_call(transport, clock, call) -> None:
+def test_the_trap_is_real_without_the_wrapper_the_sync_worker_ends_at_a_late_call(transport, clock, call):
     runner = DistributedRunner(DictStore(), transport, MACHINES)
     worker, _ = _send_payment(runner, suspended=call == "nack")
     overtake(runner.store, transport, clock)
@@ -73,7 +73,7 @@ def test_the_trap_is_real_without_the_wrapper_the_sync_worker_ends_at_a_late_cal
 
 
 @late_calls
-def test_with_the_wrapper_a_late_call_leaves_the_message_to_the_other_worker(transport, clock, call) -> None:
+def test_with_the_wrapper_a_late_call_leaves_the_message_to_the_other_worker(transport, clock, call):
     runner = DistributedRunner(DictStore(), wrapped(transport), MACHINES)
     worker, order = _send_payment(runner, suspended=call == "nack")
     other = overtake(runner.store, transport, clock)
@@ -99,7 +99,7 @@ def _send_payment(runner: Any, *, suspended: bool) -> tuple[Any, str]:
 
 @late_calls
 @pytest.mark.parametrize("has_wrapper", [True, False], ids=["step with the wrapper", "run without it"])
-def test_the_async_worker_goes_on_after_a_late_call(tmp_path, transport, clock, call, has_wrapper) -> None:
+def test_the_async_worker_goes_on_after_a_late_call(tmp_path, transport, clock, call, has_wrapper):
     async def work() -> None:
         async with AsyncTransportRepository.open(tmp_path, event_type=Event, clock=clock) as opened:
             given = wrapped(opened, ASYNC_WRAPPER) if has_wrapper else opened
@@ -149,7 +149,7 @@ def test_the_transport_of_harel_shares_a_database_in_which_qstore_has_its_prefix
         engine.dispose()
 
 
-def test_the_transport_of_harel_and_a_native_store_do_not_share_messages(tmp_path: Path, transport) -> None:
+def test_the_transport_of_harel_and_a_native_store_do_not_share_messages(tmp_path, transport):
     transport.publish("order", Event(kind="Pay"))
     with closing(SqliteTransport(tmp_path / "transport.sqlite")) as theirs:
         assert theirs.claim("harel", 30) is None

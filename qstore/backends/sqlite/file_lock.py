@@ -133,7 +133,7 @@ def sqlite_open_lock(path: str, patience: float = PATIENCE) -> Iterator[None]:
 def remove_turso_index(path: str) -> None:
     """Delete the `-tshm` that turso has left beside a file. Call it while the file is open with SQLite.
 
-    After SQLite has written to the file, turso refuses this index. Programs without qstore do not delete it themselves.
+    After SQLite has written to the file, turso can refuse this index. Programs without qstore do not delete it.
     """
     if not is_open_in_turso(path):
         with suppress(OSError):  # SQLite works with or without it
