@@ -116,7 +116,7 @@ def many_rows() -> list[Row]:
 
 def test_100_000_keys_go_to_v2_and_back_unchanged(where: tuple[str, Path | None], many_rows: list[Row]) -> None:
     url, directory = where
-    place = Place(url, directory and Revisions(directory, MetaData()))
+    place = Place(url, Revisions(directory, MetaData()) if directory else None)
     place.create(many_rows)
     for to in (V2, V1):
         place.convert(to)
@@ -141,7 +141,7 @@ def kill_at_each_statement(_: Ready, url: str, directory: Path | None) -> list[i
 
     A kill after a statement that only reads leaves the same as a kill before it, so these statements do not count.
     """
-    revisions, rows, kills = directory and Revisions(directory, MetaData()), mixed_rows(100), []
+    revisions, rows, kills = Revisions(directory, MetaData()) if directory else None, mixed_rows(100), []
     create_engine(url)  # imports the driver once, and not in each process
     script_of(REVISIONS["localkv"][-1])
     gc.freeze()  # otherwise, each process copies the memory of this one
