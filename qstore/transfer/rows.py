@@ -20,7 +20,7 @@ from qstore.errors import InvalidInput
 from qstore.formats import formats_of, later_tables
 from qstore.formats.format import DEAD_LETTERS
 from qstore.naming import Naming
-from qstore.stores import LOCALKV, LOCALQUEUE, TRANSPORT
+from qstore.stores import LOCALQUEUE, TRANSPORT
 from qstore.transfer.activity import ActivityWriter, activity_lines, activity_of, is_activity
 from qstore.transfer.contents import Content, Contents, Line, Source, Track, batches, lines_in
 from qstore.transfer.tables import Table, tables_of
@@ -44,9 +44,6 @@ def read_stores(places: Iterable[StoreLocation]) -> Iterator[Contents]:
             if place.engine not in connections:
                 connections[place.engine] = snapshots.enter_context(_snapshot(place))
             stores.append(replace(place, bind=connections[place.engine]))
-            if place.kind is LOCALKV and place.engine.name == "postgresql":
-                # Wait for a change of format before the snapshot begins. An older one can list a dropped column.
-                _run(stores[-1], "LOCK TABLE {kv} IN ACCESS SHARE MODE")
         parts = activity_of(stores)
         contents = {place.name: _content(place) for place in stores}
         for name, part in parts.items():

@@ -5,19 +5,16 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import create_engine, make_url
 from typer.testing import CliRunner
 
-from qstore import InvalidInput, LocalKvRepository, Naming, cli, migrate, open_view
+from qstore import InvalidInput, LocalKvRepository, Naming, cli, open_view
 from qstore.discovery import open_stores
 from qstore.transfer import copy, export, import_
-from tests import postgres
 from tests.transfer.stores import new_server, run_on_file
 
 V1, V2 = "localkv.v1", "localkv.v2"
@@ -110,22 +107,3 @@ def test_store_that_was_converted_by_hand_can_be_copied(tmp_path: Path) -> None:
     run_on_file(source / "localkv.sqlite", *statements)
     copy(source, f"{tmp_path}/target/")
     assert all(re.fullmatch("[0-9a-f]{32}", each) for each in stored(tmp_path / "target")[2])
-
-
-def test_export_that_waits_for_a_change_of_format_has_all_keys(tmp_path: Path) -> None:
-    server = filled(new_server(), V2)
-    engine = create_engine(server)
-    with ThreadPoolExecutor(1) as pool, closing(postgres.connect(make_url(server))) as watching:
-
-        def wait_until_blocked() -> None:
-            while not exporting.done() and not watching.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchall():
-                pass
-
-        with engine.begin() as connection:
-            migrate.downgrade(connection, to=V1)
-            exporting = pool.submit(export, server, tmp_path / "all.jsonl")
-            wait_until_blocked()
-        assert exporting.result() == {"localkv": 2}
-    engine.dispose()
-    import_(tmp_path / "all.jsonl", f"{tmp_path}/target/")
-    assert stored(tmp_path / "target") == stored(server)
