@@ -290,7 +290,7 @@ def test_every_command_can_print_json(tmp_path: Path) -> None:
         found |= {f"{group} {name}": it for name, it in options(program.commands[group].commands).items()}  # type: ignore[attr-defined]  # the type of a group of commands is not public
         del found[group]
     assert len(found) >= 24
-    assert [name for name, has in found.items() if "--json" not in has] == ["work", "demo", "migrate sql"]
+    assert [name for name, has in found.items() if "--json" not in has] == ["web", "work", "demo", "migrate sql"]
     assert Event.__name__
 
 
