@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from sqlalchemy import BigInteger, Integer, LargeBinary, Text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.types import TypeEngine
@@ -32,6 +34,10 @@ class KvEntry(KvBase):
     value: Mapped[bytes] = mapped_column(LargeBinary)
     expires_at: Mapped[int | None] = mapped_column(BigInteger().with_variant(Integer(), "sqlite"))
     """The expiry in epoch milliseconds. The key is expired if `expires_at <= now`. NULL if it never expires."""
+
+    if TYPE_CHECKING:
+        version: Mapped[str]
+        """Only in the class of a mount with the format `localkv.v2`."""
 
 
 class KvBaseV2(DeclarativeBase):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, overload
 
 from pydantic import BaseModel, TypeAdapter
 from sqlalchemy import Connection, Engine, MetaData, delete
-from sqlalchemy.orm import Mapped, Session, scoped_session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore import autogenerate, models
 from qstore.activity import ActivityRepository, AsyncActivityRepository
@@ -33,12 +33,6 @@ from qstore.transport.records import EventT
 from qstore.validation import check_int
 
 SYNC_BINDS = (Session, Connection, Engine, scoped_session, sessionmaker)
-
-if TYPE_CHECKING:
-
-    class _KvEntry(models.KvEntry):
-        version: Mapped[str]
-        """Only in a mount with the format `localkv.v2`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +69,7 @@ class MountedStores:
         TransportGroup: type[models.TransportGroup]
         TransportDeadLetter: type[models.TransportDeadLetter]
         KvMeta: type[models.KvMeta]
-        KvEntry: type[_KvEntry]
+        KvEntry: type[models.KvEntry]
         QueueMeta: type[models.QueueMeta]
         QueueMessage: type[models.QueueMessage]
         QueueDeadLetter: type[models.QueueDeadLetter]

@@ -12,7 +12,7 @@ from tests.docs.pages import DOCS, ROOT
 
 
 def write_pictures() -> None:
-    notebook = nbformat.read(ROOT / "examples" / "explore.ipynb", as_version=4)  # type: ignore[no-untyped-call]  # it has no types
+    notebook = nbformat.read(ROOT / "examples" / "explore.ipynb", as_version=4)
     with TemporaryDirectory() as directory:
         NotebookClient(notebook, resources={"metadata": {"path": directory}}).execute()
     for cell in notebook.cells:

@@ -166,7 +166,7 @@ def test_each_way_to_ask_for_the_session(app: Application) -> None:
     def named_at_will(session: "Database", text: str) -> None:
         session.add(Note(text=text))
 
-    def by_name(session, text):  # type: ignore[no-untyped-def]  # the case under test
+    def by_name(session, text):
         session.add(Note(text=text))
 
     functions: list[Any] = [subclass, quoted, only_for_the_checker, renamed_for_the_checker, named_at_will, by_name]
