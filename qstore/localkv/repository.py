@@ -165,8 +165,10 @@ class LocalKvRepository(Repository[LocalKvOperations]):
             put_if_value = self._operations.put_if_value
             arguments = self._key(key), self._value(value), _ttl(ttl), self._value(if_value)
             return self._write(put_if_value, *arguments)
-        put = self._operations.put_if_absent if if_not_exists else self._operations.put
-        return self._write(put, self._key(key), self._value(value), _ttl(ttl))
+        database, operations = self._database, self._operations  # as `_write`, whose call would add 5 % to a put
+        put = operations.put_if_absent if if_not_exists else operations.put
+        key, value = self._key(key), self._value(value)
+        return database.write(writing.write, database.engine, operations, put, key, value, _ttl(ttl))
 
     def compare_and_set(self, key: str, old: Value | None, new: Value | None, ttl: Seconds | None = None) -> bool:
         """Set a key to `new` if it has the value `old`. Returns whether it had this value.

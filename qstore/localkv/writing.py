@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import WeakSet
 
 from sqlalchemy import Engine, Pool
 
@@ -29,14 +29,13 @@ MIGRATION = (
     " `alembic revision --autogenerate` and `alembic upgrade head`"
 )
 
-_versioned: WeakKeyDictionary[Pool, set[Names]] = WeakKeyDictionary()
-"""For each database, the stores that had versions at their last write. The copies of an engine share its pool."""
+_versioned: dict[Names, WeakSet[Pool]] = {}
+"""For each store, the databases in which it had versions at its last write. The copies of an engine share its pool."""
 
 
 def write(tx: Transaction, engine: Engine, operations: LocalKvOperations, operation: Callable[..., R], *args: Any) -> R:
     """Run an operation that takes `is_v2`. If it finds the other format, run it again."""
-    known = _versioned.get(engine.pool)
-    is_v2 = tx.context.names in known if known else False
+    is_v2 = engine.pool in _versioned.get(tx.context.names, ()) if _versioned else False
     try:
         return operation(tx, is_v2, *args)
     except Exception as error:
@@ -78,8 +77,8 @@ def write_if_version(
 
 
 def _remember(tx: Transaction, engine: Engine, *, is_v2: bool) -> None:
-    known = _versioned.setdefault(engine.pool, set())
-    (known.add if is_v2 else known.discard)(tx.context.names)
+    known = _versioned.setdefault(tx.context.names, WeakSet())
+    (known.add if is_v2 else known.discard)(engine.pool)
 
 
 def _changed_error(engine: Engine, found: str) -> FormatError:
