@@ -135,9 +135,10 @@ def remove_turso_index(path: str) -> None:
 
     After SQLite has written to the file, turso can refuse this index. Programs without qstore do not delete it.
     """
-    if not is_open_in_turso(path):
+    index = os.path.realpath(path) + "-tshm"
+    if os.path.exists(index) and not is_open_in_turso(path):
         with suppress(OSError):  # SQLite works with or without it
-            os.remove(os.path.realpath(path) + "-tshm")
+            os.remove(index)
 
 
 def is_open_in_turso(path: str) -> bool:
