@@ -145,16 +145,21 @@ def test_one_mount_serves_both_formats_with_one_statement_for_each_write(engines
 
     stores = mount(Base)
     statements: list[str] = []
+
+    def note(*given: Any) -> None:
+        statements.append(given[2])
+
     for is_first in (True, False):
         for marker, engine in engines.items():
+            statements.clear()
+            event.listen(engine, "before_cursor_execute", note)
             with Session(engine) as session, session.begin():
-                statements.clear()
-                event.listen(session.connection(), "before_cursor_execute", lambda *given: statements.append(given[2]))
                 stores.localkv(session).put("k", b"")
                 assert is_first or sum("localkv_" in each for each in statements) == 1
                 entry = stores.localkv(session).get_entry("k")
                 assert entry is not None
                 assert (entry.version is not None) is (marker == V2)
+            event.remove(engine, "before_cursor_execute", note)
 
 
 def test_snapshot_from_before_the_change_writes_a_version(engine: Engine) -> None:
