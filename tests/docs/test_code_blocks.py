@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import importlib
+import logging
 import os
 import re
 import shlex
@@ -76,6 +77,16 @@ LIBRARIES = {
 """What the code of a page needs besides the extra `test`."""
 
 
+@pytest.fixture
+def restored_logging() -> Iterator[None]:
+    """An application on a page can configure the root logger, as Litestar does."""
+    handlers, level = logging.root.handlers[:], logging.root.level
+    yield
+    logging.root.handlers[:] = handlers
+    logging.root.setLevel(level)
+
+
+@pytest.mark.usefixtures("restored_logging")
 @pytest.mark.parametrize(
     "page",
     [pytest.param(page, marks=() if page.stem in QUICK else pytest.mark.slow, id=page.stem) for page in RUNNABLE],
