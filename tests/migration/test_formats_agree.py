@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sqlite3
 from collections.abc import Callable
 from pathlib import Path
 
@@ -115,6 +116,8 @@ def test_mapped_classes_have_the_columns_of_the_reference_tables(tmp_path: Path,
     ],
 )
 def test_comparison_detects_a_schema_with_one_difference(tmp_path: Path, change: tuple[str, str], subject: str) -> None:
+    if subject == "kind" and sqlite3.sqlite_version_info < (3, 37):
+        pytest.skip("PRAGMA table_list needs SQLite 3.37")
     expected = schema(make(tmp_path / "reference.sqlite", "localkv"))
     changed = [each.replace(*change) for each in statements("localkv")]
     assert changed != statements("localkv")
