@@ -63,7 +63,7 @@ class Customers:
         )
         if all(queue.count_ready() < MOST_WAITING for queue in queues):
             self.order(engine, 1)
-        return random.uniform(0.3, 1.7)  # noqa: S311
+        return random.uniform(0.3, 1.7)  # noqa: S311  not a secret
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""The schedules that workers have stored in a localkv. This needs none of the application's code."""
+"""Read the schedules that workers have stored in a localkv, without importing the application."""
 
 from __future__ import annotations
 

@@ -78,9 +78,9 @@ def test_only_read_and_write_grant_access(create: Any, kind: str) -> None:
 
 def test_authorize_is_required(tmp_path: Path) -> None:
     with pytest.raises(TypeError, match="authorize"):
-        dashboard.asgi(tmp_path)  # type: ignore[call-arg]
+        dashboard.asgi(tmp_path)  # type: ignore[call-arg]  # the case under test
     with pytest.raises(InvalidType, match="authorize: expected a function"):
-        dashboard.wsgi(tmp_path, authorize="write")  # type: ignore[arg-type]
+        dashboard.wsgi(tmp_path, authorize="write")  # type: ignore[arg-type]  # the case under test
 
 
 @pytest.mark.usefixtures("queue")
