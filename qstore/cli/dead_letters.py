@@ -29,13 +29,10 @@ from qstore.cli.output import (
 from qstore.cli.repositories import meant_by_prefix, open_repository
 from qstore.discovery import StoreLocation, display_target
 from qstore.errors import InvalidInput
-from qstore.explore.dead_letters import DeadLetters
+from qstore.explore.dead_letters import BATCH, DeadLetters
 from qstore.explore.durations import parse_duration
 from qstore.queues.ids import check_id
 from qstore.validation import HIGHEST_INTEGER, check_text
-
-BATCH = 1000
-"""Dead letters that one transaction returns or deletes. Other writers get their turn between two batches."""
 
 MOST_ATTEMPTS = 20
 """Attempts that a complete dead letter shows."""

@@ -16,12 +16,10 @@ from qstore.discovery import choose_queue
 from qstore.errors import InvalidInput, QstoreError, short_repr
 from qstore.escaping import escape
 from qstore.explore import View
-from qstore.explore.dead_letters import DeadLetters
+from qstore.explore.dead_letters import BATCH, DeadLetters
+from qstore.explore.filters import check_id
 from qstore.explore.states import LAST
-from qstore.validation import HIGHEST_INTEGER, check_choice, check_int
-
-BATCH = 1000
-"""Dead letters that one transaction returns or deletes. Other writers get their turn between two batches."""
+from qstore.validation import check_choice
 
 _FIELDS = {
     "redrive": ("id", "up_to", "counted_at", *FILTERS),
@@ -114,7 +112,7 @@ class Action:
         text = self.fields[field]
         if not re.fullmatch(r"-?[0-9]{1,19}", text):
             raise InvalidInput(field, f"expected {meaning}, found {short_repr(text)}")
-        return check_int(field, int(text), at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
+        return check_id(field, int(text))
 
     def _describe(self, client: str) -> str:
         fields = "".join(f" {name}={value!r}" for name, value in self.fields.items())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Mapping
+from datetime import datetime
 from urllib.parse import urlencode
 
 from jinja2 import Environment, PackageLoader, StrictUndefined, pass_context
@@ -26,13 +27,14 @@ _DONE = {
     "resume": "Resumed the queue.",
 }
 
-_CAN_BE_EMPTY = ("exact_reason", "key")
+CAN_BE_EMPTY = ("exact_reason", "key")
+"""The fields of a query whose empty value has a meaning."""
 
 _QUOTED_VALUES = re.compile(r"(\[parameters: |Failing row contains |\bKey \(.*?\)=|\binput_value=).*", re.DOTALL)
 """SQLAlchemy, PostgreSQL and pydantic add values to their errors. These often come from a payload."""
 
 
-def render(template: str, visit: Visit, address: str, /, **values: object) -> str:
+def render(template: str, visit: Visit, address: str, /, now: datetime | None = None, **values: object) -> str:
     """Render a page. `address`: its path, without the query."""
     args = {name: value for name, value in visit.args.items() if name not in ("done", "count")}
     return _TEMPLATES.get_template(template).render(
@@ -41,7 +43,8 @@ def render(template: str, visit: Visit, address: str, /, **values: object) -> st
         args=args,
         here=url(address, args),
         done=_describe_result(visit.args),
-        **{"now": visit.view.browse.now(), **values},
+        now=now or visit.view.browse.now(),
+        **values,
     )
 
 
@@ -57,7 +60,7 @@ def url(address: str, args: Mapping[str, object] | None = None, /, **changes: ob
     query = {
         name: value
         for name, value in {**(args or {}), **changes}.items()
-        if value is not None and (value != "" or name in _CAN_BE_EMPTY)
+        if value is not None and (value != "" or name in CAN_BE_EMPTY)
     }
     return (address or "./") + (f"?{urlencode(query, errors='replace')}" if query else "")
 

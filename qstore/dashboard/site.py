@@ -30,6 +30,7 @@ from qstore.dashboard import pages
 from qstore.dashboard.access import is_same_origin
 from qstore.dashboard.actions import Action
 from qstore.dashboard.checkup import Checkups
+from qstore.dashboard.rendering import CAN_BE_EMPTY
 from qstore.dashboard.source import Reachable, Source, describe
 from qstore.dashboard.visit import Visit
 from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, short_repr
@@ -51,7 +52,7 @@ HEADERS = {
 }
 
 # The module `mimetypes` depends on the machine, and with nosniff a browser ignores a file of the wrong type.
-_TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml", ".png": "image/png"}
+_TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 
 _log = logging.getLogger("qstore.dashboard")
 
@@ -112,7 +113,7 @@ class Site:
         if call.full_path.endswith("/") == bool(address):  # the relative links of the page would be wrong
             path = f"../{address}" if address else f"./{quote(posixpath.basename(call.full_path))}/"
             return _redirect(307, path, _fields(call.query))
-        args = {name: text for name, text in _fields(call.query).items() if text or name in ("exact_reason", "key")}
+        args = {name: text for name, text in _fields(call.query).items() if text or name in CAN_BE_EMPTY}
 
         def render(view: View, target: Reachable) -> str:
             checkup, naming = self.checkups.latest(), self._source.naming

@@ -81,7 +81,7 @@ def ask_for_review(customer: str, order_id: int) -> None:
 
 @tasks.task(queue="accounting", max_attempts=2, retry_delay=2)
 def write_invoice(session: Session, order_id: int, country: str, amount: Decimal) -> None:
-    """Keep the invoice of an order for a minute."""
+    """Keep the invoice of an order for an hour."""
     invoice = json.dumps({"amount": str(amount), "vat": f"{amount * VAT[country]:.2f}"})
     tasks.stores.localkv(session).put(f"invoice:{order_id}", invoice.encode(), ttl=3600)
 

@@ -16,6 +16,9 @@ from qstore.explore.reading import Reader
 from qstore.explore.states import microseconds
 from qstore.validation import HIGHEST_INTEGER, check_int, check_text
 
+BATCH = 1000
+"""Dead letters that one transaction returns or deletes. Other writers get their turn between two batches."""
+
 _COUNTED = (Column("reason", "text"), Column("count", "integer"), Column("first", "instant"), Column("last", "instant"))
 
 
@@ -67,16 +70,14 @@ class DeadLetters:
             after = check_id("after", after)
         return frames.records(self._reader.place.kind.dead_kind, [self._reader], _limit(most), "", after)
 
-    def batches(self, size: int = 1000, *, most: int | None = None, up_to: int | None = None) -> Iterator[list[int]]:
+    def batches(self, size: int = BATCH, *, most: int | None = None, up_to: int | None = None) -> Iterator[list[int]]:
         """Yield their ids in ascending order, in lists for `redrive` or `delete_dead_letters`. No list is empty.
 
         Each id comes once, also if its message becomes a dead letter again meanwhile. `up_to`: the highest id.
         """
         key, size, after = self._reader.place.kind.key, check_int("size", size, at_least=1), -HIGHEST_INTEGER
-        last, among = (
-            HIGHEST_INTEGER if up_to is None else check_id("up_to", up_to),
-            f"{key} > :after AND {key} <= :last",
-        )
+        last = HIGHEST_INTEGER if up_to is None else check_id("up_to", up_to)
+        among = f"{key} > :after AND {key} <= :last"
         for left in range(_limit(most), 0, -size):
             rows = self._select(key, f"ORDER BY {key} LIMIT :size", among, size=min(left, size), after=after, last=last)
             if rows:

@@ -24,6 +24,7 @@ __all__ = [
     "Format",
     "Revision",
     "Schema",
+    "formats_by_marker",
     "formats_of",
     "later_tables",
     "newest",
@@ -48,6 +49,11 @@ FORMATS = {store: fmt for store, fmt in ALL_FORMATS.items() if fmt is not ACTIVI
 def revisions_by_id() -> dict[str, Revision]:
     """The revisions of all stores."""
     return {revision.id: revision for revisions in REVISIONS.values() for revision in revisions}
+
+
+def formats_by_marker() -> dict[str, Format]:
+    """The formats of all stores."""
+    return {marker: fmt for store in REVISIONS for marker, fmt in formats_of(store).items()}
 
 
 def formats_of(store: str) -> dict[str, Format]:

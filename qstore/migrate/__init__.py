@@ -117,12 +117,12 @@ def downgrade(
     goal = _check_revision(to)
 
     def work(connection: Connection, naming: Naming, chosen: Sequence[str]) -> None:
-        if goal is not None:
-            prepare_downgrade(connection, naming, goal)
         if goal is None:
             chosen = with_activity(connection, naming, chosen, by_default=stores is None)
-        elif goal.id == f"{goal.format.marker}.1":  # the first release refuses a file with the revision `activity.v1`
-            chosen = with_activity(connection, naming, chosen, by_default=False)
+        else:
+            prepare_downgrade(connection, naming, goal)
+            if goal.id == f"{goal.format.marker}.1":  # the first release refuses a file with the revision `activity.v1`
+                chosen = with_activity(connection, naming, chosen, by_default=False)
         load_runner().downgrade(connection, naming, chosen, goal, drop_data=drop_data)
 
     _change(bind, parts_of(bind, naming, stores, goal), work)

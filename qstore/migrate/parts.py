@@ -9,7 +9,7 @@ from qstore.backends.database.errors import display_name, opened_path
 from qstore.backends.files import store_in_file
 from qstore.backends.sqlite.probe import on_turso
 from qstore.errors import InvalidInput, InvalidType
-from qstore.formats import ALL_FORMATS, FORMATS, Format, Revision, formats_of, newest, revisions_by_id
+from qstore.formats import ALL_FORMATS, FORMATS, Format, Revision, formats_by_marker, formats_of, newest
 from qstore.naming import Naming, default_naming
 from qstore.validation import check_choice, check_list
 
@@ -92,7 +92,7 @@ def check_stores(stores: Iterable[str]) -> list[str]:
 
 def check_formats(formats: Iterable[str] | None) -> dict[str, Format]:
     """Check the argument `formats`. Returns the format for each store that it names."""
-    known = {revision.format.marker: revision.format for revision in revisions_by_id().values()}
+    known = formats_by_marker()
     markers = () if formats is None else check_list("formats", formats, f"some of {', '.join(known)}")
     return {fmt.store: fmt for fmt in (known[check_choice("formats", marker, known)] for marker in markers)}
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from sqlalchemy import MetaData
 
 from qstore.errors import InvalidInput, short_repr
-from qstore.formats import ALL_FORMATS, revisions_by_id, table_names
+from qstore.formats import ALL_FORMATS, formats_by_marker, table_names
 from qstore.naming import Naming, check_queue_name
 from qstore.stores import ACTIVITY, LOCALKV, LOCALQUEUE, QUEUES, STORES, TRANSPORT
 from qstore.validation import check_choice, check_list
@@ -33,10 +33,10 @@ def wanted_stores(
 
 def wanted_formats(naming: Naming, formats: Iterable[str] | None, stores: Collection[str]) -> dict[str, str]:
     """Return the marker that `formats` asks for, by store. `stores`: those that the mount has after this call."""
-    known = {each.format.marker: each.store for each in revisions_by_id().values()}
+    known = formats_by_marker()
     wanted: dict[str, str] = {}
     for marker in () if formats is None else check_list("formats", formats, "formats, such as ['localkv.v2']"):
-        store = known[check_choice("formats", marker, known)]
+        store = known[check_choice("formats", marker, known)].store
         if store not in stores:
             raise InvalidInput(
                 "formats",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from werkzeug.exceptions import NotFound
 
 from qstore.dashboard.pages.arguments import chosen_queue, given_filters, integer, required
@@ -19,7 +21,7 @@ def confirm(visit: Visit) -> str:
     if action not in _ACTIONS:
         raise InvalidInput("action", f"expected one of {', '.join(_ACTIONS)}, found {short_repr(action)}")
     listing = url("queue", name=queue) if action == "delete" else url("dead-letters", filters, queue=queue)
-    values: dict[str, object] = {"action": action, "queue": queue, "filters": filters, "message": None}
+    values: dict[str, Any] = {"action": action, "queue": queue, "filters": filters, "message": None}
     if action == "delete" or "id" in visit.args:
         id = integer(visit, "id")
         message = visit.view.browse.message(queue, id)
