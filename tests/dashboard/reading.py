@@ -73,10 +73,10 @@ class Shop:
             Attempt("mails", id, None, "welcome", 1, "failed", "w", 0.1, error) for id in range(1, count + 1)
         )
 
-    def overview(self, findings):
+    def overview(self, findings, show_payloads=True):
         checkup = None if findings is None else Checkup(findings, 12)
         with open_view(self.engine) as view:
-            return Html(PAGES[""](Visit(view, {}, True, True, checkup, "my shop.sqlite")))
+            return Html(PAGES[""](Visit(view, {}, True, show_payloads, checkup, "my shop.sqlite")))
 
 
 @contextmanager

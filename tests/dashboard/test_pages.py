@@ -250,3 +250,12 @@ def test_the_table_counts_the_failures_of_a_concern_before_workers_write_their_t
     page = shop.overview([])
     assert "7 attempts failed" in page.text
     assert page.link("7") == page.link("See the failures")
+
+
+def test_backticks_in_a_finding_do_not_reveal_hidden_values(shop):
+    findings = [qstore.Finding("mails", "failing", "it failed with [parameters: ('see `visa` 4111',)]")]
+    assert "4111" in shop.overview(findings).source
+    hidden = shop.overview(findings, show_payloads=False)
+    assert "[parameters: (hidden)" in hidden.text
+    assert "visa" not in hidden.source
+    assert "4111" not in hidden.source
