@@ -159,7 +159,6 @@ def test_exception_leaves_no_file_and_keeps_the_earlier_export(data: Path, tmp_p
 
 KILLED = """
 import os, signal, sys
-from qstore.cli import app
 from qstore.transfer import export
 
 def track(lines, total):
