@@ -27,7 +27,7 @@ from qstore.backends.sqlite.file import Durability
 from qstore.backends.sqlite.probe import on_turso
 from qstore.clock import Clock
 from qstore.errors import FormatError, QstoreError
-from qstore.formats import ACTIVITY, FORMATS, Format, supported_markers
+from qstore.formats import ACTIVITY, FORMATS, Format
 from qstore.migrate.lock import unless_forbidden
 from qstore.naming import NATIVE, Naming, default_naming
 from qstore.repository import AsyncRepository
@@ -184,7 +184,7 @@ def _dispose(opening: asyncio.Future[Engine]) -> None:
 
 def _missing_store_error(instead: str, store: str, target: str) -> FormatError:
     return FormatError(
-        "the store does not exist, and create=False", found=instead, supported=supported_markers(store), target=target
+        "the store does not exist, and create=False", found=instead, supported=FORMATS[store].marker, target=target
     )
 
 

@@ -144,7 +144,7 @@ Raising = Callable[[Path, str], None]
 """A function that raises an error in a directory, with the sync or the async repository."""
 
 RAISE: dict[Raising, tuple[type[QstoreError], str | None, dict[str, Any]]] = {
-    _format_error: (FormatError, "BINDING_SETUP_FAILED", {"found": "no file", "supported": "localkv.v1 or localkv.v2"}),
+    _format_error: (FormatError, "BINDING_SETUP_FAILED", {"found": "no file", "supported": "localkv.v1"}),
     _busy: (StoreBusy, None, {}),
     _full: (StoreFull, None, {}),
     _stale_lease: (StaleLease, "QUEUE_OPERATION_FAILED", {"seq": 1}),

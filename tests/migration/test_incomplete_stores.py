@@ -14,7 +14,6 @@ from tests.migration.reference_files import (
     FILLING,
     MARKERS,
     STORES,
-    SUPPORTED,
     TABLES,
     crash,
     make,
@@ -70,7 +69,7 @@ def test_empty_file_is_refused_with_create_false_and_not_changed(tmp_path: Path,
     path.touch()
     with unchanged(tmp_path), pytest.raises(FormatError) as refused:
         open_store(path, store, create=False)
-    assert refused.value.supported == SUPPORTED[store]
+    assert refused.value.supported == MARKERS[store]
 
 
 @pytest.mark.parametrize("journal_mode", ["delete", "wal"])
