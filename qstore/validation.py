@@ -60,6 +60,8 @@ def check_text(
 
 def check_choice(field: str, value: str, choices: Collection[str]) -> str:
     """Check that a text is one of `choices`."""
+    if type(value) is str and value in choices:  # the usual case
+        return value
     expected = " or ".join(choices)
     if not isinstance(value, str):
         raise InvalidType.of(field, value, expected)

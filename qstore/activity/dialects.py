@@ -10,6 +10,7 @@ from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_NOW, Statement
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_NAIVE_EPOCH = _EPOCH.replace(tzinfo=None)
 
 
 class Dialect(dict[str, Statement]):
@@ -33,11 +34,11 @@ class Dialect(dict[str, Statement]):
 
     def ago(self, tx: Transaction, seconds: float) -> Any:
         """Return the value for `<ago :name>`."""
-        return float(seconds) if self.is_server else _as_text(tx.now() - seconds)
+        return float(seconds) if self.is_server else as_text(tx.now() - seconds)
 
     def minute(self, tx: Transaction) -> dict[str, str]:
         """Return the parameters of `<minute>`."""
-        return {} if self.is_server else {"minute": _as_text(tx.now() // 60 * 60)}
+        return {} if self.is_server else {"minute": as_text(tx.now() // 60 * 60)}
 
 
 class _SQLite(Dialect):
@@ -83,6 +84,6 @@ def read_time(stored: datetime | str) -> datetime:
     return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
 
 
-def _as_text(seconds: float) -> str:
+def as_text(seconds: float) -> str:
     """Return the text in which SQLAlchemy stores a time on SQLite."""
-    return as_datetime(seconds).isoformat(" ", "microseconds").removesuffix("+00:00")
+    return (_NAIVE_EPOCH + timedelta(0, seconds)).isoformat(" ", "microseconds")

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from operator import itemgetter
 
-from qstore.activity.dialects import Dialect, as_datetime, read_time
+from qstore.activity.dialects import Dialect, as_datetime, as_text, read_time
 from qstore.activity.records import Pause
 from qstore.activity.rows import Values
 from qstore.backends.database.transaction import Transaction
-from qstore.backends.sql import SERVER_NOW
+from qstore.backends.sql import SERVER_NOW, BatchStatement
 from qstore.errors import FormatError
 from qstore.repository import READ_TIME
 
@@ -24,19 +25,33 @@ _EXISTS_IN_FILE = f"""
     SELECT count(*) = {len(_TABLES)} FROM sqlite_master
      WHERE type = 'table' AND lower(name) IN ({", ".join(f":{table}" for table in _TABLES)})"""
 
-_INSERT_ATTEMPT = """
-    INSERT INTO {attempts}
-        (queue, message_id, group_id, kind, attempt, outcome, worker_id, started_at, duration, error, traceback)"""
+_COLUMNS = (
+    "queue",
+    "message_id",
+    "group_id",
+    "kind",
+    "attempt",
+    "outcome",
+    "worker_id",
+    "duration",
+    "error",
+    "traceback",
+)
+
+_values_of = itemgetter(*_COLUMNS)
+
+_INSERT_ATTEMPT = f"INSERT INTO {{attempts}} (started_at, {', '.join(_COLUMNS)})"
+
+_RECORD_IN_FILE = BatchStatement(f"{_INSERT_ATTEMPT} VALUES <rows>", row=f"(?{', ?' * len(_COLUMNS)})")
 
 _RECORD = f"""{_INSERT_ATTEMPT}
-    SELECT CAST(:queue AS text), CAST(:message_id AS bigint), CAST(:group_id AS text), CAST(:kind AS text),
-           CAST(:attempt AS bigint), CAST(:outcome AS text), CAST(:worker_id AS text), <ago :started_at>,
+    SELECT <ago :started_at>, CAST(:queue AS text), CAST(:message_id AS bigint), CAST(:group_id AS text),
+           CAST(:kind AS text), CAST(:attempt AS bigint), CAST(:outcome AS text), CAST(:worker_id AS text),
            CAST(:duration AS double precision), CAST(:error AS text), CAST(:traceback AS text)
      WHERE <bounded>"""
 
 _RECORD_ON_SERVER = f"""{_INSERT_ATTEMPT}
-    SELECT queue, message_id, group_id, kind, attempt, outcome, worker_id,
-           to_timestamp({SERVER_NOW} - duration), duration, error, traceback
+    SELECT to_timestamp({SERVER_NOW} - duration), {", ".join(_COLUMNS)}
       FROM json_to_recordset(CAST(CAST(:rows AS text) AS json)) AS r (
            queue text, message_id bigint, group_id text, kind text, attempt bigint, outcome text, worker_id text,
            duration double precision, error text, traceback text)
@@ -120,8 +135,8 @@ def record_many(tx: Transaction, sql: Dialect, rows: Sequence[Values]) -> None:
     if sql.is_server:
         tx.change(sql[_RECORD_ON_SERVER], rows=json.dumps(rows))
         return
-    for row in rows:
-        record(tx, sql, row)
+    now = tx.now()
+    tx.batch(_RECORD_IN_FILE, [(as_text(now - row["duration"]), *_values_of(row)) for row in rows])
 
 
 def add_totals(tx: Transaction, sql: Dialect, rows: Sequence[Values]) -> None:

@@ -20,6 +20,8 @@ LONGEST_TRACEBACK = 16 * 1024
 
 HIGHEST_COUNT = 2**31 - 1
 
+_LOWEST_ID = -HIGHEST_INTEGER - 1
+
 _GAP = "…"
 
 Values = dict[str, Any]
@@ -36,8 +38,8 @@ def of_attempt(attempt: Attempt) -> Values:
         raise InvalidType.of("attempt", attempt, "an Attempt")
     error = _storable("error", attempt.error, LONGEST_ERROR)
     return {
-        "queue": check_name("queue", attempt.queue),
-        "message_id": _check_id("message_id", attempt.message_id),
+        "queue": check_text("queue", attempt.queue, at_most=LONGEST_NAME),
+        "message_id": check_int("message_id", attempt.message_id, at_least=_LOWEST_ID, at_most=HIGHEST_INTEGER),
         "group_id": _storable("group_id", attempt.group_id),
         "kind": _storable("kind", attempt.kind),
         "attempt": check_int("attempt", attempt.attempt, at_least=0, at_most=HIGHEST_INTEGER),
@@ -87,7 +89,7 @@ def _of_running(message: RunningMessage) -> Values:
         raise InvalidType.of("messages", message, "a RunningMessage")
     return {
         "queue": check_name("queue", message.queue),
-        "id": _check_id("id", message.id),
+        "id": check_int("id", message.id, at_least=_LOWEST_ID, at_most=HIGHEST_INTEGER),
         "kind": _storable("kind", message.kind),
         "duration": seconds("duration", message.duration),
     }
@@ -97,14 +99,12 @@ def _names(field: str, names: Iterable[str]) -> list[str | None]:
     return [_storable(field, name) for name in check_list(field, names, "names")]
 
 
-def _check_id(field: str, id: int) -> int:
-    return check_int(field, id, at_least=-HIGHEST_INTEGER - 1, at_most=HIGHEST_INTEGER)
-
-
 def _storable(field: str, text: str | None, at_most: int = LONGEST_NAME) -> str | None:
     """Escape what a database refuses. Of a text with more than `at_most` bytes, keep the beginning and the end."""
     if text is None:
         return None
+    if type(text) is str and text.isascii() and len(text) <= at_most and "\0" not in text:  # the usual case
+        return text
     if not isinstance(text, str):
         raise InvalidType.of(field, text, "str or None")
     encoded = text.replace("\0", r"\x00").encode(errors="backslashreplace")

@@ -65,6 +65,23 @@ class Statement:
         return f"Statement({self.text!r})"
 
 
+BATCH_ROWS = 100
+"""Rows in one statement on SQLite. More are hardly faster, and each number of rows is another statement to prepare."""
+
+
+class BatchStatement(dict[int, Statement]):
+    """An SQL text for SQLite in which `<rows>` stands for a list of `row`. `statement[n]` has n rows.
+
+    Its parameters are `?`, because SQLite's time to bind names grows with the square of their number.
+    """
+
+    def __init__(self, text: str, row: str = "?") -> None:
+        self._text, self._row = text, row
+
+    def __missing__(self, rows: int) -> Statement:
+        return self.setdefault(rows, Statement(self._text.replace("<rows>", ", ".join([self._row] * rows))))
+
+
 READ_SCHEMA_VERSION = Statement("PRAGMA schema_version")
 
 

@@ -36,26 +36,37 @@ def send(tx: Transaction, payload_type: str, payload_data: str, delay: int) -> i
 def send_many(tx: Transaction, payloads: Sequence[tuple[str, str]], delay: int) -> list[int]:
     """Add messages (payload type, payload data) in order, all with the same time. Returns their ids."""
     now = milliseconds(tx.now())
-    visible_at = now + delay
-    return [
-        tx.insert(statements.SEND, payload_type=kind, payload_data=data, now=now, visible_at=visible_at)
-        for kind, data in payloads
-    ]
+    rows = [(kind, data, now, now + delay) for kind, data in payloads]
+    return sorted([id for (id,) in tx.batch(statements.SEND_MANY, rows)])
 
 
 def receive(tx: Transaction, max_messages: int, visibility_timeout: int) -> list[ReceivedMessage]:
     """Deliver the first visible messages, each with a new receipt."""
     now = milliseconds(tx.now())
+    ids = _due(tx, now, max_messages)
+    if len(ids) != 1:
+        return _deliver_many(tx, ids, now + visibility_timeout) if ids else []
+    id, receipt = ids[0], _new_uuid()
+    rows = tx.rows(statements.RECEIVE, visible_at=now + visibility_timeout, receipt=receipt, id=id)
+    if not rows:
+        raise _damaged_index_error(id)
+    [(payload_type, payload_data, attempt, given_back)] = rows
+    if given_back is not None:
+        tx.change(statements.FORGET_GIVEN_BACK, id=id)
+    expired = attempt > 1 and not given_back
+    return [ReceivedMessage(id, f"{id}:{receipt}", attempt, expired, payload_type, payload_data)]
+
+
+def _deliver_many(tx: Transaction, ids: Sequence[int], visible_at: int) -> list[ReceivedMessage]:
+    keys = [(id,) for id in ids]
+    rows = {row[0]: row for row in tx.batch(statements.RECEIVE_MANY, keys, visible_at, _new_uuid()[:24])}
+    given_back = {row[0]: row[1] for row in tx.batch(statements.TAKE_GIVEN_BACK, keys)}
     received = []
-    for id in _due(tx, now, max_messages):
-        receipt = _new_uuid()
-        rows = tx.rows(statements.RECEIVE, visible_at=now + visibility_timeout, receipt=receipt, id=id)
-        if not rows:
+    for id in ids:
+        if id not in rows:
             raise _damaged_index_error(id)
-        [(payload_type, payload_data, attempt, given_back)] = rows
-        if given_back is not None:
-            tx.change(statements.FORGET_GIVEN_BACK, id=id)
-        expired = attempt > 1 and not given_back
+        _, receipt, payload_type, payload_data, attempt = rows[id]
+        expired = attempt > 1 and given_back.get(id) != attempt - 1
         received.append(ReceivedMessage(id, f"{id}:{receipt}", attempt, expired, payload_type, payload_data))
     return received
 
@@ -79,14 +90,10 @@ def ack(tx: Transaction, receipt: Receipt) -> None:
 
 def ack_many(tx: Transaction, receipts: Sequence[Receipt]) -> None:
     """Remove messages, if they still have these receipts. If one was delivered again, remove none."""
-    removed = set[int]()
-    for id, uuid in dict.fromkeys(receipts):
-        if id in removed:
+    removed = {row[0]: row[1] for row in tx.batch(statements.ACK_MANY, [(id,) for id, _ in receipts])}
+    for id, uuid in receipts:
+        if id in removed and removed[id] != uuid.encode():
             raise stale_receipt_error(id, "ack")
-        if tx.change(statements.ACK, id=id, receipt=uuid):
-            removed.add(id)
-        else:
-            _raise_if_stale(tx, id, "ack")
 
 
 def ack_strictly(tx: Transaction, receipt: Receipt) -> None:
@@ -98,12 +105,10 @@ def ack_strictly(tx: Transaction, receipt: Receipt) -> None:
 
 def ack_many_strictly(tx: Transaction, receipts: Sequence[Receipt]) -> None:
     """Remove all messages as `ack_strictly` does, or none. The receipts are distinct."""
-    removed = set[int]()
-    for receipt in receipts:
-        if receipt[0] in removed:
-            raise stale_receipt_error(receipt[0], "ack")
-        ack_strictly(tx, receipt)
-        removed.add(receipt[0])
+    removed = {row[0]: row[1] for row in tx.batch(statements.ACK_MANY_HELD, [(id,) for id, _ in receipts])}
+    for id, uuid in receipts:
+        if removed.get(id) != uuid.encode():
+            raise not_held_error(id, "ack", exists=id in removed or tx.row(statements.EXISTS, id=id) is not None)
 
 
 def nack(tx: Transaction, receipt: Receipt, delay: int) -> None:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from qstore.backends.sql import SCHEMA_VERSION, Statement
+from qstore.backends.sql import SCHEMA_VERSION, BatchStatement, Statement
 
 SEND = Statement("""
     INSERT INTO {messages} (payload_type, payload_data, enqueued_at, visible_at, attempt)
     VALUES (:payload_type, :payload_data, :now, :visible_at, 0)
 """)
+
+SEND_MANY = BatchStatement(
+    "INSERT INTO {messages} (payload_type, payload_data, enqueued_at, visible_at, attempt) VALUES <rows> RETURNING id",
+    row="(?, ?, ?, ?, 0)",
+)
 
 # SQLite could also use idx_messages_visible here, but it would then read all new messages. If `redeliveries` is empty,
 # no message is below the watermark, unless another program has emptied the table. So all of them are read again.
@@ -89,6 +94,15 @@ RECEIVE = Statement("""
       (SELECT g.attempt >= 0 FROM {given_back} AS g WHERE g.id = :id AND abs(g.attempt) = {messages}.attempt - 1)
 """)
 
+# The parameters are `visible_at`, the first 24 characters of a UUID, and the ids.
+RECEIVE_MANY = BatchStatement("""
+    UPDATE {messages} SET visible_at = ?, attempt = attempt + 1, receipt_handle = ? || lower(hex(randomblob(6)))
+    WHERE id IN (<rows>)
+    RETURNING id, receipt_handle, CAST(payload_type AS BLOB), CAST(payload_data AS BLOB), attempt
+""")
+
+TAKE_GIVEN_BACK = BatchStatement("DELETE FROM {given_back} WHERE id IN (<rows>) RETURNING id, attempt")
+
 ACK = Statement("DELETE FROM {messages} WHERE id = :id AND receipt_handle = :receipt")
 
 HIDE = Statement("UPDATE {messages} SET visible_at = :visible_at WHERE id = :id AND receipt_handle = :receipt")
@@ -96,6 +110,13 @@ HIDE = Statement("UPDATE {messages} SET visible_at = :visible_at WHERE id = :id 
 _IS_HELD = "NOT EXISTS (SELECT 1 FROM {given_back} AS g WHERE g.id = :id AND abs(g.attempt) = {messages}.attempt)"
 
 ACK_HELD = Statement(f"{ACK.text} AND {_IS_HELD}")
+
+# The caller compares the receipts, and raises an error if one differs. That undoes the statement.
+_ACK_MANY = "DELETE FROM {{messages}} WHERE id IN (<rows>) AND {} RETURNING id, CAST(receipt_handle AS BLOB)"
+
+ACK_MANY = BatchStatement(_ACK_MANY.format("1 = 1"))
+
+ACK_MANY_HELD = BatchStatement(_ACK_MANY.format(_IS_HELD.replace(":id", "{messages}.id")))
 
 HIDE_HELD = Statement(f"{HIDE.text} AND {_IS_HELD}")
 

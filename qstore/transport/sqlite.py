@@ -36,7 +36,11 @@ def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:
 
 def publish_many(tx: Transaction, messages: Sequence[tuple[str, str, int]]) -> list[int]:
     """Add messages (group id, event, priority) in order. Returns their seqs."""
-    return [publish(tx, group_id, event, priority) for group_id, event, priority in messages]
+    priorities = dict[str, int]()
+    for group_id, _, priority in messages:
+        priorities.setdefault(group_id, priority)
+    tx.batch(statements.PUBLISH_GROUPS, list(priorities.items()), tx.now())
+    return sorted([seq for (seq,) in tx.batch(statements.PUBLISH_MANY, [message[:2] for message in messages])])
 
 
 def claim(
@@ -123,16 +127,16 @@ def ack_strictly(tx: Transaction, lease: Lease[EventT]) -> None:
 
 def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = False) -> None:
     """Remove all messages, or none if a lease is stale. `strict`: also none if a message is gone."""
-    removed = dict[int, Lease[EventT]]()
-    for lease in dict.fromkeys(leases):
-        if valid := removed.get(lease.seq):
-            raise stale_error(lease, "ack", valid.worker_id, valid.lock_expiry)
-        if _remove(tx, lease):
-            removed[lease.seq] = lease
-        else:
-            _raise_if_stale(tx, lease, "ack")
+    stored = {row[0]: (row[1], row[2]) for row in tx.batch(statements.LEASES, [(lease.seq,) for lease in leases])}
+    for lease in leases:
+        if stored.get(lease.seq) != (lease.worker_id.encode(), lease.lock_expiry):
+            if lease.seq in stored:
+                _raise_if_stale(tx, lease, "ack")
             if strict:
                 raise gone_error(lease, "ack")
+    tx.batch(statements.ACK_MANY, [(seq,) for seq in stored])
+    groups = dict.fromkeys(lease.group_id for lease in leases if lease.seq in stored)
+    tx.batch(statements.ACK_GROUPS, [(group_id.encode(errors="surrogateescape"),) for group_id in groups])
 
 
 def nack(tx: Transaction, lease: Lease[EventT], delay: float) -> None:

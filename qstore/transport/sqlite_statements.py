@@ -3,7 +3,7 @@
 `messages` and `groups` are the tables of the format. `formats/group_schedule.py` describes the side table.
 """
 
-from qstore.backends.sql import SCHEMA_VERSION, Statement
+from qstore.backends.sql import SCHEMA_VERSION, BatchStatement, Statement
 from qstore.formats import TRANSPORT
 from qstore.formats.group_schedule import DRAINED, REFRESHED, REMEMBERED, first_deliverable
 from qstore.transport.interface import PARKED
@@ -19,6 +19,19 @@ PUBLISH_GROUP = Statement(f"""
     VALUES (:group_id, :priority, {_LAST_CLAIMED_AT.format(":group_id")})
     ON CONFLICT (group_id) DO NOTHING
 """)
+
+PUBLISH_MANY = BatchStatement("INSERT INTO {messages} (group_id, event) VALUES <rows> RETURNING seq", row="(?, ?)")
+
+# The first parameter is the time. Without a WHERE, SQLite would read ON as part of a join.
+PUBLISH_GROUPS = BatchStatement(
+    f"""
+    INSERT INTO {{groups}} (group_id, priority, last_claimed_at)
+    SELECT n.column1, n.column2, {_LAST_CLAIMED_AT.format("n.column1").replace(":now", "?")}
+      FROM (VALUES <rows>) AS n WHERE 1 = 1
+    ON CONFLICT (group_id) DO NOTHING
+    """,
+    row="(?, ?)",
+)
 
 _SCHEDULE = "{group_schedule} INDEXED BY {idx_group_schedule} WHERE head_seq IS NOT NULL"
 _LOCK_EXPIRED = f"EXISTS (SELECT 1 FROM {_SCHEDULE} AND locked_until < :now)"
@@ -127,6 +140,19 @@ ACK_GROUP = Statement("""
     DELETE FROM {groups} WHERE group_id = CAST(:group_id AS TEXT)
       AND NOT EXISTS (SELECT 1 FROM {messages} WHERE group_id = CAST(:group_id AS TEXT))
 """)
+
+# `ack_many` compares the leases first.
+LEASES = BatchStatement("SELECT seq, CAST(locked_by AS BLOB), lock_expiry FROM {messages} WHERE seq IN (<rows>)")
+
+ACK_MANY = BatchStatement("DELETE FROM {messages} WHERE seq IN (<rows>)")
+
+ACK_GROUPS = BatchStatement(
+    """
+    DELETE FROM {groups} WHERE group_id IN (<rows>)
+      AND NOT EXISTS (SELECT 1 FROM {messages} AS m WHERE m.group_id = {groups}.group_id)
+    """,
+    row="CAST(? AS TEXT)",
+)
 
 # nack and extend.
 UPDATE_LEASE = Statement("""

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from qstore import NATIVE, Naming
-from qstore.backends.sql import Statement
+from qstore.backends.sql import BatchStatement, Statement
 from qstore.formats import FORMATS
 from qstore.localkv import sqlite as localkv
 from qstore.localqueue import sqlite_statements as localqueue
@@ -65,9 +65,10 @@ INTENDED: dict[str, dict[str, set[str]]] = {
 WRONG = re.compile(r"TEMP B-TREE|AUTOMATIC|BLOOM|SCAN (?!CONSTANT ROW|\(subquery|\(join)\S+")
 # The watermark and the subquery `first` have one row. Statements read the first redeliveries in the order of the index,
 # and the first two rows of `given_back`. The functions `pragma_schema_version` and `json_each` read no table.
+# `n` is the list of values of a batch.
 HARMLESS = re.compile(
     r"SCAN \w*(redelivery_watermark|given_back)$|SCAN (first$|pragma_schema_version |json_each )"
-    r"|SCAN \w+ USING COVERING INDEX \w*idx_redeliveries$"
+    r"|SCAN \w+ USING COVERING INDEX \w*idx_redeliveries$|SCAN (3 CONSTANT ROWS|3-ROW VALUES CLAUSE|n)$"
 )
 SEEDS = {
     "transport": Statement(
@@ -108,6 +109,7 @@ def hot(store: str) -> dict[str, list[Statement]]:
         for name, found in vars(MODULES[store]).items()
         if name.isupper() and not name.startswith("_") and isinstance(found, (Statement, tuple))
     }
+    every |= {name: [found[3]] for name, found in vars(MODULES[store]).items() if isinstance(found, BatchStatement)}
     return {name: found for name, found in every.items() if name not in SLOW[store]}
 
 
@@ -117,7 +119,8 @@ def plan(connection: sqlite3.Connection, statement: Statement, store: str, namin
     connection.execute("BEGIN")
     if needs_v2:
         connection.execute(naming.of(store).render("ALTER TABLE {kv} ADD COLUMN version TEXT"))
-    lines = [row[3] for row in connection.execute(sql, defaultdict(lambda: 1)).fetchall()]
+    values: Any = (1,) * sql.count("?") or defaultdict(lambda: 1)
+    lines = [row[3] for row in connection.execute(sql, values).fetchall()]
     connection.execute("ROLLBACK")
     return lines
 

@@ -8,12 +8,13 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from copy import copy
 from dataclasses import replace
+from itertools import chain
 from typing import Any, cast
 
 from sqlalchemy import Connection, CursorResult, Delete, Dialect, Engine, delete, table
 from typing_extensions import override
 
-from qstore.backends.sql import Statement, sql_texts
+from qstore.backends.sql import BATCH_ROWS, BatchStatement, Statement, sql_texts
 from qstore.clock import Clock
 from qstore.errors import FormatError, InvalidInput, InvalidType, short_repr
 from qstore.formats import ALL_FORMATS, Format
@@ -167,6 +168,21 @@ class Transaction(ABC):
     def insert(self, statement: Statement, **binds: Any) -> int:
         """Run an INSERT of one row without RETURNING. Returns the id of the row."""
 
+    def batch(self, statement: BatchStatement, rows: Sequence[Row], *first: Any) -> list[Row]:
+        """Run a statement for many rows of values (SQLite). Returns the rows of its RETURNING, in no particular order.
+
+        `first`: the values of the parameters before `<rows>`.
+        """
+        returned: list[Row] = []
+        for start in range(0, len(rows), BATCH_ROWS):
+            some = rows[start : start + BATCH_ROWS]
+            returned += self._run_with(statement[len(some)], (*first, *chain.from_iterable(some)))
+        return returned
+
+    @abstractmethod
+    def _run_with(self, statement: Statement, values: tuple[Any, ...]) -> Sequence[Row]:
+        """Run a statement whose parameters are `?`. Returns its rows, if it has any."""
+
     def require_schema(self, fmt: Format) -> None:
         """FormatError if a table, index or trigger of a store is missing (SQLite)."""
         missing = fmt.schemas["sqlite"].objects(self.context.names) - {tuple(row) for row in self.rows(SCHEMA)}
@@ -213,6 +229,11 @@ class ConnectionTransaction(Transaction):
     @override
     def insert(self, statement: Statement, **binds: Any) -> int:
         return self._execute(statement, binds).lastrowid
+
+    @override
+    def _run_with(self, statement: Statement, values: tuple[Any, ...]) -> Sequence[Row]:
+        result = self._connection.exec_driver_sql(self.context.sql[statement], values)
+        return result.fetchall() if result.returns_rows else ()
 
     def _execute(self, statement: Statement, binds: dict[str, Any]) -> CursorResult[Any]:
         return self._connection.exec_driver_sql(self.context.sql[statement], binds)

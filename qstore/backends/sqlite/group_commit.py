@@ -76,6 +76,10 @@ class SQLiteTransaction(Transaction):
         return self._cursor.execute(self._sql[statement], binds).fetchall()
 
     @override
+    def _run_with(self, statement: Statement, values: tuple[Any, ...]) -> Sequence[Row]:
+        return self._cursor.execute(self._sql[statement], values).fetchall()
+
+    @override
     def change(self, statement: Statement, **binds: Any) -> int:
         return self._cursor.execute(self._sql[statement], binds).rowcount
 
