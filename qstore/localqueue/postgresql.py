@@ -19,6 +19,9 @@ from qstore.queues.ids import chosen
 from qstore.queues.peeking import Ranges, read_on_server
 from qstore.queues.records import QueuedMessage
 
+MAX_RELEASES = 5
+"""How often a receive runs RELEASE_EXPIRED before it takes messages. Later receives make the others ready."""
+
 FIRST_DUE = FirstDue(statements.FIRST_DUE, is_relative=True)
 
 
@@ -167,11 +170,14 @@ def _receive_expired(tx: Transaction, binds: Mapping[str, int]) -> Sequence[Row]
     """Receive again, including the messages whose delay or visibility timeout is over."""
     if not tx.is_own:  # RELEASE_EXPIRED would lock all of them until the caller commits
         return _receive_lapsed(tx, binds)
+    releases = 0
     while True:
+        releases += 1
         [(changed, was_outdated, has_messages)] = tx.rows(statements.RELEASE_EXPIRED)
-        if changed < statements.MAX_RELEASED:
+        has_more = changed == statements.MAX_RELEASED
+        if not has_more or releases >= MAX_RELEASES:
             rows = _receive_lapsed(tx, binds) if has_messages else []
-            if rows or not was_outdated:
+            if rows or not (was_outdated or has_more):
                 return rows
 
 

@@ -100,7 +100,8 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         """Receive up to `max_messages` (1 to 1,000) messages, in the order in which they were sent.
 
         The messages are hidden from other receivers for `visibility_timeout` seconds. After that, a message that was
-        not acked is delivered again, with a new receipt handle.
+        not acked is delivered again, with a new receipt handle. On PostgreSQL, if the delays or timeouts of more than
+        5,000 messages have ended since the last receive, those that ended first can overtake the others.
 
         `wait`: if there are no messages, wait for one up to this number of seconds. Not in your own transaction.
         """
