@@ -13,7 +13,7 @@ from sqlalchemy import Engine
 from sqlalchemy.util import greenlet_spawn
 
 from qstore.backends.aio.binds import AsyncBind
-from qstore.backends.aio.database import async_engine_database, join_async
+from qstore.backends.aio.database import GreenletDatabase, async_engine_database, join_async
 from qstore.backends.binding import context_for, database_for, engine_database, join
 from qstore.backends.binds import Bind, CallerTransaction
 from qstore.backends.database.database import ClosedDatabase, Database
@@ -22,6 +22,7 @@ from qstore.backends.database.errors import opened_path
 from qstore.backends.database.together import FollowedDatabase, GuestDatabase
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import SERVER_NOW, Statement
+from qstore.backends.sqlite.driver_thread import DriverThreadDatabase
 from qstore.backends.sqlite.probe import on_turso
 from qstore.clock import Clock
 from qstore.naming import Naming
@@ -251,7 +252,7 @@ def with_own_pool(repository: AnyRepository, *, shared_with: AnyRepository | Non
     """Return the same store with calls that need no free connection of the application's pool.
 
     It connects at its first call. Closing it closes only its own connections. `shared_with`: an earlier result for
-    the same engine, whose pool it uses too.
+    the same engine, whose pool it uses too. With aiosqlite, each operation is one trip to a thread of the driver.
     """
     sync = copy(_sync_of(repository))
     engine, context = sync._database.engine, sync._database.context
@@ -263,10 +264,17 @@ def with_own_pool(repository: AnyRepository, *, shared_with: AnyRepository | Non
         sync._database = engine_database(engine, context)
         sync._engine = None if sync._stays_open else engine
         return cast(AnyRepository, sync)
-    sync._database = database = async_engine_database(engine, context)
+    database = async_engine_database(engine, context)
+    in_threads = None
+    if engine.driver == "aiosqlite" and not sync._stays_open:
+        in_threads = DriverThreadDatabase(engine, database.context)
+        database = GreenletDatabase(in_threads)
+    sync._database = database
 
     async def close() -> None:
         await database.finish()
+        if in_threads is not None:
+            await greenlet_spawn(in_threads.close)
         await greenlet_spawn(engine.dispose)
 
     twin = copy(repository)
@@ -275,7 +283,10 @@ def with_own_pool(repository: AnyRepository, *, shared_with: AnyRepository | Non
 
 
 def followed_by(repository: AnyRepository, then: Callable[[Transaction], object]) -> AnyRepository:
-    """Return a store on an engine whose writes call a function before their commit. It can use `as_guest`."""
+    """Return a store on an engine whose writes call a function before their commit. It can use `as_guest`.
+
+    On SQLite, the function may run in another thread.
+    """
     sync = copy(_sync_of(repository))
     sync._database = FollowedDatabase(sync._database, then)
     if not isinstance(repository, AsyncRepository):

@@ -61,8 +61,7 @@ class HostEngineDatabase(EngineDatabase):
     ) -> R:
         result: Any = None
         try:
-            if self.context.names not in _completed.setdefault(self._engine, set()):
-                self._complete()
+            self._complete_once()
             with self._engine.connect() as connection, rolled_back_if_commit_fails(connection), connection.begin():
                 take_write_lock(connection)
                 result = operation(ConnectionTransaction(connection, self.context, is_own=True), *args)
@@ -73,12 +72,14 @@ class HostEngineDatabase(EngineDatabase):
             raise
         return result  # type: ignore[no-any-return]  # it is the operation's
 
-    def _complete(self) -> None:
+    def _complete_once(self) -> None:
         """Add missing triggers and side tables before the first write, as `open` does for a file.
 
         They are missing if a migration of the application has rebuilt a table.
         """
         names = self.context.names
+        if names in _completed.setdefault(self._engine, set()):
+            return
         with self._engine.connect() as connection:
             state = inspect_store(connection, names.naming, names.store)
         if state.missing - {MARKER}:

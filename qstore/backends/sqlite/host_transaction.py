@@ -47,11 +47,7 @@ def take_write_lock(connection: Connection) -> None:
     is_async = connection.dialect.is_async  # a sync driver shows its setting, which saves a call
     autocommit = _autocommit_setting(connection, driver) if is_async else getattr(driver, "autocommit", None)
     if autocommit is True:
-        raise BackendUnsupported(
-            f"{display_name(connection.engine)}: with autocommit=True, Python's sqlite3 driver ignores commit(), so"
-            " this write would be lost. Nothing was written. Create the engine without this argument, or with"
-            " isolation_level='AUTOCOMMIT'"
-        )
+        raise autocommit_error(connection.engine)
     ensure_rollback(connection)
     if is_async:
         _take_write_lock_async(connection, statement)
@@ -69,6 +65,15 @@ def take_write_lock(connection: Connection) -> None:
         return
     with busy_timeout(connection, 0) as (cursor, timeout):  # wait in the same queue as the stores on this file
         file.writer.lock.begin(cursor.execute, timeout=timeout)
+
+
+def autocommit_error(engine: Engine) -> BackendUnsupported:
+    """Return the error for a write on a connection with `autocommit=True`."""
+    return BackendUnsupported(
+        f"{display_name(engine)}: with autocommit=True, Python's sqlite3 driver ignores commit(), so"
+        " this write would be lost. Nothing was written. Create the engine without this argument, or with"
+        " isolation_level='AUTOCOMMIT'"
+    )
 
 
 def ensure_rollback(connection: Connection) -> None:

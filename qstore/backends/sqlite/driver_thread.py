@@ -1,0 +1,167 @@
+"""Runs whole operations in the threads of an application's aiosqlite engine: one trip each, not one per statement."""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections.abc import Callable
+from contextlib import closing
+from contextvars import copy_context
+from threading import Lock
+from typing import Any, TypeVar, TypeVarTuple
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Engine, PoolProxiedConnection
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.util import await_only
+from typing_extensions import override
+
+from qstore.backends.database.cancellation import raise_if_cancelled
+from qstore.backends.database.errors import ERRORS, is_busy
+from qstore.backends.database.transaction import StoreContext, Transaction
+from qstore.backends.sqlite.group_commit import SQLiteTransaction
+from qstore.backends.sqlite.host_engine import HostEngineDatabase
+from qstore.backends.sqlite.host_transaction import TAKE_WRITE_LOCK, autocommit_error
+
+Ts = TypeVarTuple("Ts")
+R = TypeVar("R")
+
+
+class _Connections:
+    """Connections that an engine has opened. They stay outside its pool, whose checkout and reset are trips too."""
+
+    def __init__(self) -> None:
+        self._idle: list[tuple[PoolProxiedConnection, Any]] = []
+        self.writing = Lock()
+        """Held by the thread that writes. The others then go on at once, and need not poll SQLite."""
+
+    def run(self, engine: Engine, function: Callable[[sqlite3.Cursor], R]) -> R:
+        """Call a function in the thread of a connection. Errors are wrapped as SQLAlchemy wraps them."""
+        idle, is_usable = self._idle, True
+        try:
+            connection, driver = idle.pop() if idle else _connect(engine)
+            try:
+                return await_only(_in_thread(driver, function))
+            except sqlite3.Error as error:
+                is_usable = is_busy(error)
+                raise
+            finally:
+                if is_usable and idle is self._idle:
+                    idle.append((connection, driver))
+                else:
+                    connection.close()
+        except sqlite3.Error as error:
+            raise DBAPIError.instance(None, None, error, sqlite3.Error) from error
+
+    def close(self) -> None:
+        """Close the idle connections now, and the others when their operations end."""
+        idle, self._idle = self._idle, []
+        while idle:
+            idle.pop()[0].close()
+
+
+_connections: WeakKeyDictionary[Engine, _Connections] = WeakKeyDictionary()
+
+
+class DriverThreadDatabase(HostEngineDatabase):
+    """A store on an aiosqlite engine that only qstore uses. Listeners see its connections, but not its statements."""
+
+    def __init__(self, engine: Engine, context: StoreContext) -> None:
+        super().__init__(engine, context)
+        self._connections = _connections.setdefault(engine, _Connections())
+
+    def close(self) -> None:
+        """Close the connections. Later operations open new ones."""
+        self._connections.close()
+
+    @override
+    def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        def read(cursor: sqlite3.Cursor) -> tuple[Transaction, R]:
+            transaction = SQLiteTransaction(cursor, self.context)
+            return transaction, operation(transaction, *args)
+
+        try:
+            transaction, result = self._connections.run(self._engine, read)
+        except ERRORS as error:
+            self.raise_translated(error)
+        if transaction.cleanup is not None:
+            self._clean_up(*transaction.cleanup)
+        return result
+
+    @override
+    def write(
+        self,
+        operation: Callable[[Transaction, *Ts], R],
+        *args: *Ts,
+        undo: Callable[[Transaction, R], object] | None = None,
+    ) -> R:
+        writing = self._connections.writing
+
+        def write(cursor: sqlite3.Cursor) -> R:
+            if getattr(cursor.connection, "autocommit", None) is True:
+                raise autocommit_error(self._engine)
+            [(timeout,)] = cursor.execute("PRAGMA busy_timeout").fetchall()
+            deadline = time.monotonic() + timeout / 1000
+            while not (has_turn := writing.acquire(timeout=0.01)) and time.monotonic() < deadline:
+                raise_if_cancelled()
+            try:
+                _take_write_lock(cursor, timeout, deadline)
+                result = operation(SQLiteTransaction(cursor, self.context), *args)
+                cursor.connection.commit()
+                return result
+            finally:
+                if has_turn:
+                    writing.release()
+
+        try:
+            self._complete_once()
+            return self._connections.run(self._engine, write)
+        except ERRORS as error:
+            self.raise_translated(error)
+
+
+def _connect(engine: Engine) -> tuple[PoolProxiedConnection, Any]:
+    connection = engine.raw_connection()
+    driver = connection.driver_connection
+    connection.detach()
+    return connection, driver
+
+
+async def _in_thread(driver: Any, function: Callable[[sqlite3.Cursor], R]) -> R:
+    """Call a function, and roll back what it has not committed.
+
+    A row factory is the public way to run code with the sqlite3 connection in aiosqlite's thread.
+    """
+    context, usual_factory = copy_context(), driver.row_factory
+
+    def call(selecting: sqlite3.Cursor, _row: object) -> R:
+        connection = selecting.connection
+        connection.row_factory = usual_factory
+        try:
+            with closing(connection.cursor()) as cursor:
+                cursor.row_factory = None
+                return context.run(function, cursor)
+        finally:
+            connection.rollback()
+
+    driver.row_factory = call
+    results: list[R] = await driver.execute_fetchall("SELECT 1")
+    return results[0]
+
+
+def _take_write_lock(cursor: sqlite3.Cursor, timeout: int, deadline: float) -> None:
+    """Ask for the lock every millisecond. While SQLite itself waits, the call could not be cancelled."""
+    statement = TAKE_WRITE_LOCK if cursor.connection.in_transaction else "BEGIN IMMEDIATE"
+    cursor.execute("PRAGMA busy_timeout = 0")
+    try:
+        while True:
+            try:
+                cursor.execute(statement).fetchall()
+                return
+            except sqlite3.OperationalError as error:
+                if not is_busy(error) or time.monotonic() >= deadline:
+                    raise
+            time.sleep(0.001)
+            raise_if_cancelled()
+    finally:
+        cursor.execute(f"PRAGMA busy_timeout = {timeout}")
