@@ -26,6 +26,11 @@ NEEDS_TEST_ALL = {
 EXHAUSTIVE = {"test_each_message_takes_effect_once_although_workers_are_killed_200_times"}
 """Longer runs of other tests. Only `--all` runs them."""
 
+OLDER_RELEASES = re.compile(
+    r"test_programs\.py.*\[11ec57e]|test_stored_data\.py.*\[(02f065f-(files|sqlite)|11ec57e-(postgresql|turso))]"
+)
+"""Cases that only `--all` runs. With `--ci`, one of the first two releases stands for both in each of these tests."""
+
 SAMPLED = (
     *("concurrency/", "contract/", "explore/", "integration/", "tasks/", "transfer/", "worker/"),
     *("migration/test_killed.py", "releases/test_installation.py"),
@@ -86,6 +91,7 @@ def for_ci(items: Iterable[pytest.Item]) -> set[pytest.Item]:
     """Return the cases that CI runs in addition to `pytest tests`."""
     named = guaranteed()
     rest = [item for item in items if not _runs_by_default(item) and name_of(item).split("::")[-1] not in EXHAUSTIVE]
+    rest = [item for item in rest if not OLDER_RELEASES.search(item.nodeid)]
     whole = {item for item in rest if name_of(item) in named or not _is_sampled(item)}
     return whole | sample(item for item in rest if item not in whole)
 

@@ -16,6 +16,7 @@ import pytest
 RELEASES = [
     "02f065f",  # 0.1.0
     "11ec57e",  # 0.1.0
+    "96f4214",  # 0.2.0
 ]
 """The commit of each release. All tests of this folder run for each of them."""
 

@@ -31,7 +31,7 @@ def observe(release_site: Path, release: dict[str, Any] | None) -> dict[str, Any
         "lines": release["lines"],
         "calls": calls(release["names"]),
         "flags": {line: error_of(function) for line, function in flags.items()},
-        "results": results(),
+        "results": results(release["names"]),
         "examples": examples(release_site / "source"),
     }
 

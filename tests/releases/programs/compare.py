@@ -24,7 +24,9 @@ def compare(release: dict[str, Any], current: dict[str, Any]) -> Iterator[tuple[
                 yield f"{part}: {name}", f"fails with the release itself: {error}" if error else current[part][name]
     for name, facts in release["results"].items():
         if isinstance(facts, str):
-            continue  # the release did not offer this
+            if "qstore.Tasks" in release["names"]:  # earlier releases did not offer everything
+                yield f"results: {name}", f"fails with the release itself: {facts}"
+            continue
         now = current["results"][name]
         if isinstance(now, str):
             yield f"results: {name}", now
@@ -32,5 +34,7 @@ def compare(release: dict[str, Any], current: dict[str, Any]) -> Iterator[tuple[
         lost = [fact for fact in facts if fact not in now]
         for fact in facts:
             if fact.startswith("a value for ") and fact.replace("a value for", "key") in lost:
+                continue
+            if fact.startswith("type of ") and "qstore.Tasks" not in release["names"]:
                 continue
             yield f"results: {name}: {fact}", "not any more" if fact in lost else None

@@ -42,7 +42,7 @@ def readme_steps(source: Path) -> Iterator[tuple[str, Callable[[], object]]]:
             yield where, partial(run_code, code)
         else:
             for line in code.splitlines():
-                if line.startswith("qstore ") and not line.startswith(("qstore work", "qstore demo")):
+                if line.startswith("qstore ") and not line.startswith(("qstore work", "qstore demo", "qstore web")):
                     yield f"{where}, {line}", partial(command, line)
                 elif line.startswith(".venv/bin/alembic "):
                     yield f"{where}, {line}", partial(run_alembic, line)

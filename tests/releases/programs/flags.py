@@ -35,14 +35,25 @@ def command_lines(command: Any, words: tuple[str, ...] = ()) -> Iterator[list[li
 
     arguments = [each for each in command.params if each.param_type_name == "argument"]
     required = [values(each)[0] for each in arguments if each.required]
+    options = [each for each in command.params if each.param_type_name == "option" and not each.hidden]
+    required += [word for each in options if each.required for word in (each.opts[0], values(each)[0])]
     yield [[*words], required]
     for place, argument in enumerate(arguments):
         for value in () if argument.required else values(argument):
             yield [[*words], [*(values(each)[0] for each in arguments[:place]), value]]
-    for option in (each for each in command.params if each.param_type_name == "option"):
+    for option in options:
         for flag in (*option.opts, *option.secondary_opts):
             for given in [[]] if option.is_flag else [[each] for each in values(option)]:
                 yield [[*words], [*required, flag, *given]]
+
+
+def default_facts(command: Any, words: str = "qstore") -> Iterator[str]:
+    for name, each in getattr(command, "commands", {}).items():
+        yield from default_facts(each, f"{words} {name}")
+    for option in command.params:
+        if option.param_type_name == "option" and not option.hidden and type(option.default) in (int, float, str):
+            default = option.default if isinstance(option.default, str) else float(option.default)
+            yield from (f"{words} {flag} has the default {default!r}" for flag in option.opts)
 
 
 def parse(root: Any, words: list[str], arguments: list[str]) -> None:

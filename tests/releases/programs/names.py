@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import reduce
@@ -12,16 +13,32 @@ from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
 
+import qstore
+from tests.releases.in_process import new_directory
+
 PUBLIC: dict[str, tuple[str, ...] | None] = {
     "qstore": None,
     "qstore.errors": None,
     "qstore.migrate": None,
     "qstore.models": None,
     "qstore.testing": None,
+    "qstore.activity": None,
+    "qstore.dashboard": None,
+    "qstore.tasks": None,
+    "qstore.tracing": None,
     "qstore.autogenerate": ("include_name", "include_object"),
     "qstore.alembic_operations": (),  # generated revisions import it
 }
 """The public modules, with their public names. None: all in `__all__`."""
+
+CREATED_BY_QSTORE = ("View", "Opening", "Task", "Sender", "AsgiDashboard", "WsgiDashboard")
+CREATED_BY_PROGRAMS = ("Naming", "Attempt", "Total", "Presence", "RunningMessage")
+"""The only dataclasses whose constructors are public."""
+
+PLUMBING = re.compile(
+    r"(Worker\.all_settings|View\.places|view\.activity\.sources|Naming\.mounted_\w+|\.type_annotation_map)$"
+)
+"""Members that the API page of 0.2.0 shows by accident. They are not public."""
 
 
 def parameters_of(function: Any) -> list[list[Any]] | None:
@@ -59,29 +76,61 @@ def resolve(name: str) -> Any:
     return reduce(getattr, name.removeprefix(module).split(".")[1:] or ["__name__"], import_module(module))
 
 
+def listed_members(site: Path) -> dict[str, list[str]]:
+    """The classes of which the API page of a release lists only some members. The others are not public."""
+    page = site / "source" / "docs" / "api.md"
+    text = page.read_text(encoding="utf-8") if page.exists() else ""
+    lists = re.findall(r"::: qstore\.([A-Z]\w+)\s+options:\s+members: \[(.+)]", text)
+    return {name: members.split(", ") for name, members in lists}
+
+
+def classes_of_views() -> dict[str, type]:
+    """The classes that programs get from a view, since 0.2.0. Their members are public, but not their location."""
+    with new_directory(), qstore.LocalQueueRepository.open("data/"), qstore.open_view("data") as view:
+        [counts] = view.browse.counts()
+        return {
+            "view.activity": type(view.activity),
+            "view.dead_letters()": type(view.dead_letters()),
+            "view.browse": type(view.browse),
+            "view.browse.counts()[0]": type(counts),
+            "view.browse.counts()[0].dead": type(counts.dead),
+            "view.browse.messages()": type(view.browse.messages("localqueue")),
+            "view.browse.dead_matches()": type(view.browse.dead_matches("localqueue")),
+        }
+
+
 def names(site: Path, wanted: dict[str, Any]) -> dict[str, Any]:
     """Each public name with its parameters, or None. `wanted`: names of a release, also if they are aliases by now."""
     found: dict[str, Any] = {}
+    listed, has_tasks = listed_members(site), hasattr(qstore, "Tasks")
+
+    def add_members(owner: str, cls: type) -> None:
+        for member, value in members_of(cls):
+            is_plumbing = has_tasks and not wanted and PLUMBING.search(f"{owner}.{member}")
+            if not is_plumbing and member in listed.get(cls.__name__, [member]):
+                found[f"{owner}.{member}"] = parameters_of(value) if inspect.isroutine(value) else None
+
+    for owner, cls in classes_of_views().items() if has_tasks else ():
+        add_members(owner, cls)
     for module_name, chosen in PUBLIC.items():
         path = site.joinpath(*module_name.split("."))
         if not path.is_dir() and not path.with_suffix(".py").exists():
             continue
         module = import_module(module_name)
         found[module_name] = None
-        for name in module.__all__ if chosen is None else chosen:
+        for name in getattr(module, "__all__", ()) if chosen is None else chosen:
             if not hasattr(module, name):
                 continue
             value = getattr(module, name)
             is_ours = str(getattr(value, "__module__", "")).partition(".")[0] == "qstore"
-            is_result = dataclasses.is_dataclass(value) and name != "Naming"  # only qstore creates them
-            is_called = is_ours and callable(value) and not is_result and name not in ("View", "Opening")
+            is_result = dataclasses.is_dataclass(value) and name not in CREATED_BY_PROGRAMS
+            is_called = is_ours and callable(value) and not is_result and name not in CREATED_BY_QSTORE
             found[f"{module_name}.{name}"] = parameters_of(value) if is_called else None
             if is_ours and isinstance(value, type):
-                for member, item in members_of(value):
-                    found[f"{module_name}.{name}.{member}"] = parameters_of(item) if inspect.isroutine(item) else None
+                add_members(f"{module_name}.{name}", value)
                 for base in value.__mro__[1:] if issubclass(value, Exception) else ():
                     found[f"{module_name}.{name} as a subclass of {base.__name__}"] = None
-    for name in (name for name in wanted.keys() - found.keys() if " " not in name):
+    for name in (name for name in wanted.keys() - found.keys() if " " not in name and name.startswith("qstore")):
         with suppress(ImportError, AttributeError):
             found[name] = parameters_of(resolve(name))
     return found | {f"the entry point {each.name}": None for each in distribution("qstore").entry_points}

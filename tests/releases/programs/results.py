@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import os
-import shlex
+import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -15,10 +14,12 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 import qstore
-from tests.releases.in_process import command_line, error_of, new_directory
+from tests.releases.in_process import error_of, new_directory
+from tests.releases.programs import shop
+from tests.releases.programs.facts import Facts, command_probes
+from tests.releases.programs.flags import default_facts, program
 
 DAY = 86_400
-Facts = Iterator[str]
 
 
 def fill(data: str) -> None:
@@ -42,23 +43,6 @@ def fill(data: str) -> None:
         kv.put_many({"text": b"1", "binary": b"\xff"}, ttl=DAY)
         kv.put("expired", b"2", ttl=0.001)
     time.sleep(0.01)
-
-
-def keys_of(value: Any, path: str = "") -> Facts:
-    """The keys of a JSON value, which of them are not null, and the names of states."""
-    if isinstance(value, list):
-        for each in value:
-            yield from keys_of(each, f"{value_name(each)}{path}")
-    elif isinstance(value, dict):
-        for key, each in value.items():
-            yield f"key {path}{key}"
-            if each is not None and not isinstance(each, (dict, list)):
-                yield f"{path}{key} = {each!r}" if key == "state" else f"a value for {path}{key}"
-            yield from keys_of(each, f"{path}{key}.")
-
-
-def value_name(value: Any) -> str:
-    return f"{value['store']}:" if isinstance(value, dict) and "rows" in value else ""
 
 
 COMMANDS = """\
@@ -113,15 +97,6 @@ migrate check shop.sqlite --prefix jobs_"""
 """They run in this order, each with --json."""
 
 
-def command_facts(line: str) -> Facts:
-    code, output, errors = command_line([*shlex.split(line), "--json"])
-    if code == 2:
-        raise RuntimeError(errors)
-    yield f"exit code {code}"
-    for text in output.splitlines():
-        yield from keys_of(json.loads(text))
-
-
 def view_facts(kind: str) -> Facts:
     store = {"queue": "localqueue", "keys": "localkv"}.get(kind, "transport")
     with qstore.open_view("data") as view, view.engines[store].connect() as connection:
@@ -172,18 +147,29 @@ def savepoint_facts() -> Facts:
     engine.dispose()
 
 
-def results() -> dict[str, list[str] | str]:
-    """The facts of each probe, or its error."""
-    probes: dict[str, Callable[[], Facts]] = {"attributes": attribute_facts, "paths": path_facts}
-    probes["savepoints"] = savepoint_facts
+def results(release: dict[str, Any]) -> dict[str, list[str] | str]:
+    """The facts of each probe, or its error. `release`: the public names of the release."""
+    has_tasks = "qstore.Tasks" in release
+    # Since the release with tasks, the API page says which attributes are public.
+    probes: dict[str, Callable[[], Facts]] = (
+        {"defaults": partial(default_facts, program())} if has_tasks else {"attributes": attribute_facts}
+    )
+    probes |= {"paths": path_facts, "savepoints": savepoint_facts}
     probes |= {f"view.{kind}()": partial(view_facts, kind) for kind in ("messages", "groups", "queue", "keys")}
-    for line in COMMANDS.splitlines():
-        again = " (again)" if f"qstore {line} --json" in probes else ""
-        probes[f"qstore {line} --json{again}"] = partial(command_facts, line)
+    probes |= command_probes(COMMANDS)
     found: dict[str, list[str] | str] = {}
-    with new_directory():
-        fill("data")
-        for name, probe in probes.items():
+
+    def run(named: Iterable[tuple[str, Callable[[], Facts]]]) -> None:
+        for name, probe in named:
             facts: set[str] = set()
             found[name] = error_of(partial(facts.update, probe())) or sorted(facts)
+
+    with new_directory():
+        fill("data")
+        run(probes.items())
+    if has_tasks:
+        with new_directory():
+            sys.path.insert(0, os.getcwd())
+            run((f"with tasks: {name}", probe) for name, probe in shop.probes())
+            sys.path.remove(os.getcwd())
     return found

@@ -10,10 +10,11 @@ import sys
 from pathlib import Path
 from traceback import format_exc
 
+import qstore
 from qstore import migrate
 from tests.releases.in_process import imported_site, succeed
-from tests.releases.stored.application import Application
-from tests.releases.stored.cases import Cases
+from tests.releases.stored.cases import Cases, FeatureCases
+from tests.releases.stored.features import application_class
 from tests.releases.stored.ways import WAYS, Way
 
 
@@ -23,11 +24,15 @@ def write(ways: list[Way], directory: Path, server: str) -> None:
     for way in ways:
         if way.method == "branch" and not hasattr(migrate, "version_location"):
             continue
-        application = Application.new(way, directory, server)
+        if way.feature and not hasattr(qstore, "Tasks"):
+            continue
+        application = application_class(way).new(way, directory, server)
         application.start()
         stored = application.fill()
         if way.method == "export":
             succeed("export", application.place(), str(application.directory / "export.jsonl"), "--json")
+        if way.feature:
+            succeed("export", application.place(), str(application.directory / "export.jsonl.gz"), "--json")
         written[way.name] = {"name": application.database, "stored": stored, "rows": application.rows()}
         application.close()
     (directory / "written.json").write_text(json.dumps(written))
@@ -38,7 +43,7 @@ def read(ways: list[Way], directory: Path, server: str) -> None:
     written = json.loads((directory / "written.json").read_text())
     results: dict[str, str | None] = {}
     for way in (way for way in ways if way.name in written):
-        cases = Cases(way, directory, server, written[way.name])
+        cases = (FeatureCases if way.feature else Cases)(way, directory, server, written[way.name])
         for name, case in cases.all().items():
             results[f"{way.name}: {name}"] = None
             try:

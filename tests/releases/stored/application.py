@@ -92,7 +92,7 @@ class Application:
             self.url = sa.URL.create("sqlite", database=str(directory / "shop.sqlite"))
         self.metadata = sa.MetaData()
         sa.Table("orders", self.metadata, sa.Column("id", sa.Integer, primary_key=True))
-        self.mounted = qstore.mount(self.metadata, prefix=way.prefix, schema=way.schema)
+        self.mounted = self.mount()
         self.engine = sa.create_engine(self.url) if self.url else None
 
     @classmethod
@@ -111,6 +111,9 @@ class Application:
             if way.schema and not data:
                 execute(sa.make_url(server).set(database=name), f"CREATE SCHEMA {way.schema}")
         return cls(way, parent / name, server, name)
+
+    def mount(self) -> Any:
+        return qstore.mount(self.metadata, prefix=self.way.prefix, schema=self.way.schema)
 
     def close(self) -> None:
         if self.engine:

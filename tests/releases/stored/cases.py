@@ -18,6 +18,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from typing import Any
 from tests.releases.in_process import succeed
 from tests.releases.stored.application import Application
 from tests.releases.stored.contents import expect
+from tests.releases.stored.features import application_class
 from tests.releases.stored.ways import Way
 
 
@@ -52,7 +54,7 @@ class Cases:
         return cases
 
     def new(self, way: Way, **source: Any) -> Application:
-        application = Application.new(way, self.directory, self.server, **source)
+        application = application_class(way).new(way, self.directory, self.server, **source)
         self.closing.callback(application.close)
         return application
 
@@ -119,6 +121,40 @@ class Cases:
         application.start()
         application.use(application.fill())
         application.check()
+
+
+class FeatureCases(Cases):
+    """The cases for the applications in `features.py`. Their exports have the layouts 2 and 3, and are compressed."""
+
+    def all(self) -> dict[str, Callable[[], None]]:
+        return {"as before": self.as_before, "upgrade": self.upgrade, "import": self.imported}
+
+    def as_before(self) -> None:
+        application = self.copy()
+        application.start()
+        self.verify(application)
+
+    def upgrade(self) -> None:
+        application = self.copy()
+        application.upgrade()
+        self.verify(application)
+        application.check()
+
+    def imported(self) -> None:
+        """Import into the other database."""
+        embedded = "sqlite" if self.way.is_mounted else "files"
+        application = self.new(
+            replace(self.way, database=embedded if self.way.database == "postgresql" else "postgresql")
+        )
+        application.start()
+        succeed("import", str(self.directory / self.name / "export.jsonl.gz"), application.place(), "--json")
+        self.verify(application)
+        application.check()
+
+    def verify(self, application: Application) -> None:
+        expect("activity tables without rows", [table for table, rows in self.rows.items() if not rows], [])
+        self.compare_rows(application)
+        application.use(self.stored)
 
 
 @cache

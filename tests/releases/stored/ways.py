@@ -16,11 +16,15 @@ class Way:
     prefix: str = "qstore_"
     schema: str | None = None
     stores: tuple[str, ...] = STORES
+    feature: str | None = None
+    """What it uses of the features in `features.py`."""
+    kv_format: str = "localkv.v1"
 
     @property
     def name(self) -> str:
         details = [f"schema {self.schema}"] if self.schema else [] if self.stores == STORES else self.stores
-        return ", ".join([self.database, self.method, *details])
+        feature = [self.feature, self.kv_format] if self.feature else []
+        return ", ".join([self.database, self.method, *details, *feature])
 
     @property
     def is_mounted(self) -> bool:
@@ -39,4 +43,8 @@ WAYS = [
     Way("postgresql", "engine without naming", stores=("localkv",)),
     *(Way("postgresql", method) for method in MOUNTED),
     Way("postgresql", "runner", prefix="jobs_", schema="work"),
+    Way("files", "open", feature="named queues", kv_format="localkv.v2"),
+    Way("sqlite", "autogenerate", feature="tasks"),
+    Way("postgresql", "open", feature="named queues"),
+    Way("postgresql", "create_all", feature="tasks", kv_format="localkv.v2"),
 ]
