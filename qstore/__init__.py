@@ -1,5 +1,8 @@
 """Durable queues and a key-value store on SQLAlchemy."""
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from qstore import migrate
 from qstore.activity import ActivityRepository, AsyncActivityRepository
 from qstore.backends.engines import Checkpoint, checkpoint, log_size, open_async_engine, open_engine
@@ -17,7 +20,6 @@ from qstore.errors import (
     StoreFull,
     UndecodablePayload,
 )
-from qstore.explore import Finding, View, doctor, open_view
 from qstore.localkv import AsyncLocalKvRepository, KeyEntry, LocalKvRepository, ScanPage
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository, ReceivedMessage
 from qstore.mounting import MountedQueue, MountedStores, mount
@@ -30,6 +32,25 @@ from qstore.validation import Seconds
 from qstore.version import __version__
 from qstore.worker import AsyncWorker, MessageOptions, Reject, Retry, Worker, WorkerEvent
 from qstore.write_session import async_write_session, write_session
+
+if TYPE_CHECKING:
+    from qstore.explore import Finding, View, open_view
+    from qstore.explore.doctor import doctor
+else:
+    # Type checkers do not see `__getattr__`, so they still report a misspelled name.
+    _OF_EXPLORE = ("Finding", "View", "doctor", "open_view")
+
+    def __getattr__(name: str) -> object:
+        """Load `explore` at its first use. Senders and workers do not need it."""
+        if name != "explore" and name not in _OF_EXPLORE:
+            raise AttributeError(f"module 'qstore' has no attribute {name!r}")
+        explore = import_module("qstore.explore")
+        globals().update({each: getattr(explore, each) for each in _OF_EXPLORE})
+        return globals()[name]
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *_OF_EXPLORE, "explore"})
+
 
 __all__ = [
     "NATIVE",

@@ -33,6 +33,24 @@ def test_import_loads_no_migrations_no_driver_and_no_optional_dependency(tmp_pat
     assert not set(found) - {"asyncio"}
 
 
+def test_import_loads_nothing_for_notebooks_or_the_dashboard(tmp_path: Path) -> None:
+    loaded = printed("import sys, qstore; qstore.Tasks, dir(qstore); print(*sys.modules)", tmp_path).split()
+    assert "qstore.tasks" in loaded
+    assert not {"qstore.explore", "qstore.dashboard", "qstore.discovery", "jinja2", "werkzeug"} & set(loaded)
+
+
+def test_names_that_are_loaded_later_behave_like_the_others(tmp_path: Path) -> None:
+    script = """
+import qstore
+assert {*qstore.__all__, "explore"} <= set(dir(qstore))
+assert not hasattr(qstore, "open_veiw")
+view = qstore.explore.View
+from qstore import *
+assert set(qstore.__all__) <= set(globals())
+print(View is view, doctor.__name__)"""
+    assert printed(script, tmp_path) == "True doctor"
+
+
 def test_command_line_loads_migrations_only_when_they_are_needed(tmp_path: Path) -> None:
     assert "alembic" not in printed(f"import qstore.cli; {LOADED}", tmp_path).split()
 
