@@ -25,6 +25,7 @@ from tests.benchmarks.lines import HEADING, Line, as_json, at_most, missing, sho
 from tests.benchmarks.measuring import Scale
 
 SECTIONS = {
+    "tasks": "tasks against other task queues",
     "real_work": "a request and a handler on the application's engine",
     "claim": "claims in a large store",
     "cycle": "publish, claim and ack",

@@ -31,7 +31,7 @@ from tests.benchmarks.peers import named
 from tests.benchmarks.raw import EVENT
 from tests.benchmarks.server_peers import Client, PgQueuer, Procrastinate, Raw, RawBatches
 
-__all__ = ["lines", "syncing"]
+__all__ = ["cpu_time", "lines", "server_processes", "syncing"]
 
 PEERS: dict[str, tuple[Callable[[URL], Client], Limit]] = {
     "pgqueuer": (PgQueuer, at_least(1.8)),
@@ -216,35 +216,40 @@ def _crowd(threads: ThreadPoolExecutor, clients: list[Client], used: list[float]
     sessions: list[Path] = []
 
     def list_sessions(_: int) -> None:
-        sessions[:] = _sessions()  # takes milliseconds, so it is not timed
+        sessions[:] = server_processes()  # takes milliseconds, so it is not timed
 
     def run(times: int) -> None:
         each = max(1, times // len(clients))
-        began = _cpu_time(sessions)
+        began = cpu_time(sessions)
         for done in [threads.submit(client.cycle, each) for client in clients]:
             done.result()
-        used.append((_cpu_time(sessions) - began) / (each * len(clients)))
+        used.append((cpu_time(sessions) - began) / (each * len(clients)))
 
     return Contender(run, before=list_sessions)
 
 
-def _sessions() -> list[Path]:
-    """Return the files with the CPU time of the server's sessions. An empty list if it is unknown.
+def server_processes(database: str | None = None) -> list[Path]:
+    """Return the files with the CPU time of the server's processes, or of the sessions in a database, if they exist.
 
     Linux counts it in nanoseconds in `schedstat`, and in hundredths of a second elsewhere.
     """
     if not postgres._running or not Path("/proc/self/schedstat").exists():
         return []
-    sessions = postgres._running[0][1].get_postmaster_info().process.children()
-    return [Path(f"/proc/{session.pid}/schedstat") for session in sessions]
+    if database is None:
+        pids = [process.pid for process in postgres._running[0][1].get_postmaster_info().process.children()]
+    else:
+        with postgres.connect(postgres.server()) as connection:
+            query = "SELECT pid FROM pg_stat_activity WHERE datname = %s AND backend_type = 'client backend'"
+            pids = [pid for (pid,) in connection.execute(query, [database])]
+    return [Path(f"/proc/{pid}/schedstat") for pid in pids]
 
 
-def _cpu_time(sessions: list[Path]) -> float:
-    """Return the CPU time of sessions in microseconds. NaN if it is unknown."""
+def cpu_time(files: list[Path]) -> float:
+    """Return the CPU time of processes or threads in microseconds. NaN if it is unknown."""
     used = 0.0
-    for session in sessions:
+    for file in files:
         with suppress(FileNotFoundError, ProcessLookupError):  # it has ended
-            used += int(session.read_text().split()[0]) / 1000
+            used += int(file.read_text().split()[0]) / 1000
     return used or math.nan
 
 

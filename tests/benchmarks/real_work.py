@@ -1,15 +1,13 @@
 """A request that sends, and a handler with a session, on the application's engine.
 
 A request adds one ORM row and sends one message. A handler adds one ORM row. The baseline is the same code without a
-queue, and that of a task and of `history=` is the plain handler. Other packages run the handler in a session of its
-own. All commits wait for the disk.
+queue, and that of a task and of `history=` is the plain handler. All commits wait for the disk.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
-from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -22,12 +20,9 @@ import qstore
 from tests import postgres
 from tests.benchmarks.lines import Line, at_most, missing, slower
 from tests.benchmarks.measuring import LEAST_ROUNDS, Contender, Scale, interleaved
-from tests.benchmarks.peers import named
 from tests.benchmarks.postgres import syncing
-from tests.benchmarks.server_peers import conninfo
-from tests.benchmarks.workers import procrastinate_app
 
-__all__ = ["lines"]
+__all__ = ["Base", "Row", "lines"]
 
 ALONE = "the same without a queue"
 CONCURRENCY = 4
@@ -161,35 +156,9 @@ def _on_sqlite(directory: Path, scale: Scale) -> Iterator[Line]:
         with engine.connect() as connection:
             connection.exec_driver_sql("PRAGMA journal_mode = WAL")
         application = Application("SQLite", engine)
-        if name := named("huey"):
-            application.requests[name], application.handlers[name] = _huey(application, directory / "huey.sqlite")
-        else:
-            yield missing("SQLite", "huey", "not installed: pip install 'qstore[bench]'")
         yield from application.measure(scale)
     finally:
         engine.dispose()
-
-
-def _huey(application: Application, path: Path) -> tuple[Contender, Contender]:
-    """Return a request and a handler. The request commits twice, and the handler runs at most once."""
-    huey = import_module("huey").SqliteHuey(filename=str(path), fsync=True, results=False)
-    enqueue = huey.task(name="add_row")(application.add_row)
-
-    def send(times: int) -> None:
-        for number in range(times):
-            application.add_row(number)
-            enqueue(number)
-
-    def fill(times: int) -> None:
-        huey.flush()
-        for number in range(times):
-            enqueue(number)
-
-    def work(_times: int) -> None:
-        while (task := huey.dequeue()) is not None:
-            huey.execute(task)
-
-    return Contender(send, before=lambda _: huey.flush()), Contender(work, before=fill)
 
 
 def _on_postgres(url: URL, scale: Scale) -> Iterator[Line]:
@@ -199,10 +168,6 @@ def _on_postgres(url: URL, scale: Scale) -> Iterator[Line]:
         application.handlers[f"localqueue, async, {TASKS} tasks"] = Contender(
             lambda _: asyncio.run(_drain_async(url)), before=application.fill_queue
         )
-        if name := named("procrastinate"):
-            application.handlers[f"{name}, concurrency {CONCURRENCY}"] = _procrastinate(application, url)
-        else:
-            yield missing("PostgreSQL", "procrastinate", "not installed: pip install 'qstore[bench]'")
         yield from application.measure(scale)
     finally:
         engine.dispose()
@@ -216,25 +181,3 @@ async def _drain_async(url: URL) -> None:
     sessions = async_sessionmaker(engine)
     await qstore.AsyncWorker(stores.localqueue(engine), handle, session=sessions, concurrency=TASKS).drain()
     await engine.dispose()
-
-
-def _procrastinate(application: Application, url: URL) -> Contender:
-    app = procrastinate_app(conninfo(url))
-    task = app.task(name="add_row")(application.add_row)
-
-    async def install() -> None:
-        async with app.open_async():
-            await app.schema_manager.apply_schema_async()
-
-    async def fill(times: int) -> None:
-        async with app.open_async():
-            await task.batch_defer_async(*[{"number": 1}] * times)
-
-    async def work() -> None:
-        async with app.open_async():
-            await app.run_worker_async(
-                wait=False, concurrency=CONCURRENCY, delete_jobs="always", install_signal_handlers=False
-            )
-
-    asyncio.run(install())
-    return Contender(lambda _: asyncio.run(work()), before=lambda times: asyncio.run(fill(times)))
