@@ -9,7 +9,7 @@ from inspect import isawaitable
 from types import TracebackType
 from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
-from sqlalchemy import Engine
+from sqlalchemy import Connection, Engine
 from sqlalchemy.util import greenlet_spawn
 
 from qstore.backends.aio.binds import AsyncBind
@@ -280,6 +280,11 @@ def with_own_pool(repository: AnyRepository, *, shared_with: AnyRepository | Non
     twin = copy(repository)
     twin._sync, twin._close = sync, close
     return cast(AnyRepository, twin)
+
+
+def on_connection(repository: Repository[Any] | AsyncRepository, connection: Connection) -> Any:
+    """Return the sync repository of a store in a connection's transaction. An async driver needs a greenlet."""
+    return _sync_of(repository).within(connection)
 
 
 def followed_by(repository: AnyRepository, then: Callable[[Transaction], object]) -> AnyRepository:

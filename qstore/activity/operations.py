@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from functools import cache
 from operator import itemgetter
 
-from qstore.activity.dialects import Dialect, as_datetime, as_text, read_time
+from qstore.activity.dialects import DIALECTS, Dialect, as_datetime, as_text, read_time
 from qstore.activity.records import Pause
 from qstore.activity.rows import Values
 from qstore.backends.database.transaction import Transaction
-from qstore.backends.sql import SERVER_NOW, BatchStatement
+from qstore.backends.sql import SERVER_NOW, BatchStatement, Rider
 from qstore.errors import FormatError
+from qstore.naming import Names
 from qstore.repository import READ_TIME
 
 ALIVE = 60
@@ -44,11 +46,12 @@ _INSERT_ATTEMPT = f"INSERT INTO {{attempts}} (started_at, {', '.join(_COLUMNS)})
 
 _RECORD_IN_FILE = BatchStatement(f"{_INSERT_ATTEMPT} VALUES <rows>", row=f"(?{', ?' * len(_COLUMNS)})")
 
-_RECORD = f"""{_INSERT_ATTEMPT}
+_INSERT_ONE = f"""{_INSERT_ATTEMPT}
     SELECT <ago :started_at>, CAST(:queue AS text), CAST(:message_id AS bigint), CAST(:group_id AS text),
            CAST(:kind AS text), CAST(:attempt AS bigint), CAST(:outcome AS text), CAST(:worker_id AS text),
-           CAST(:duration AS double precision), CAST(:error AS text), CAST(:traceback AS text)
-     WHERE <bounded>"""
+           CAST(:duration AS double precision), CAST(:error AS text), CAST(:traceback AS text)"""
+
+_RECORD = f"{_INSERT_ONE} WHERE <bounded>"
 
 _RECORD_ON_SERVER = f"""{_INSERT_ATTEMPT}
     SELECT to_timestamp({SERVER_NOW} - duration), {", ".join(_COLUMNS)}
@@ -128,6 +131,16 @@ def exists(tx: Transaction, sql: Dialect) -> bool:
 def record(tx: Transaction, sql: Dialect, row: Values) -> None:
     """Add an attempt that ends now."""
     tx.change(sql[_RECORD], started_at=sql.ago(tx, row["duration"]), **row)
+
+
+def rider(names: Names, row: Values) -> Rider:
+    """Return what adds an attempt that ends now, as a part of the ack of its message."""
+    return Rider(_insert_one(names), {**row, "started_at": row["duration"]})
+
+
+@cache
+def _insert_one(names: Names) -> str:
+    return names.render(DIALECTS["postgresql"][_INSERT_ONE].text)
 
 
 def record_many(tx: Transaction, sql: Dialect, rows: Sequence[Values]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from functools import cache
 from inspect import cleandoc
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy import Dialect, TextClause, text
 
@@ -148,3 +148,16 @@ def server_sql_texts(names: Names, dialect: Dialect) -> ServerSQLTexts:
     """The statements of a store in one naming, for the driver of a dialect."""
     found = _server_texts.get((names, dialect.driver))
     return found or _server_texts.setdefault((names, dialect.driver), ServerSQLTexts(names, dialect))
+
+
+class Rider(NamedTuple):
+    """An INSERT … SELECT of another store, which joins the statement of an ack on PostgreSQL. It has no open names."""
+
+    insert: str
+    binds: dict[str, Any]
+
+
+@cache
+def with_rider(acked: str, insert: str) -> Statement:
+    """Return a statement that has a row if the ack has succeeded. `acked`: a WITH clause with a query of this name."""
+    return Statement(f"{cleandoc(acked)},\nrider AS ({insert} FROM acked)\nSELECT 1 FROM acked")

@@ -12,6 +12,7 @@ from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available
 from qstore.backends.postgresql.isolation import is_snapshot_isolated
+from qstore.backends.sql import Rider, with_rider
 from qstore.localqueue import postgresql_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, not_held_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage, queued_message
@@ -81,6 +82,13 @@ def ack_strictly(tx: Transaction, receipt: Receipt) -> None:
     """Remove a message. StaleReceipt unless it has this receipt and was not given back."""
     id, uuid = receipt
     if not tx.change(statements.ACK_HELD, id=id, receipt=uuid):
+        raise not_held_error(id, "ack", exists=_exists(tx, id))
+
+
+def ack_with_rider(tx: Transaction, receipt: Receipt, rider: Rider) -> None:
+    """As `ack_strictly`. If it succeeds, the same statement writes to another store."""
+    id, uuid = receipt
+    if tx.row(with_rider(statements.ACKED, rider.insert), **rider.binds, id=id, receipt=uuid) is None:
         raise not_held_error(id, "ack", exists=_exists(tx, id))
 
 

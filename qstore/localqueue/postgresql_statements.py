@@ -134,6 +134,8 @@ _IS_HELD = "abs(given_back) <> attempt"
 
 ACK_HELD = Statement(f"{ACK.text} AND {_IS_HELD}")
 
+ACKED = f"WITH acked AS ({ACK_HELD.text} RETURNING 1)"
+
 
 def _ack_many(is_valid: str, are_all_valid: str) -> Statement:
     """Return the statement that deletes all messages or none, and returns those that exist.

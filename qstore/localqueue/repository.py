@@ -7,6 +7,7 @@ from typing import Any, ClassVar, Self
 
 from pydantic import BaseModel
 
+from qstore.activity.records import Attempt
 from qstore.backends.binds import Bind
 from qstore.backends.sqlite.file import Durability
 from qstore.backends.urls import FileBackend, Target, of_store
@@ -222,6 +223,11 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
     def purge(self) -> int:
         """Delete all messages, also the hidden ones, but not the dead letters. Returns their number."""
         return self._database.write(self._operations.purge)
+
+    def _ack_and_record(self, message: ReceivedMessage, attempt: Attempt) -> None:
+        """For workers on PostgreSQL: a strict ack, whose statement also adds a row to the activity store."""
+        receipt = _valid_receipt(message, "ack")
+        return self._database.delete_row(lambda tx: postgresql.ack_with_rider(tx, receipt, self._history(tx, attempt)))
 
 
 def _encode_payload(payload: Payload, limit: int) -> tuple[str, str]:

@@ -7,13 +7,15 @@ from typing import Any, ClassVar, TypeVar, TypeVarTuple
 
 from typing_extensions import override
 
-from qstore.activity import operations, pruning
+from qstore.activity import operations, pruning, rows
+from qstore.activity.records import Attempt
 from qstore.activity.repository import ActivityRepository, AsyncActivityRepository, context_beside
 from qstore.activity.rows import LONGEST_ERROR
 from qstore.backends.database.database import ClosedDatabase, Database
 from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import CountAvailable, EndableWait, Wait
+from qstore.backends.sql import Rider
 from qstore.repository import AsyncRepository, OperationsT, Repository, awaited
 from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_text, seconds
 
@@ -75,6 +77,11 @@ class QueueRepository(Repository[OperationsT]):
         """
         at_most = check_int("at_most", at_most, at_least=1, at_most=HIGHEST_INTEGER)
         return self._database.read(self._count_ready, self._database.dialect, at_most)
+
+    @staticmethod
+    def _history(tx: Transaction, attempt: Attempt) -> Rider:
+        """Return the part of an ack's statement that records an attempt."""
+        return operations.rider(context_beside(tx.context).names, rows.of_attempt(attempt))
 
     def _to_prune(self) -> pruning.Queue:
         return pruning.Queue(self.name, self._context.names, self._key)

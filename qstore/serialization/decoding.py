@@ -36,7 +36,7 @@ def read(raw: bytes | str, adapter: TypeAdapter[T]) -> T:
 def decode_json(id: int, raw: bytes) -> JsonValue:
     """Decode stored JSON. UndecodablePayload if it is not valid JSON."""
     try:
-        value: JsonValue = json.loads(as_text(id, raw), parse_constant=_refuse_constant)
+        value: JsonValue = _decode_json(as_text(id, raw))
     except (ValueError, RecursionError) as error:
         raise UndecodablePayload(
             f"message {id}: the stored payload cannot be decoded: {error}", id=id, raw=_readable(raw)
@@ -67,3 +67,6 @@ def _readable(raw: bytes) -> str | bytes:
 
 def _refuse_constant(constant: str) -> Never:
     raise ValueError(f"{constant} is not valid JSON")
+
+
+_decode_json = json.JSONDecoder(parse_constant=_refuse_constant).decode

@@ -9,8 +9,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from qstore.errors import InvalidInput, UndecodablePayload, short_repr
-from qstore.transport import Lease
+from qstore.errors import InvalidInput, short_repr
 
 if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks
@@ -67,26 +66,18 @@ def current_message() -> CurrentMessage | None:
     return None if call is None else call.message
 
 
-def fields_of(message: Any) -> dict[str, Any] | None:
-    """Return the JSON object of a lease, or of another message. None if it has no `kind`."""
-    try:
-        fields = message.event if isinstance(message, Lease) else message.payload
-    except UndecodablePayload:
-        return None
-    return fields if isinstance(fields, dict) and isinstance(fields.get("kind"), str) and fields["kind"] else None
-
-
-def id_of(message: Any) -> int:
-    """Return the seq of a lease, or the id of another message."""
-    return message.seq if isinstance(message, Lease) else int(message.id)
+def fields_of(payload: object) -> dict[str, Any] | None:
+    """Return the JSON object of a message. None if it has no `kind`."""
+    return payload if isinstance(payload, dict) and isinstance(payload.get("kind"), str) and payload["kind"] else None
 
 
 def read_call(
     tasks: Tasks,
     queue: str,
-    message: Any,
     fields: dict[str, Any],
     *,
+    id: int,
+    group: str | None,
     attempt: int,
     max_attempts: int | None,
     is_async: bool,
@@ -98,10 +89,10 @@ def read_call(
         raise InvalidInput("kind", reason)
     most, headers = task.message_options.get("max_attempts", max_attempts), fields.get("headers")
     current = CurrentMessage(
-        id=id_of(message),
+        id=id,
         queue=queue,
         kind=task.name,
-        group=getattr(message, "group_id", None),
+        group=group,
         attempt=attempt,
         is_last_attempt=most is not None and attempt >= most,
         scheduled_for=_time(fields["scheduled_for"]) if "scheduled_for" in fields else None,

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only
 
-from qstore.errors import InvalidInput, QstoreError
+from qstore.errors import InvalidInput, QstoreError, UndecodablePayload
+from qstore.queues.records import QueuedMessage
 from qstore.tasks.calls import fields_of, read_call
 from qstore.worker.settings import Settings
 
@@ -34,7 +35,7 @@ def sent(tasks: Tasks, bind: Any) -> list[SentCall]:
     """Return the waiting messages."""
     calls = []
     for queue, message in _waiting(tasks, bind, {}):
-        fields = fields_of(message) or {"kind": ""}
+        fields = _fields_of(message) or {"kind": ""}
         arguments = fields.get("data", {})
         if (task := tasks.registered.get(fields["kind"])) is not None:
             with suppress(InvalidInput):
@@ -52,7 +53,7 @@ def drain(tasks: Tasks, session: Session, given: Any) -> int:
         while pending:
             (queue, message), length = pending.popleft()
             if length > LONGEST_CHAIN:
-                kind = (fields_of(message) or {}).get("kind")
+                kind = (_fields_of(message) or {}).get("kind")
                 raise QstoreError(f"tasks have sent each other more than {LONGEST_CHAIN} times, last {kind!r}")
             session.expire_all()
             count += _run(tasks, session, given, queue, message)
@@ -62,7 +63,14 @@ def drain(tasks: Tasks, session: Session, given: Any) -> int:
     return count
 
 
-def _waiting(tasks: Tasks, bind: Any, last_ids: dict[str, int]) -> Iterator[tuple[str, Any]]:
+def _fields_of(message: QueuedMessage) -> dict[str, Any] | None:
+    try:
+        return fields_of(message.payload)
+    except UndecodablePayload:
+        return None
+
+
+def _waiting(tasks: Tasks, bind: Any, last_ids: dict[str, int]) -> Iterator[tuple[str, QueuedMessage]]:
     """Yield the messages after the last id of each queue, and note the new last ids."""
     for name in tasks.all_queues:
         queue = tasks.repository(bind, name)
@@ -71,15 +79,16 @@ def _waiting(tasks: Tasks, bind: Any, last_ids: dict[str, int]) -> Iterator[tupl
             yield from ((name, message) for message in messages if not message.is_in_flight)
 
 
-def _run(tasks: Tasks, session: Session, given: Any, queue: str, message: Any) -> bool:
+def _run(tasks: Tasks, session: Session, given: Any, queue: str, message: QueuedMessage) -> bool:
     """Run one call in a savepoint. False if a task has deleted its message."""
-    if (fields := fields_of(message)) is None:
+    if (fields := _fields_of(message)) is None:
         raise QstoreError(f"message {message.id} of the queue {queue} has no kind, so no task can run it")
     call = read_call(
         tasks,
         queue,
-        message,
         fields,
+        id=message.id,
+        group=message.group_id,
         attempt=message.attempts + 1,
         max_attempts=Settings.max_attempts,
         is_async=given is not session,

@@ -19,7 +19,7 @@ from pydantic import TypeAdapter
 from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available
-from qstore.backends.sql import LOCK_TIMEOUT, Statement
+from qstore.backends.sql import LOCK_TIMEOUT, Rider, Statement, with_rider
 from qstore.errors import StaleLease, StoreBusy
 from qstore.queues.ids import chosen
 from qstore.queues.peeking import Ranges, read_on_server
@@ -130,9 +130,10 @@ def ack(tx: Transaction, lease: Lease[EventT]) -> None:
     tidy_after_ack(tx, 1)
 
 
-def ack_strictly(tx: Transaction, lease: Lease[EventT]) -> None:
-    """As `ack`, but StaleLease also if the message is gone."""
-    if tx.row(statements.ACK_EXISTING, **_lease_binds(lease)) is None:
+def ack_strictly(tx: Transaction, lease: Lease[EventT], rider: Rider | None = None) -> None:
+    """As `ack`, but StaleLease also if the message is gone. With `rider`, it also writes to another store."""
+    statement = statements.ACK_EXISTING if rider is None else with_rider(statements.ACKED, rider.insert)
+    if tx.row(statement, **(rider.binds if rider else {}) | _lease_binds(lease)) is None:
         check_message_is_gone(tx, lease, "ack")
         raise gone_error(lease, "ack")
     tidy_after_ack(tx, 1)

@@ -247,20 +247,20 @@ COUNT_PRIORITIES = _count_available("g.priority > 0 AND g.priority >= CAST(:min_
 _HAS_MESSAGE = "(SELECT seq FROM {messages} WHERE seq = head) IS NOT NULL"
 
 
-def _ack(has_lease: str) -> Statement:
-    return Statement(f"""
-    WITH g AS (
+def _acked(has_lease: str) -> str:
+    return f"""
+    WITH acked AS (
       UPDATE {{groups}} AS g SET holder = NULL, until = NULL
        WHERE {has_lease}
       RETURNING g.head),
-    m AS (DELETE FROM {{messages}} WHERE seq = (SELECT head FROM g))
-    SELECT head FROM g
-""")
+    m AS (DELETE FROM {{messages}} WHERE seq = (SELECT head FROM acked))"""
 
 
-ACK = _ack(HAS_LEASE)
+ACK = Statement(f"{_acked(HAS_LEASE)} SELECT head FROM acked")
 
-ACK_EXISTING = _ack(f"{HAS_LEASE} AND {_HAS_MESSAGE}")
+ACKED = _acked(f"{HAS_LEASE} AND {_HAS_MESSAGE}")
+
+ACK_EXISTING = Statement(f"{ACKED} SELECT head FROM acked")
 
 
 def _ack_many(have_leases: str) -> Statement:

@@ -7,6 +7,7 @@ from typing import ClassVar, Generic, Self
 
 from pydantic import BaseModel, TypeAdapter
 
+from qstore.activity.records import Attempt
 from qstore.backends.binds import Bind
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sqlite.file import Durability
@@ -234,6 +235,10 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
     def delete(self, seq: int) -> bool:
         """Remove a message, whichever worker has it. Returns False if it does not exist."""
         return self._database.write(self._operations.delete, check_id("seq", seq))
+
+    def _ack_and_record(self, lease: Lease[EventT], attempt: Attempt) -> None:
+        """For workers on PostgreSQL: a strict ack, whose statement also adds a row to the activity store."""
+        return self._database.write_at_once(lambda tx: postgresql.ack_strictly(tx, lease, self._history(tx, attempt)))
 
     def _undo_claim(self, tx: Transaction, lease: Lease[EventT] | None) -> None:
         if lease is not None:

@@ -16,11 +16,11 @@ from qstore.activity.pruning import BATCH
 from qstore.activity.records import Total
 from qstore.errors import StoreBusy
 from qstore.repository import end_silent_calls
-from qstore.worker.activity import Activity, is_unavailable
+from qstore.worker.activity_status import ActivityStatus, is_unavailable
+from qstore.worker.consumer import LONGEST_SILENCE, LONGEST_SILENCE_AFTER_GRACE
 from qstore.worker.lane import Lane
 from qstore.worker.presence import presence_of
 from qstore.worker.runtime import Runtime
-from qstore.worker.store import LONGEST_SILENCE, LONGEST_SILENCE_AFTER_GRACE
 
 FIRST_ROUND = 0.2
 """Seconds after the start. A shorter run writes only once, at its end."""
@@ -56,8 +56,8 @@ class Bookkeeper:
 
     def __init__(self, runtime: Runtime, lanes: Sequence[Lane]) -> None:
         self._runtime, self._books = runtime, [_Book(lane) for lane in lanes]
-        self._stores: dict[Activity, list[Lane]] = {}
-        self._workers: dict[tuple[Activity, str], list[Lane]] = {}
+        self._stores: dict[ActivityStatus, list[Lane]] = {}
+        self._workers: dict[tuple[ActivityStatus, str], list[Lane]] = {}
         for lane in lanes:
             self._stores.setdefault(lane.journal.activity, []).append(lane)
             self._workers.setdefault((lane.journal.activity, lane.settings.worker_id), []).append(lane)
@@ -66,7 +66,7 @@ class Bookkeeper:
         self._pruning_interval = max(TOTALS_INTERVAL, min(IDLE_PRUNING_INTERVAL, *histories))
         self._totals_at = self._presence_at = self._started
         self._pruning_at, self._pruned = self._started + self._pruning_interval, 0
-        self._unavailable: set[Activity] = set()
+        self._unavailable: set[ActivityStatus] = set()
         """The stores that have not answered in this round. Each other call would wait just as long."""
         self._ended, self._has_ended = runtime.new_event(), False
 
@@ -86,7 +86,7 @@ class Bookkeeper:
                 self._runtime.pause(REST)
         finally:
             for book in self._books:
-                self._runtime.finish(book.lane.side.close())
+                book.lane.side.close()
 
     def end(self) -> None:
         """Begin the last round."""
@@ -96,7 +96,7 @@ class Bookkeeper:
     def end_silent_calls(self, lane: Lane) -> None:
         """Let calls fail whose connections no longer answer. This does not wait."""
         limit = LONGEST_SILENCE_AFTER_GRACE if self._has_ended else LONGEST_SILENCE
-        for repository in (lane.side, lane.journal.activity.side, lane.journal.repository):
+        for repository in (lane.side.repository, lane.journal.activity.side, lane.journal.repository):
             end_silent_calls(repository, limit)
 
     def _until_next_round(self) -> float:
@@ -113,7 +113,7 @@ class Bookkeeper:
                 self._unavailable.add(activity)
             for lane in lanes if activity.paused else ():
                 if lane.journal.queue in activity.paused:
-                    lane.store.end_wait()
+                    lane.consumer.end_wait()
 
     def _write_what_is_due(self) -> None:
         now = time.monotonic()
@@ -139,7 +139,7 @@ class Bookkeeper:
                 book.totals = [Total(journal.queue, kind, **asdict(each)) for kind, each in tallies.items()]
                 book.has_old_rows, book.backlog = True, None
                 self._do(book.lane, "write totals", partial(self._add_totals, book))
-            if book.backlog != 0 or not (is_last or book.lane.store.is_idle):
+            if book.backlog != 0 or not (is_last or book.lane.consumer.is_idle):
                 self._do(book.lane, "write the backlog", partial(self._note_backlog, book))
 
     def _add_totals(self, book: _Book) -> None:
@@ -152,7 +152,7 @@ class Bookkeeper:
 
     def _note_backlog(self, book: _Book) -> None:
         lane = book.lane
-        count = self._runtime.call(lane.side.count_ready)
+        count = lane.side.count_ready()
         self._write(lane, lane.journal.activity.side.note_backlog, lane.journal.queue, count)
         book.backlog = count
 
@@ -176,7 +176,7 @@ class Bookkeeper:
 
     def _prune_one(self, book: _Book) -> None:
         lane, book.has_old_rows = book.lane, False
-        prune = partial(lane.journal.activity.side.prune, lane.side, history=lane.settings.history)
+        prune = partial(lane.journal.activity.side.prune, lane.side.repository, history=lane.settings.history)
         book.has_old_rows = self._write(lane, prune) >= BATCH // 2  # a busy queue always has a few more
 
     def _is_usable(self, lane: Lane) -> bool:

@@ -7,17 +7,17 @@ import math
 import threading
 import time
 from collections import deque
-from typing import Any
 
 from qstore.backends.database.errors import in_one_line
 from qstore.errors import BackendUnsupported, StoreBusy
+from qstore.worker.consumer import TRANSIENT, Consumer
 from qstore.worker.delivery import Delivery
 from qstore.worker.handling import Handling
+from qstore.worker.message import Message
 from qstore.worker.reports import log
 from qstore.worker.rules import Rules
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
-from qstore.worker.store import TRANSIENT, Store
 
 IDLE_WAIT = 60.0
 """Seconds that a claim waits for messages, unless the worker stops. The next claim keeps a firewall from dropping the
@@ -70,8 +70,10 @@ class Claims:
 class Claiming:
     """Gives each thread of one queue its next messages."""
 
-    def __init__(self, settings: Settings, runtime: Runtime, store: Store, handling: Handling, claims: Claims) -> None:
-        self._settings, self._runtime, self._store, self._handling = settings, runtime, store, handling
+    def __init__(
+        self, settings: Settings, runtime: Runtime, consumer: Consumer, handling: Handling, claims: Claims
+    ) -> None:
+        self._settings, self._runtime, self._consumer, self._handling = settings, runtime, consumer, handling
         self._claims, self._is_draining = claims, claims.is_draining
         claims.members.append(self)
         self._rules = Rules(settings.max_attempts, settings.retry_delay, settings.timeout)
@@ -93,13 +95,13 @@ class Claiming:
     @property
     def is_quiet(self) -> bool:
         """While draining: whether the last claim has found nothing, and no message is held."""
-        return self._was_empty and not self._store.held
+        return self._was_empty and not self._consumer.held
 
     def next(self) -> list[Delivery]:
         """Return the next messages for a thread: one, or several if the handlers are quick. Empty at the end."""
         with self._lock:
             while not self._ready:
-                if self._store.is_stopped or self._claims.is_drained:
+                if self._consumer.is_stopped or self._claims.is_drained:
                     return []
                 if self._is_draining:
                     self._drain()
@@ -112,12 +114,12 @@ class Claiming:
 
     def _drain(self) -> None:
         """Claim messages. If there are none, wait until a handler can have made some available."""
-        claims, store = self._claims, self._store
-        latest, count_held = claims.latest, len(store.held)
+        claims, consumer = self._claims, self._consumer
+        latest, count_held = claims.latest, len(consumer.held)
         if self.empty_after is latest:  # the other queues have yet to look
             self._runtime.pause(POLL_INTERVAL)
             return
-        is_last_look = not any(each._store.held for each in claims.members)
+        is_last_look = not any(each._consumer.held for each in claims.members)
         if (messages := self._claim()) is None:
             return
         self._was_empty = not messages
@@ -127,7 +129,7 @@ class Claiming:
             self.empty_after = latest
         else:
             ends = time.monotonic() + CLAIM_INTERVAL
-            while len(store.held) == count_held and not (claims.is_quiet or store.is_stopped):
+            while len(consumer.held) == count_held and not (claims.is_quiet or consumer.is_stopped):
                 if time.monotonic() >= ends:
                     break
                 self._runtime.pause(POLL_INTERVAL)
@@ -139,33 +141,33 @@ class Claiming:
         return max(1, min(int(BATCH_TIME / max(self._handling.usual_duration, 1e-6)), MAX_BATCH))
 
     def _idle(self) -> int:
-        return max(1, self._settings.concurrency - len(self._store.held) - len(self._store.abandoned))
+        return max(1, self._settings.concurrency - len(self._consumer.held) - len(self._consumer.abandoned))
 
-    def _claim(self) -> list[Any] | None:
+    def _claim(self) -> list[Message] | None:
         """Claim messages for the idle threads. Returns None if the store is not available."""
         if self._handling.journal.is_paused():
-            self._store.reached_at = max(self._store.reached_at, self._handling.journal.activity.looked_at)
+            self._consumer.reached_at = max(self._consumer.reached_at, self._handling.journal.activity.looked_at)
             if not self._is_draining:
                 self._runtime.pause(PAUSED_INTERVAL)
             return []
         idle = self._idle()
         count = 1 if self._is_careful else min(idle * self._batch_size(), max(idle, MAX_BATCH))
         try:
-            messages = self._store.claim(count, 0 if self._is_draining else IDLE_WAIT)
+            messages = self._consumer.claim(count, 0 if self._is_draining else IDLE_WAIT)
         except TRANSIENT as error:
             is_unfit = isinstance(error, BackendUnsupported) and not self.has_claimed
             if is_unfit or (self._is_draining and not isinstance(error, StoreBusy)):
                 raise
             log(logging.WARNING, "cannot claim messages, trying again: %s", in_one_line(error))
-            if not self._store.is_stopped:
+            if not self._consumer.is_stopped:
                 self._runtime.pause(1)
             return None
         self.has_claimed = True
         return messages
 
-    def _receive(self, messages: list[Any]) -> None:
-        store, new_lock, visibility = self._store, self._runtime.new_lock, self._settings.visibility
-        name = store.queue.name if len(self._claims.members) > 1 else None
+    def _receive(self, messages: list[Message]) -> None:
+        consumer, new_lock, visibility = self._consumer, self._runtime.new_lock, self._settings.visibility
+        name = consumer.queue.name if len(self._claims.members) > 1 else None
         claimed = [Delivery(each, self._rules_for(each), new_lock(), visibility, name) for each in messages]
         suspect = next(filter(_may_crash, claimed), None)
         self._is_careful = suspect is not None
@@ -173,32 +175,32 @@ class Claiming:
         kept = [suspect] if suspect else claimed[: self._idle()] if self._expects_last_attempts else claimed
         for delivery in claimed if len(kept) < len(claimed) else ():
             if delivery not in kept:
-                store.give_back(store.queue, delivery.message)  # this does not count as an attempt
-        store.held.update(kept)
+                consumer.give_back(consumer.queue, delivery.message)  # this does not count as an attempt
+        consumer.held.update(kept)
         self._claims.latest = object()  # last: a thread that sees it must also see the held messages
         if suspect:
             self._handle_alone(suspect)
         else:
             self._ready.extend(kept)
 
-    def _rules_for(self, message: Any) -> Rules:
-        if (options_for := self._settings.options_for) is None:
-            return self._rules
-        try:
-            return self._rules.replaced(options_for(message))
-        except (Exception, SystemExit) as error:  # noqa: BLE001  it is logged
-            log(logging.ERROR, "options_for failed. Using the settings of the worker: %r", error, error=error)
-            return self._rules
+    def _rules_for(self, message: Message) -> Rules:
+        rules = self._rules
+        if (options_for := self._settings.options_for) is not None:
+            try:
+                rules = rules.replaced(options_for(message.received))
+            except (Exception, SystemExit) as error:  # noqa: BLE001  it is logged
+                log(logging.ERROR, "options_for failed. The worker goes on without it: %r", error, error=error)
+        return self._settings.handler.rules_for(message, rules)
 
     def _handle_alone(self, delivery: Delivery) -> None:
         """Handle a message while no other handler of this queue runs, and no other queue has such a message.
 
         No other thread of the queue claims at the same time.
         """
-        store, suspect = self._store, self._claims.suspect
-        while len(store.held) > 1 and not store.is_stopped:
+        consumer, suspect = self._consumer, self._claims.suspect
+        while len(consumer.held) > 1 and not consumer.is_stopped:
             self._runtime.pause(POLL_INTERVAL)
-        if not store.is_stopped and suspect.acquire(blocking=False):
+        if not consumer.is_stopped and suspect.acquire(blocking=False):
             self.alone = delivery
             try:
                 self._handling.handle([delivery])
@@ -207,11 +209,11 @@ class Claiming:
                 suspect.release()
             return
         if delivery.decide():
-            store.give_back(
-                store.queue, delivery.message, 0 if store.is_stopped or self._is_draining else CLAIM_INTERVAL
+            consumer.give_back(
+                consumer.queue, delivery.message, 0 if consumer.is_stopped or self._is_draining else CLAIM_INTERVAL
             )
-        store.held.discard(delivery)
-        while self._is_draining and suspect.locked() and not store.is_stopped:
+        consumer.held.discard(delivery)
+        while self._is_draining and suspect.locked() and not consumer.is_stopped:
             self._runtime.pause(POLL_INTERVAL)
 
 
@@ -221,4 +223,4 @@ def _may_crash(delivery: Delivery) -> bool:
     A killed worker loses all of its messages, so a single expired lease is no reason.
     """
     message, limit = delivery.message, delivery.rules.max_attempts or math.inf
-    return bool(message.previous_lease_expired) and min(SUSPICIOUS_ATTEMPT, limit) <= message.attempt <= limit
+    return message.previous_lease_expired and min(SUSPICIOUS_ATTEMPT, limit) <= message.attempt <= limit

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from enum import Enum, auto
-from typing import Any
 
+from qstore.worker.message import Message
 from qstore.worker.rules import Rules
 
 
@@ -20,8 +20,12 @@ class State(Enum):
     RUNNING = auto()
     DECIDED = auto()
     """The handler has ended, and its thread tells the store what happens to the message."""
+    FINISHED = auto()
+    """The handler has succeeded, and has left nothing to commit. The ack waits to be sent together with others."""
     SUCCEEDED = auto()
-    """The ack was committed in the handler's session, or waits to be sent together with others."""
+    """The ack was committed."""
+    LOST = auto()
+    """The handler has finished, but the ack has failed."""
     ABANDONED = auto()
     """The worker has taken the message from its thread. The handler may still run, but its result does not count."""
 
@@ -30,17 +34,20 @@ class Delivery:
     """The thread of the handler and the thread that renews the leases share it. Only its methods change the state."""
 
     def __init__(
-        self, message: Any, rules: Rules, lock: AbstractContextManager[object], visibility: float, queue: str | None
+        self,
+        message: Message,
+        rules: Rules,
+        lock: AbstractContextManager[object],
+        visibility: float,
+        queue: str | None,
     ) -> None:
         self.rules = rules
         self.is_last_attempt = rules.is_last(message.attempt)
         self._queue = queue
         """The name of the queue, if the worker has several."""
         self.message = message
-        """With the newest lease."""
         self.lock = lock
         """Held during a renewal, and while the state changes."""
-        self.visibility = visibility
         self.renew_at = time.monotonic() + visibility / 3
         self.state = State.WAITING
         self.started: float | None = None
@@ -51,13 +58,11 @@ class Delivery:
         """Ends the handler as far as that is possible."""
         self.is_unrecorded = False
         """Whether the handler runs again because its success could not be recorded."""
+        self.is_unreported = False
+        """Whether the ack has joined a batch, and the result is still to be reported."""
+        self.had_conflict = False
+        """Whether the handler runs again because of another transaction."""
         self._ended: float | None = None
-
-    @property
-    def id(self) -> int:
-        """The seq or id of the message."""
-        found: int = self.message.seq if hasattr(self.message, "seq") else self.message.id
-        return found
 
     @property
     def duration(self) -> float:
@@ -73,11 +78,6 @@ class Delivery:
     def is_due(self) -> bool:
         """Whether the lease must be renewed now."""
         return self.state in (State.WAITING, State.RUNNING) and time.monotonic() >= self.renew_at
-
-    def renewed(self, message: Any) -> None:
-        """Keep the message with its new lease. The localqueue returns None, because its receipt stays the same."""
-        self.message = message or self.message
-        self.renew_at = time.monotonic() + self.visibility / 3
 
     def start(self) -> bool:
         """Note that the handler starts. Like the next methods, it returns False if the state does not allow this."""
@@ -96,9 +96,18 @@ class Delivery:
         """Run the handler again, after a conflict."""
         return self._move(State.RUNNING, State.RUNNING, State.DECIDED)
 
+    def finish(self) -> bool:
+        """Stop the renewal, because only the ack is left to do."""
+        self._ended = self._ended or time.monotonic()
+        return self._move(State.FINISHED, State.RUNNING, State.DECIDED)
+
     def succeed(self) -> None:
-        """Note that the handler has succeeded. Only its own thread changes a delivery that is decided."""
-        self.state, self._ended = State.SUCCEEDED, time.monotonic()
+        """Note that the ack was committed. Only one thread changes a delivery that is decided or finished."""
+        self.state, self._ended = State.SUCCEEDED, self._ended or time.monotonic()
+
+    def lose(self) -> None:
+        """Note that the ack of a finished delivery has failed."""
+        self.state = State.LOST
 
     def abandon(self, expected: State) -> bool:
         """Take the message from its thread, if it is still in this state."""
@@ -112,6 +121,4 @@ class Delivery:
             return True
 
     def __str__(self) -> str:
-        group = getattr(self.message, "group_id", None)
-        text = f"message {self.id}" if group is None else f"message {self.id} of group {group!r}"
-        return text if self._queue is None else f"{text} in {self._queue}"
+        return str(self.message) if self._queue is None else f"{self.message} in {self._queue}"

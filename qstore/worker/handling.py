@@ -4,24 +4,23 @@ from __future__ import annotations
 
 import logging
 import time
-from collections import deque
 from collections.abc import Callable
-from functools import partial
-from typing import Any
+from contextvars import copy_context
 
 from qstore.backends.database.errors import in_one_line
 from qstore.errors import QstoreError
-from qstore.repository import engine_behind
+from qstore.worker.acks import Acks
+from qstore.worker.atomic_session import LeaseLost
+from qstore.worker.consumer import Consumer
 from qstore.worker.delivery import Delivery, State
 from qstore.worker.journal import Journal, NotRecorded
 from qstore.worker.leases import Leases
 from qstore.worker.outcomes import Reject, is_conflict
-from qstore.worker.reports import Reporter, log
+from qstore.worker.reports import LOST, Reporter, log
 from qstore.worker.retries import Retries
 from qstore.worker.runtime import Runtime
-from qstore.worker.sessions import HandlerTransaction, LeaseLost
+from qstore.worker.sessions import AttemptSession, Sessions
 from qstore.worker.settings import Settings
-from qstore.worker.store import STALE, TRANSIENT, Store
 from qstore.worker.write_turns import WriteTurns
 
 PAUSES = (0.01, 0.05, 0.25)
@@ -42,7 +41,8 @@ ACKED_BY_ITSELF = (
     " try it again or to make it a dead letter, raise Retry or Reject"
 )
 
-LOST = "another worker has it, its handler has returned it, or the store was not available for too long"
+HANDLED = State.FINISHED, State.SUCCEEDED, State.LOST
+"""The states after a handler's success."""
 
 
 class Handling:
@@ -52,19 +52,20 @@ class Handling:
         self,
         settings: Settings,
         runtime: Runtime,
-        store: Store,
+        consumer: Consumer,
         turns: WriteTurns,
         report: Reporter,
         journal: Journal,
         on_error: Callable[[Exception], None],
     ) -> None:
         self._on_error = on_error
-        self._settings, self._runtime, self._store, self._report = settings, runtime, store, report
+        self._settings, self._runtime, self._consumer, self._report = settings, runtime, consumer, report
         self.turns, self.journal = turns, journal
-        self._retries = Retries(store, report, journal)
-        self.leases = Leases(settings, store, self.turns, self._retries, report)
-        self._acks: deque[Delivery] = deque()
-        self._acking = runtime.new_lock()
+        self._retries = Retries(consumer, report, journal)
+        self.leases = Leases(settings, consumer, turns, self._retries, report)
+        self.acks = Acks(runtime, consumer, turns, journal, report)
+        self._sessions = settings.session and Sessions(settings, runtime, consumer, turns, self.leases, journal)
+        self._acks_each = report.has_listener and not settings.handler.can_report_later
         self.usual_duration = 1.0
         """How long handlers have taken recently. It rises at once, and falls slowly."""
 
@@ -73,33 +74,29 @@ class Handling:
         began = time.monotonic()
         for delivery in deliveries:
             try:
-                self._runtime.isolate(self._handle, delivery)
+                self._runtime.isolate(context := copy_context(), self._handle, delivery)
+                if delivery.is_unreported:
+                    self.acks.report_later(delivery, context)
             except Exception as error:  # noqa: BLE001  the other messages must be handled all the same
-                self._store.held.discard(delivery)  # its lease expires
+                self._consumer.held.discard(delivery)  # its lease expires
                 self._on_error(error)
             finally:
-                self._store.abandoned.discard(delivery)
+                self._consumer.abandoned.discard(delivery)
         if count := sum(delivery.started is not None for delivery in deliveries):
             mean = (time.monotonic() - began) / count
             self.usual_duration = mean + max(0, self.usual_duration - mean) * 0.8**count
-        self.send_acks(self._store.queue)
-
-    def send_acks(self, queue: Any) -> None:
-        """Ack the messages whose handlers have succeeded, also those of other threads."""
-        while self._acks:
-            with self._acking:
-                batch = [self._acks.popleft() for _ in range(len(self._acks))]
-                if batch:
-                    self._ack(queue, batch)
+        if any(delivery.state is State.FINISHED for delivery in deliveries):
+            self.acks.send()
+        self.acks.report_acked(deliveries)
 
     def _handle(self, delivery: Delivery) -> None:
-        rules, message = delivery.rules, delivery.message
+        rules, message, consumer = delivery.rules, delivery.message, self._consumer
         if self.journal.is_paused():
             if delivery.decide():
-                self._store.give_back(self._store.queue, delivery.message)
+                consumer.give_back(consumer.queue, message)
         elif message.previous_lease_expired and message.attempt > (rules.max_attempts or message.attempt):
             if delivery.decide():
-                self._retries.fail(self._store.queue, delivery, Reject(UNFINISHED))
+                self._retries.fail(consumer.queue, delivery, Reject(UNFINISHED))
         elif self._start(delivery):
             self._report("started", delivery)
             for pause in (*(() if rules.max_attempts == 1 else PAUSES), None):
@@ -110,8 +107,8 @@ class Handling:
                 self._runtime.pause(pause or 0)
                 if delivery.is_abandoned:
                     break
-        if delivery.state is not State.SUCCEEDED:
-            self._store.held.discard(delivery)
+        if delivery.state is not State.FINISHED:
+            consumer.held.discard(delivery)
 
     def _start(self, delivery: Delivery) -> bool:
         if delivery.message.previous_lease_expired:
@@ -119,7 +116,7 @@ class Handling:
         return delivery.start()
 
     def _hold_for_repeat(self, delivery: Delivery) -> None:
-        if self._settings.session is not None and engine_behind(self._store.queue).name == "postgresql":
+        if self._sessions is not None and self._consumer.queue.engine.name == "postgresql":
             self.leases.hold_until_timeout(delivery)
 
     def _attempt(self, delivery: Delivery, *, may_repeat: bool) -> bool:
@@ -127,110 +124,82 @@ class Handling:
         is_repeated = False
         try:
             self._surround(delivery)
+            if self._sessions is None:  # a failure of `around` counts, because nothing was committed
+                self._finish(delivery)
         except BaseException as error:  # noqa: BLE001  a SystemExit of the handler must not end the thread
-            if delivery.state is State.SUCCEEDED:
+            if delivery.state in HANDLED:
                 text = "%s was handled, but a listener or `around` has failed after the commit"
                 log(logging.ERROR, text, delivery, error=error)
             elif isinstance(error, NotRecorded) and delivery.repeat():
                 delivery.is_unrecorded = is_repeated = True
             elif may_repeat and is_conflict(error) and time.monotonic() < delivery.ends_at and delivery.repeat():
                 log(logging.INFO, "%s: running the handler again: %s", delivery, in_one_line(error))
+                delivery.had_conflict = True
                 return False
             else:
                 self._fail(delivery, error)
                 return True
         if is_repeated:  # not in `except`: during an exception, the handler's `session.close()` drops its changes
             return self._attempt(delivery, may_repeat=may_repeat)
-        self._succeed(delivery)
+        if delivery.state in HANDLED:
+            self._succeed(delivery)
         return True
 
     def _fail(self, delivery: Delivery, error: BaseException) -> None:
         if not delivery.decide():
             return
         if not isinstance(error, LeaseLost):
-            self._retries.fail(self._store.queue, delivery, error)
+            self._retries.fail(self._consumer.queue, delivery, error)
         elif self.leases.is_still_held(delivery):  # the rollback has undone what made the ack fail
-            self._retries.fail(self._store.queue, delivery, QstoreError(ACKED_BY_ITSELF))
+            self._retries.fail(self._consumer.queue, delivery, QstoreError(ACKED_BY_ITSELF))
         else:
             self._report("lost", delivery, reason=LOST)
 
-    def _succeed(self, delivery: Delivery) -> None:
-        if delivery.state is State.SUCCEEDED:  # the ack was committed together with the changes of the handler
-            self._store.held.discard(delivery)
-            self.journal.count(delivery, has_succeeded=True)
-            self._report("succeeded", delivery)
-        elif delivery.decide():
-            delivery.succeed()
-            # `on_event` is called in the thread of the handler. After a last attempt, a crash makes a dead letter.
-            if self._settings.on_event is not None or delivery.is_last_attempt:
-                self._ack(self._store.queue, [delivery])
-            else:
-                self._acks.append(delivery)
+    def _finish(self, delivery: Delivery) -> None:
+        """Let the ack join a batch, unless it was committed in the handler's session."""
+        if delivery.finish():
+            delivery.is_unreported = True
+            self.acks.add(delivery)
 
-    def _ack(self, queue: Any, deliveries: list[Delivery]) -> None:
-        store, acking, lost = self._store, partial(self.journal.acking, queue), []
-        try:
-            store.call(acking("ack_many", deliveries), [delivery.message for delivery in deliveries], strict=True)
-        except (*STALE, *TRANSIENT):
-            lost = [each for each in deliveries if not store.settle(acking("ack", [each]), each, strict=True)]
-        finally:
-            store.held.difference_update(deliveries)
-        for delivery in deliveries:
-            if delivery in lost:
-                self._report("lost", delivery, reason=LOST)
-            else:
-                self.journal.count(delivery, has_succeeded=True)
-                self._report("succeeded", delivery)
+    def _succeed(self, delivery: Delivery) -> None:
+        if not delivery.is_unreported:
+            self._consumer.held.discard(delivery)
+        elif self._acks_each or delivery.is_last_attempt:  # after a last attempt, a crash makes a dead letter
+            self.acks.send()
+            delivery.is_unreported = False
+        else:
+            return
+        self.acks.report(delivery)
 
     def _surround(self, delivery: Delivery) -> None:
         """Run the handler and the commit in the context manager of `around`. It cannot suppress their exception."""
-        if self._settings.around is None:
-            self._run_handler(delivery)
-            return
-        leave = self._runtime.enter(self._settings.around(delivery.message))
-        try:
-            self._run_handler(delivery)
-        except BaseException as error:
-            self._runtime.finish(leave(type(error), error, error.__traceback__))
-            raise
-        self._runtime.finish(leave(None, None, None))
+        with self._settings.handler.surround(delivery):
+            if self._settings.around is None:
+                self._run_handler(delivery)
+                return
+            leave = self._runtime.enter(self._settings.around(delivery.message.received))
+            try:
+                self._run_handler(delivery)
+            except BaseException as error:
+                self._runtime.finish(leave(type(error), error, error.__traceback__))
+                raise
+            self._runtime.finish(leave(None, None, None))
 
     def _run_handler(self, delivery: Delivery) -> None:
-        factory = self._settings.session
-        if factory is None:
-            self._runtime.run_handler(self._settings.handler, delivery.message)
+        call = self._settings.handler.call
+        if self._sessions is None:
+            self._runtime.run_handler(call, delivery, None)
             return
-        session = factory()
+        session = AttemptSession(self._sessions, delivery)
         try:
-            self._run_in_session(delivery, session)
-        finally:
-            if hasattr(factory, "remove"):  # a scoped session
-                self._runtime.finish(factory.remove())
-
-    def _run_in_session(self, delivery: Delivery, session: Any) -> None:
-        queue = self._settings.queue.within(session)
-        before_snapshot = partial(self.leases.hold_until_timeout, delivery)
-        transaction = HandlerTransaction(session, engine_behind(queue), delivery, self.turns, before_snapshot)
-        cancel = delivery.interrupt
-        delivery.interrupt = cancel or transaction.abort  # Python cannot stop a thread
-        try:
-            transaction.begin()
+            session.begin()
             try:
-                self._runtime.run_handler(self._settings.handler, session, delivery.message)
+                self._runtime.run_handler(call, delivery, session.get)
             except BaseException as error:
-                if transaction.holds_write_lock and is_conflict(error):
+                if session.holds_write_lock and is_conflict(error):
                     raise QstoreError(BLOCKED_BY_ITSELF) from error
                 raise
-            transaction.flush()  # it can wait for locks, so `timeout` and `grace` still apply
-            if not delivery.decide():
-                raise LeaseLost
-            try:
-                self._store.call_with_lease(queue.ack, delivery, strict=True)
-            except STALE as error:
-                raise LeaseLost from error
-            if self._settings.history:
-                self.journal.record_in_session(queue, delivery, transaction)
-            transaction.commit()
+            session.commit()
+            self._finish(delivery)
         finally:
-            delivery.interrupt = cancel
-            transaction.close()
+            session.close()

@@ -8,18 +8,25 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
+
+from sqlalchemy import Connection
 
 from qstore.activity.records import Attempt
 from qstore.backends.database.transaction import Transaction
-from qstore.repository import as_guest, followed_by
-from qstore.worker.activity import Activity, is_unavailable
-from qstore.worker.attempts import error_line, kind_of, traceback_of
+from qstore.backends.sqlite.host_transaction import is_in_transaction
+from qstore.repository import as_guest
+from qstore.worker.activity_status import ActivityStatus, is_unavailable
+from qstore.worker.consumer import STALE, Consumer
 from qstore.worker.delivery import Delivery
+from qstore.worker.message import Message
+from qstore.worker.outcomes import is_conflict
+from qstore.worker.queue import Queue
 from qstore.worker.runtime import Runtime
-from qstore.worker.sessions import HandlerTransaction
 from qstore.worker.settings import Settings
-from qstore.worker.store import STALE
+from qstore.worker.tracebacks import error_line, traceback_of
+
+T = TypeVar("T")
 
 CRASHED = "the worker ended or lost the lease, and reported no result"
 
@@ -46,7 +53,7 @@ class Tally:
 class Journal:
     """One queue's part in the activity store. Several threads or tasks share it."""
 
-    def __init__(self, settings: Settings, runtime: Runtime, activity: Activity) -> None:
+    def __init__(self, settings: Settings, runtime: Runtime, activity: ActivityStatus) -> None:
         self._settings, self._runtime, self.activity = settings, runtime, activity
         self.queue: str = settings.queue.name
         self.repository = settings.queue.activity
@@ -64,42 +71,70 @@ class Journal:
             self.activity.look_if_outdated(self.repository)
         return self.queue in self.activity.paused
 
-    def acking(self, queue: Any, method: str, deliveries: Sequence[Delivery]) -> Callable[..., Any]:
+    def succeeding(
+        self, queue: Queue, ack: Callable[[Queue, T], None], deliveries: Sequence[Delivery]
+    ) -> Callable[[T], None]:
         """Return a method of the queue that acks. With `history`, it also records the successes."""
         if not (self._settings.history and self.activity.exists):
-            return getattr(queue, method)  # type: ignore[no-any-return]  # the queue is sync or async
-        return partial(self._call_and_record, queue, method, [self._attempt(each, "succeeded") for each in deliveries])
+            return partial(ack, queue)
+        return partial(self._call_and_record, queue, ack, [self._attempt(each, "succeeded") for each in deliveries])
 
     def failing(
-        self, queue: Any, method: str, delivery: Delivery, reason: str, error: BaseException | None = None
-    ) -> Callable[..., Any]:
+        self,
+        queue: Queue,
+        method: Callable[[Queue, Message, T], None],
+        delivery: Delivery,
+        outcome: str,
+        reason: str,
+        error: BaseException | None = None,
+    ) -> Callable[[Message, T], None]:
         """Return the queue's `nack` or `dead_letter`, which also records the failure."""
         if not self.activity.exists:
-            return getattr(queue, method)  # type: ignore[no-any-return]  # as above
-        outcome = "failed" if method == "nack" else "dead-lettered"
+            return partial(method, queue)
         attempt = self._attempt(delivery, outcome, error_line(reason), traceback_of(error))
         return partial(self._call_and_record, queue, method, [attempt])
 
-    def record_in_session(self, queue: Any, delivery: Delivery, transaction: HandlerTransaction) -> None:
-        """Record a success in the handler's transaction. Raises NotRecorded if an error has ended this transaction."""
-        if not self.activity.exists or delivery.is_unrecorded:
-            return
+    def ack_in_session(self, consumer: Consumer, delivery: Delivery, connection: Connection) -> None:
+        """Ack and record a success in the handler's transaction. NotRecorded if the row has ended this transaction."""
+        queue = consumer.queue.on(connection)
+        if not (self._settings.history and self.activity.exists) or delivery.is_unrecorded:
+            consumer.call_with_lease(queue.ack, delivery)
+        elif connection.dialect.name == "postgresql":
+            self._ack_on_server(consumer, queue, delivery, connection)
+        else:
+            consumer.call_with_lease(queue.ack, delivery)
+            try:
+                queue.repository.activity.record(self._attempt(delivery, "succeeded"))
+            except Exception as error:  # it undoes only itself, except after errors such as a full disk
+                self.activity.failed(RECORD, error)
+                if connection.invalidated or not is_in_transaction(connection):
+                    raise NotRecorded from error
+
+    def _ack_on_server(self, consumer: Consumer, queue: Queue, delivery: Delivery, connection: Connection) -> None:
         # A savepoint takes a round trip. So it is only for a store that may be broken, or a handler that must run once.
-        is_careful = not self._has_worked or delivery.rules.max_attempts == 1
-        write = partial(self._runtime.call, queue.activity.record, self._attempt(delivery, "succeeded"))
-        error, can_commit = transaction.try_write(write, in_savepoint=is_careful)
-        self._has_worked = error is None
-        if error is None:
-            return
-        if getattr(error.__cause__ or error, "connection_invalidated", False):
-            raise error  # as if the ack had lost the connection
-        self.activity.failed(RECORD, error)
-        if not can_commit:
-            raise NotRecorded from error
+        is_careful = not self._has_worked or delivery.had_conflict or delivery.rules.max_attempts == 1
+        if is_careful:
+            connection.exec_driver_sql("SAVEPOINT qstore_optional")  # the commit releases it
+        try:
+            consumer.call_with_lease(queue.ack_and_record, delivery, self._attempt(delivery, "succeeded"))
+        except STALE:
+            raise
+        except Exception as error:
+            if connection.invalidated or (is_conflict(error) and not is_careful):
+                raise  # as if there was only the ack
+            self._has_worked = False
+            if not is_careful:
+                self.activity.failed(RECORD, error)
+                raise NotRecorded from error
+            connection.exec_driver_sql("ROLLBACK TO qstore_optional")
+            consumer.call_with_lease(queue.ack, delivery)
+            self.activity.failed(RECORD, error)
+        else:
+            self._has_worked = True
 
     def record_crash(self, delivery: Delivery) -> None:
         """Record the previous attempt, whose lease has expired. Now, because this one can crash the process too."""
-        if not self.activity.exists or (key := (delivery.id, delivery.message.attempt)) in self._crashes:
+        if not self.activity.exists or (key := (delivery.message.id, delivery.message.attempt)) in self._crashes:
             return
         self._crashes.append(key)
         self.count(delivery, has_succeeded=False)
@@ -112,7 +147,7 @@ class Journal:
         """Count an attempt for the totals."""
         if not self.activity.exists:
             return
-        kind, duration = kind_of(delivery.message), delivery.duration
+        kind, duration = delivery.message.kind, delivery.duration
         with self._counting:
             if (tally := self._tallies.get(kind)) is None:
                 if len(self._kinds) <= MOST_KINDS:
@@ -138,14 +173,14 @@ class Journal:
             taken, self._tallies = self._tallies, {}
         return taken
 
-    def _attempt(self, delivery: Delivery, outcome: Any, error: str | None = None, trace: str | None = None) -> Attempt:
+    def _attempt(self, delivery: Delivery, outcome: str, error: str | None = None, trace: str | None = None) -> Attempt:
         """A delivery whose handler has not started stands for the previous one, whose worker is not known."""
         message, is_own = delivery.message, delivery.started is not None
         return Attempt(
             queue=self.queue,
-            message_id=delivery.id,
-            group_id=getattr(message, "group_id", None),
-            kind=kind_of(message),
+            message_id=message.id,
+            group_id=message.group,
+            kind=message.kind,
             attempt=message.attempt if is_own else max(1, message.attempt - 1),
             outcome=outcome,
             worker_id=self._settings.worker_id if is_own else None,
@@ -154,7 +189,7 @@ class Journal:
             traceback=trace,
         )
 
-    def _call_and_record(self, queue: Any, method: str, attempts: list[Attempt], *args: Any, **kwargs: Any) -> Any:
+    def _call_and_record(self, queue: Queue, method: Callable[..., None], attempts: list[Attempt], *args: Any) -> None:
         """Call a method of the queue, and add rows in its transaction. If that fails, call it without them."""
         is_to_blame = False
 
@@ -167,13 +202,13 @@ class Journal:
                 raise
 
         try:
-            return self._runtime.call(getattr(followed_by(queue, record), method), *args, **kwargs)
+            method(queue.followed_by(record), *args)
+            return
         except STALE:
             raise
         except Exception as error:
             if not is_to_blame and is_unavailable(error):
                 raise  # the caller repeats it
             failure = error  # perhaps of the commit: the disk can be too full for a traceback
-        result = self._runtime.call(getattr(queue, method), *args, **kwargs)
+        method(queue, *args)
         self.activity.failed(RECORD, failure)
-        return result

@@ -8,11 +8,11 @@ import time
 from contextlib import suppress
 
 from qstore.backends.database.errors import in_one_line
+from qstore.worker.consumer import STALE, TRANSIENT, Consumer
 from qstore.worker.delivery import Delivery, State
 from qstore.worker.reports import Reporter, log
 from qstore.worker.retries import Retries
 from qstore.worker.settings import Settings
-from qstore.worker.store import STALE, TRANSIENT, Store
 from qstore.worker.write_turns import WriteTurns
 
 RENEWAL_RETRY = 1.0
@@ -20,41 +20,51 @@ RENEWAL_RETRY = 1.0
 
 
 class Leases:
-    """The duties of a worker that concern its leases."""
+    """The leases of one queue."""
 
-    def __init__(self, settings: Settings, store: Store, turns: WriteTurns, retries: Retries, report: Reporter) -> None:
-        self._settings, self._store, self._turns, self._retries, self._report = settings, store, turns, retries, report
+    def __init__(
+        self, settings: Settings, consumer: Consumer, turns: WriteTurns, retries: Retries, report: Reporter
+    ) -> None:
+        self._settings, self._consumer, self._turns, self._retries, self._report = (
+            settings,
+            consumer,
+            turns,
+            retries,
+            report,
+        )
         self._taken: list[tuple[Delivery, bool]] = []
         """Messages of late handlers, and whether the reason was their timeout."""
 
     @property
     def has_work(self) -> bool:
         """Whether the other methods can have anything to do."""
-        return bool(self._store.held) or self in self._turns.wanted_by
+        return bool(self._consumer.held) or self in self._turns.wanted_by
 
     def take_from_late_handlers(self) -> None:
         """Take the messages from handlers that run beyond `timeout`, or beyond the grace period."""
-        store, now = self._store, time.monotonic()
+        consumer, now = self._consumer, time.monotonic()
         # The state first: a delivery that waits gets a new `ends_at` when its handler starts.
-        running = [each for each in tuple(store.held) if each.state is State.RUNNING]
-        late = [each for each in running if now >= min(each.ends_at, store.stops_at)]
-        self._taken += [(each, now < store.stops_at) for each in late if self._take_from_handler(each)]
+        running = [each for each in tuple(consumer.held) if each.state is State.RUNNING]
+        late = [each for each in running if now >= min(each.ends_at, consumer.stops_at)]
+        self._taken += [(each, now < consumer.stops_at) for each in late if self._take_from_handler(each)]
 
     def retry_late_messages(self) -> None:
         """Return the messages that were taken to the queue."""
-        store, taken, self._taken = self._store, self._taken, []
+        consumer, taken, self._taken = self._consumer, self._taken, []
         for delivery, is_timeout in taken:
             if is_timeout:
                 error = TimeoutError(f"the handler ran longer than its timeout of {delivery.rules.timeout:g} s")
-                self._retries.fail(store.spare, delivery, error)
+                self._retries.fail(consumer.own, delivery, error)
             else:
-                self._retries.cut_off(store.spare, delivery)
+                self._retries.cut_off(consumer.own, delivery)
 
     def renew(self) -> None:
         """Renew the leases that are due, and return the messages that wait behind a handler that is unusually slow."""
-        store, now = self._store, time.monotonic()
-        held = sorted(store.held.copy(), key=lambda each: each.renew_at)
-        returned = {each for each in held if each.state is State.WAITING and now >= min(each.ends_at, store.stops_at)}
+        consumer, now = self._consumer, time.monotonic()
+        held = sorted(consumer.held.copy(), key=lambda each: each.renew_at)
+        returned = {
+            each for each in held if each.state is State.WAITING and now >= min(each.ends_at, consumer.stops_at)
+        }
         due = [each for each in held if each in returned or each.is_due]
         if due and not self._turns.wait_until_free(self):
             return  # no other worker can claim while a session holds the write lock
@@ -72,16 +82,15 @@ class Leases:
         """
         with delivery.lock:
             if delivery.renew_at != math.inf and delivery.state is State.RUNNING:
-                delivery.visibility = self._settings.visibility + max(0, delivery.ends_at - time.monotonic())
                 with suppress(*STALE, *TRANSIENT):
-                    self._store.renew(delivery)
+                    left = max(0, delivery.ends_at - time.monotonic())
+                    self._consumer.renew(delivery, self._settings.visibility + left)
                     delivery.renew_at = math.inf
-                delivery.visibility = self._settings.visibility
 
     def is_still_held(self, delivery: Delivery) -> bool:
         """Whether the store has the message with the worker's lease."""
         try:
-            self._store.renew(delivery)
+            self._consumer.renew(delivery)
         except (*STALE, *TRANSIENT):
             return False
         return True
@@ -90,8 +99,8 @@ class Leases:
         """Give a message back, unless its handler has just started. Returns False if the store is not available."""
         if not delivery.abandon(State.WAITING):
             return True
-        is_available = self._store.give_back(self._store.spare, delivery.message)
-        self._store.held.discard(delivery)
+        is_available = self._consumer.give_back(self._consumer.own, delivery.message)
+        self._consumer.held.discard(delivery)
         return is_available
 
     def _renew(self, delivery: Delivery) -> bool:
@@ -99,7 +108,7 @@ class Leases:
         with delivery.lock:
             try:
                 if delivery.is_due:
-                    self._store.renew(delivery)
+                    self._consumer.renew(delivery)
                 return True
             except STALE as error:
                 reason = in_one_line(error)
@@ -108,7 +117,7 @@ class Leases:
                 delivery.renew_at = time.monotonic() + RENEWAL_RETRY
                 return False
         if delivery.abandon(State.WAITING) or self._take_from_handler(delivery):
-            self._store.held.discard(delivery)
+            self._consumer.held.discard(delivery)
             self._report("lost", delivery, reason=reason)
         return True
 
@@ -116,11 +125,11 @@ class Leases:
         """Returns False if the handler does not run."""
         if delivery.state is not State.RUNNING:
             return False
-        self._store.abandoned.add(delivery)  # first: the handler's thread removes it when it sees the new state
+        self._consumer.abandoned.add(delivery)  # first: the handler's thread removes it when it sees the new state
         if not delivery.abandon(State.RUNNING):
-            self._store.abandoned.discard(delivery)
+            self._consumer.abandoned.discard(delivery)
             return False
-        self._store.held.discard(delivery)
+        self._consumer.held.discard(delivery)
         if (interrupt := delivery.interrupt) is not None:
             interrupt()
         return True

@@ -11,10 +11,10 @@ from datetime import timedelta
 
 from qstore.backends.database.engine_watcher import with_new_pool
 from qstore.errors import InvalidType
+from qstore.worker.handler import PeriodicFunction
 from qstore.worker.lane import Lane
 from qstore.worker.reports import log
 from qstore.worker.runtime import Runtime
-from qstore.worker.settings import PeriodicFunction
 
 SHORTEST_PAUSE, LONGEST_PAUSE = 1.0, 30.0
 """Seconds until a function is called again after an error. The pause doubles while it fails."""
@@ -38,8 +38,8 @@ class Periodic:
     def __init__(self, runtime: Runtime, lanes: Sequence[Lane]) -> None:
         self._runtime = runtime
         self._calls = [_Call(function, lane) for lane in lanes for function in lane.settings.periodic]
-        sharing = {id(lane.settings.shared_periodic): lane for lane in lanes}.values()
-        self._calls += [_Call(function, lane) for lane in sharing for function in lane.settings.shared_periodic]
+        sharing = {id(lane.settings.handler.shared_periodic): lane for lane in lanes}.values()
+        self._calls += [_Call(function, lane) for lane in sharing for function in lane.settings.handler.shared_periodic]
         self._engines = {each: with_new_pool(each) for each in {it.lane.engine for it in self._calls}}
         self._ended = runtime.new_event()
 
@@ -49,7 +49,7 @@ class Periodic:
             while True:
                 call = min(self._calls, key=lambda each: each.due_at)
                 wait = min(max(0, call.due_at - time.monotonic()), LONGEST_WAIT)
-                if self._ended.wait(wait) or call.lane.store.is_stopped:
+                if self._ended.wait(wait) or call.lane.consumer.is_stopped:
                     return
                 if time.monotonic() >= call.due_at:
                     call.due_at = self._call(call) + time.monotonic()

@@ -25,6 +25,8 @@ class WorkerEvent:
 
     `on_event` gets it in the thread or task of the handler. If a message is taken from a handler, because it runs too
     long or has lost its lease, `on_event` is called in another thread or task, while the handler may still run.
+    Tasks without a session are acked in batches, so their `succeeded` can come after the start of the next task. It has
+    the context variables of its task, but comes in another thread if the next task is slow.
 
     `lost`: the worker no longer has the message, so the result of the handler does not count. Another worker has it, or
     gets it soon. `postponed`: the handler has raised `Retry(count=False)`. `duration`: seconds since the handler was
@@ -48,6 +50,8 @@ TEXTS = {
     "dead-lettered": (logging.ERROR, "%s is a dead letter after attempt %d: %s"),
     "lost": (logging.WARNING, "%s was lost at attempt %d, so its result does not count: %s"),
 }
+
+LOST = "another worker has it, its handler has returned it, or the store was not available for too long"
 
 
 def log(level: int, text: str, *values: object, error: BaseException | None = None, **extra: object) -> None:
@@ -89,6 +93,7 @@ class Reporter:
     ) -> None:
         self._worker_id, self._queue, self._on_event, self._runtime = worker_id, queue, on_event, runtime
         self._finished = count()
+        self.has_listener = on_event is not None
 
     def count_finished(self) -> int:
         """At the end of the run, return how many messages were acked or became dead letters."""
@@ -106,6 +111,8 @@ class Reporter:
         """Report what happened to a message."""
         if name in ("succeeded", "dead-lettered"):
             next(self._finished)
+        if not (self.has_listener or name in TEXTS):
+            return
         message = delivery.message
         duration = 0.0 if name == "started" else delivery.duration
         if name in TEXTS:
@@ -115,15 +122,15 @@ class Reporter:
                 error=error,
                 worker_id=self._worker_id,
                 queue=self._queue,
-                message_id=delivery.id,
-                group_id=getattr(message, "group_id", None),
+                message_id=message.id,
+                group_id=message.group,
                 attempt=message.attempt,
                 duration=duration,
                 retry_delay=retry_delay,
             )
         if self._on_event is not None:
             try:
-                event = WorkerEvent(name, message, self._worker_id, duration, error, retry_delay, self._queue)
+                event = WorkerEvent(name, message.received, self._worker_id, duration, error, retry_delay, self._queue)
                 self._runtime.finish(self._on_event(event))
             except (Exception, SystemExit) as failure:  # noqa: BLE001  it is logged
                 log(logging.ERROR, "on_event raised an exception for %r", name, error=failure)

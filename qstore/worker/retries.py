@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 import logging
-from typing import Any
+from collections.abc import Callable
 
 from qstore.validation import seconds
+from qstore.worker.consumer import Consumer
 from qstore.worker.delivery import Delivery
 from qstore.worker.journal import Journal
+from qstore.worker.message import Message
 from qstore.worker.outcomes import Reject, decision, describe, exponential, is_retried
+from qstore.worker.queue import Queue
 from qstore.worker.reports import Name, Reporter, log
-from qstore.worker.store import Store
 
 
 class Retries:
     """Tells the store about failures."""
 
-    def __init__(self, store: Store, report: Reporter, journal: Journal) -> None:
-        self._store, self._report, self._journal = store, report, journal
+    def __init__(self, consumer: Consumer, report: Reporter, journal: Journal) -> None:
+        self._consumer, self._report, self._journal = consumer, report, journal
 
-    def fail(self, queue: Any, delivery: Delivery, error: BaseException) -> None:
+    def fail(self, queue: Queue, delivery: Delivery, error: BaseException) -> None:
         """Try a message again later, or make it a dead letter."""
         wish, reason = decision(error), describe(error)
         is_postponed = not (wish is None or isinstance(wish, Reject) or wish.count)
@@ -27,13 +29,15 @@ class Retries:
         name: Name
         if isinstance(wish, Reject) or (is_final and not is_postponed):
             name, delay = "dead-lettered", None
-            call = self._journal.failing(queue, "dead_letter", delivery, reason, error)
-            is_settled = self._store.settle(call, delivery, reason)
+            set_aside = self._journal.failing(queue, Queue.dead_letter, delivery, name, reason, error)
+            is_settled = self._consumer.settle(set_aside, delivery, reason)
         else:
             name = "postponed" if is_postponed else "failed"
             delay = self._delay(delivery) if wish is None or wish.delay is None else wish.delay
-            call = queue.give_back if is_postponed else self._journal.failing(queue, "nack", delivery, reason, error)
-            is_settled = self._store.settle(call, delivery, delay)
+            call: Callable[[Message, float], None] = queue.give_back
+            if not is_postponed:
+                call = self._journal.failing(queue, Queue.nack, delivery, name, reason, error)
+            is_settled = self._consumer.settle(call, delivery, delay)
         if is_settled:
             if not is_postponed:
                 self._journal.count(delivery, has_succeeded=False)
@@ -41,10 +45,10 @@ class Retries:
         else:
             self._report("lost", delivery, error=error, reason=reason)
 
-    def cut_off(self, queue: Any, delivery: Delivery) -> None:
+    def cut_off(self, queue: Queue, delivery: Delivery) -> None:
         """Return a message at the end of the grace period. It never becomes a dead letter because of this."""
         reason = "its handler did not end within the grace period"
-        if self._store.settle(self._journal.failing(queue, "nack", delivery, reason), delivery, 0):
+        if self._consumer.settle(self._journal.failing(queue, Queue.nack, delivery, "failed", reason), delivery, 0):
             self._journal.count(delivery, has_succeeded=False)
             log(logging.WARNING, "%s was returned to the queue: %s", delivery, reason)
 

@@ -1,8 +1,8 @@
 """One run of a worker.
 
-Each queue has a lane, for which several threads or tasks run `handle_messages`. Another one runs the duties of all
-lanes, one their periodic functions, and one keeps the activity store. The thread or task that has started the run calls
-`supervise`. It never waits for the store, so the run ends in time whatever the server does.
+Each queue has a lane, for which several threads or tasks run `handle_messages`. Another one keeps the leases of all
+lanes, one calls their periodic functions, and one keeps the activity store. The thread or task that has started
+the run calls `supervise`. It never waits for the store, so the run ends in time whatever the server does.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import Literal
 
 from qstore.worker.bookkeeper import Bookkeeper
 from qstore.worker.claiming import Claims
-from qstore.worker.duties import Duties
 from qstore.worker.lane import Lane
+from qstore.worker.lease_keeper import LeaseKeeper
 from qstore.worker.periodic import Periodic
 from qstore.worker.reports import log
 from qstore.worker.runtime import Runtime
@@ -44,12 +44,12 @@ class Run:
         for settings in all_settings:
             self.lanes.append(Lane(settings, runtime, claims, self.lanes, self._on_error))
         self._bookkeeper = Bookkeeper(runtime, self.lanes)
-        self.services: dict[str, Duties | Periodic | Bookkeeper] = {
-            "duties": Duties(runtime, self.lanes),
+        self.services: dict[str, LeaseKeeper | Periodic | Bookkeeper] = {
+            "leases": LeaseKeeper(runtime, self.lanes),
             "activity": self._bookkeeper,
         }
         """What runs beside the handlers, each in a thread or task of its own."""
-        if mode != "drain" and any(each.periodic or each.shared_periodic for each in all_settings):
+        if mode != "drain" and any(each.periodic or each.handler.shared_periodic for each in all_settings):
             self.services["periodic"] = Periodic(runtime, self.lanes)
         self._error: BaseException | None = None
         self._supervised_at = time.monotonic()
@@ -59,22 +59,22 @@ class Run:
     @property
     def is_healthy(self) -> bool:
         """Whether the run has reached each of its queues recently."""
-        return all(time.monotonic() - lane.store.answered_at <= HEALTHY_FOR for lane in self.lanes)
+        return all(time.monotonic() - lane.consumer.answered_at <= HEALTHY_FOR for lane in self.lanes)
 
     @property
     def is_stopped(self) -> bool:
         """Whether the run claims no more messages."""
-        return self.lanes[0].store.is_stopped
+        return self.lanes[0].consumer.is_stopped
 
     @property
     def is_overdue(self) -> bool:
         """Whether the run must end without waiting any longer for its threads."""
-        return all(time.monotonic() >= lane.store.stops_at + LONGEST_ENDING for lane in self.lanes)
+        return all(time.monotonic() >= lane.consumer.stops_at + LONGEST_ENDING for lane in self.lanes)
 
     def stop(self, grace: float | None = None) -> None:
         """Claim no more messages, and let the handlers finish within the grace period."""
         for lane in self.lanes:
-            lane.store.stop(time.monotonic() + (lane.settings.grace if grace is None else grace))
+            lane.consumer.stop(time.monotonic() + (lane.settings.grace if grace is None else grace))
 
     def give_up(self, lane: Lane, error: Exception) -> None:
         """Stop with an error, because all handlers of a queue hang. Those of the other queues can finish."""
@@ -105,7 +105,7 @@ class Run:
                 lane.handling.handle(deliveries)
             except Exception as error:  # noqa: BLE001  it is logged, or raised by the thread that started the run
                 self._on_error(lane, error)
-                if not lane.store.is_stopped:
+                if not lane.consumer.is_stopped:
                     self._runtime.pause(1)
             except BaseException as error:  # noqa: BLE001  the same
                 self._error = self._error or error
@@ -113,7 +113,7 @@ class Run:
                 return
 
     def supervise(self) -> None:
-        """Notice what keeps the duties from running. To be called about ten times a second."""
+        """Notice what holds up the lease keeper. To be called about ten times a second."""
         now = time.monotonic()
         stalled, self._supervised_at = now - self._supervised_at, now
         if stalled > self._longest_stall:
@@ -121,14 +121,14 @@ class Run:
             log(logging.WARNING, text, self._runtime.stalled, stalled)
         # Before a stop, one queue at a time is often enough. So idle queues cost nothing here.
         for lane in self.lanes if self.is_stopped else (next(self._in_turn),):
-            lane.store.end_silent_calls()
+            lane.consumer.end_silent_calls()
             self._bookkeeper.end_silent_calls(lane)
             # A task that was cancelled gets a second to end by itself.
-            if lane.settings.ends_after_timeout and any(now >= it.ends_at + 1 for it in tuple(lane.store.abandoned)):
+            if lane.settings.ends_after_timeout and any(now >= it.ends_at + 1 for it in tuple(lane.consumer.abandoned)):
                 self._stop_after_handlers()
 
     def _stop_after_handlers(self) -> None:
-        running = [each.rules.timeout for lane in self.lanes for each in tuple(lane.store.held)]
+        running = [each.rules.timeout for lane in self.lanes for each in tuple(lane.consumer.held)]
         self.stop(grace=max(running + [lane.settings.timeout for lane in self.lanes]))
 
     def _on_error(self, lane: Lane, error: Exception) -> None:

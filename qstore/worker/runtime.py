@@ -14,7 +14,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import Context
 from typing import Any, Protocol
 
 from sqlalchemy import Engine
@@ -104,8 +104,12 @@ class Runtime(ABC):
         return function(engine)
 
     @abstractmethod
-    def isolate(self, handle: Callable[[Delivery], None], delivery: Delivery) -> None:
+    def run_in(self, context: Context, function: Callable[[], None]) -> None:
+        """Call a function with these context variables."""
+
+    def isolate(self, context: Context, handle: Callable[[Delivery], None], delivery: Delivery) -> None:
         """Handle a message with context variables of its own."""
+        context.run(handle, delivery)
 
     def enter(self, manager: Any) -> Callable[..., Any]:
         """Enter a context manager, and return the function that leaves it. Pass its result to `finish`."""
@@ -140,8 +144,8 @@ class Threads(Runtime):
         return result
 
     @override
-    def isolate(self, handle: Callable[[Delivery], None], delivery: Delivery) -> None:
-        copy_context().run(handle, delivery)
+    def run_in(self, context: Context, function: Callable[[], None]) -> None:
+        context.run(function)
 
     @override
     def pause(self, duration: float) -> None:
@@ -199,11 +203,15 @@ class Greenlets(Runtime):
 
     @override
     def finish(self, result: Any) -> Any:
-        return await_only(result) if inspect.isawaitable(result) else result
+        return await_only(result) if result is not None and inspect.isawaitable(result) else result
 
     @override
-    def isolate(self, handle: Callable[[Delivery], None], delivery: Delivery) -> None:
-        task = asyncio.create_task(greenlet_spawn(handle, delivery))
+    def run_in(self, context: Context, function: Callable[[], None]) -> None:
+        await_only(asyncio.create_task(greenlet_spawn(function), context=context))
+
+    @override
+    def isolate(self, context: Context, handle: Callable[[Delivery], None], delivery: Delivery) -> None:
+        task = asyncio.create_task(greenlet_spawn(handle, delivery), context=context)
         delivery.interrupt = task.cancel
         try:
             await_only(task)

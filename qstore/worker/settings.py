@@ -7,8 +7,6 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, TypedDict
 
-from sqlalchemy import Engine
-
 from qstore.errors import InvalidType
 from qstore.transport.interface import PARKED
 from qstore.validation import Seconds, check_int, check_text, seconds
@@ -21,15 +19,15 @@ from qstore.worker.arguments import (
     check_session,
     new_worker_id,
 )
+from qstore.worker.atomic_session import listen_to_sessions
+from qstore.worker.handler import FunctionHandler, Handler, PeriodicFunction
 from qstore.worker.outcomes import exponential
+from qstore.worker.queue import AnyRepository
 from qstore.worker.reports import WorkerEvent
 from qstore.worker.rules import MessageOptions, check_max_attempts, check_retry_delay, check_timeout
-from qstore.worker.sessions import listen_to_sessions
 
 LONGEST_ID = 1024
 """Bytes of UTF-8 in a worker id."""
-
-PeriodicFunction = Callable[[Engine], Seconds]
 
 
 class QueueOptions(TypedDict, total=False):
@@ -60,8 +58,8 @@ class WorkerOptions(QueueOptions, total=False):
 class Settings:
     """The arguments of `Worker` or `AsyncWorker`, with their defaults. Durations are in seconds."""
 
-    queue: Any
-    handler: Callable[..., Any]
+    queue: AnyRepository
+    handler: Handler
     session: Any
     _: KW_ONLY
     concurrency: int = 1
@@ -78,12 +76,6 @@ class Settings:
     options_for: Callable[[Any], MessageOptions] | None = None
     periodic: Sequence[PeriodicFunction] = ()
     history: float | None = None
-    knows: Callable[[], tuple[list[str], list[str]]] | None = None
-    """Returns the kinds and the schedules that the worker has for this queue. None if it takes any message."""
-    label: str = ""
-    """What the log calls the handler. By default, its name."""
-    shared_periodic: Sequence[PeriodicFunction] = ()
-    """Periodic functions of the whole worker. If several queues have the same list object, it counts once."""
     ends_after_timeout: bool = False
     """Whether the worker stops after a handler has run beyond its timeout, because a new process will replace it."""
 
@@ -94,7 +86,9 @@ class Settings:
             known = ", ".join(WorkerOptions.__annotations__)
             raise InvalidType(min(unknown), f"a worker has no such argument. Expected session, {known}")
         check_queue(queue, awaited=awaited)
-        check_handler(handler, with_session=session is not None, awaited=awaited)
+        if not isinstance(handler, Handler):
+            check_handler(handler, with_session=session is not None, awaited=awaited)
+            handler = FunctionHandler(handler)
         if session is not None:
             check_session(queue, session, awaited=awaited)
             listen_to_sessions()
@@ -119,5 +113,4 @@ class Settings:
         self.worker_id = check_text("worker_id", self.worker_id, at_most=LONGEST_ID, reserved=PARKED)
 
     def __str__(self) -> str:
-        name = self.label or getattr(self.handler, "__qualname__", None) or repr(self.handler)
-        return f"{self.worker_id}: {name}, {self.concurrency} at a time"
+        return f"{self.worker_id}: {self.handler.label}, {self.concurrency} at a time"

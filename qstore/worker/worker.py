@@ -16,8 +16,8 @@ from typing_extensions import override
 from qstore.errors import QstoreError
 from qstore.validation import Seconds
 from qstore.worker.base import BaseWorker
-from qstore.worker.duties import INTERVAL
 from qstore.worker.lane import Lane
+from qstore.worker.lease_keeper import INTERVAL
 from qstore.worker.reports import log
 from qstore.worker.run import Mode, Run
 from qstore.worker.runtime import Threads

@@ -16,11 +16,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from sqlalchemy import URL, create_engine
+from sqlalchemy import URL, MetaData, create_engine
 from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from qstore import AsyncWorker, Worker, WorkerEvent
+from qstore import AsyncWorker, Tasks, Worker, WorkerEvent
 from tests.concurrency.processes import Child, Ready
 from tests.worker.shop import STORES, Effect, Shop, async_engine, id_of
 
@@ -100,6 +100,24 @@ def work_until_deployment(log: Path, ready: Ready, *place: Any) -> None:
     _run(ready, place, handle, handle_async, concurrency=3, visibility=30, grace=0.05, on_event=log_delivery)
 
 
+def work_without_session(marks: Path, ready: Ready, url: URL, database: str, awaited: bool) -> None:
+    """Run quick tasks, which are acked in batches. Each appends its number to a file."""
+    tasks, file = marking_tasks(), os.open(marks, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+
+    @tasks.task
+    def mark(number: int) -> None:
+        time.sleep(0.002)
+        os.write(file, b"%d\n" % number)
+
+    engine: Any = async_engine(url, database) if awaited else create_engine(url)
+    sessions: Any = (async_sessionmaker if awaited else sessionmaker)(engine)
+    _run_until_signal(ready, tasks.worker(sessions, concurrency=3, visibility=VISIBILITY, max_attempts=None), engine)
+
+
+def marking_tasks() -> Tasks:
+    return Tasks(MetaData(), prefix="marks_")
+
+
 def work_beside(ready: Ready, *place: Any) -> None:
     """Handle four messages at a time. One of them ends the process."""
     _run(ready, place, handle_beside, handle_beside_async, concurrency=4, max_attempts=2)
@@ -117,10 +135,14 @@ def _run(ready: Ready, place: tuple[URL, str, bool], handler: Any, async_handler
     else:
         engine = create_engine(url)
         worker = Worker(STORES.transport(engine), handler, session=sessionmaker(engine), **arguments)
+    _run_until_signal(ready, worker, engine)
+
+
+def _run_until_signal(ready: Ready, worker: Any, engine: Any) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):  # the signal can come before the worker runs
         signal.signal(number, lambda *_: worker.stop())
     ready()
-    if awaited:
+    if isinstance(worker, AsyncWorker):
         asyncio.run(_run_async(worker, engine))
     else:
         worker.run()

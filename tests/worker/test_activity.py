@@ -18,8 +18,9 @@ from sqlalchemy.orm import DeclarativeBase, Session, sessionmaker
 
 import qstore
 from qstore import AsyncLocalQueueRepository, AsyncWorker, InvalidInput, LocalQueueRepository, Retry, Tasks, Worker
-from qstore.backends.database.transaction import ConnectionTransaction
-from qstore.worker.attempts import kind_of, traceback_of
+from qstore.activity import operations
+from qstore.worker.message import Message
+from qstore.worker.tracebacks import traceback_of
 from tests.worker.shop import Effect, Shop, id_of, shop_on
 from tests.worker.test_leases import PATIENCE, until
 
@@ -46,7 +47,7 @@ def app(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("FIRST_ROUND", "TOTALS_INTERVAL", "PRESENCE_INTERVAL"):
         monkeypatch.setattr(f"qstore.worker.bookkeeper.{name}", 0.02)
-    for name in ("activity.PAUSES_INTERVAL", "activity.MISSING_INTERVAL", "claiming.PAUSED_INTERVAL"):
+    for name in ("activity_status.PAUSES_INTERVAL", "activity_status.MISSING_INTERVAL", "claiming.PAUSED_INTERVAL"):
         monkeypatch.setattr(f"qstore.worker.{name}", 0.02)
 
 
@@ -93,9 +94,9 @@ def add_effect(session: Session, message: Any) -> None:
 
 def test_failures_are_recorded_with_their_causes_but_not_postponements(app: Shop) -> None:
     def send_mail(_session: Session, message: Any) -> None:
-        if kind_of(message) == "later":
+        if Message(message).kind == "later":
             raise Retry(3600, count=False)
-        if kind_of(message) == "mail":
+        if Message(message).kind == "mail":
             raise RuntimeError("no mail\ntoday") from ConnectionRefusedError("port 25")
 
     mail, *_ = send(app, "mail", "later", "fine")
@@ -151,15 +152,13 @@ def test_each_success_has_one_row_with_history(app: Shop, in_session: bool) -> N
 @pytest.mark.parametrize("app", CASES[:2], indirect=True)
 @pytest.mark.parametrize("has_failed", [False, True])
 def test_row_and_ack_or_nack_share_a_transaction(app: Shop, has_failed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    seen, run = list[Any](), ConnectionTransaction.change
+    seen, record = list[Any](), operations.record_many
 
-    def look(tx: Any, statement: Any, **binds: Any) -> int:
-        changed = run(tx, statement, **binds)
-        if "INSERT INTO {attempts}" in statement.text:
-            seen.append((app.waiting(), attempts(app, "id")))
-        return changed
+    def look(*arguments: Any) -> None:
+        record(*arguments)
+        seen.append((app.waiting(), attempts(app, "id")))
 
-    monkeypatch.setattr(ConnectionTransaction, "change", look)
+    monkeypatch.setattr(operations, "record_many", look)
     send(app, "a")
     app.worker(lambda _: 1 / (not has_failed), in_session=False, history=60, max_attempts=1).drain()
     assert seen == [(1, [])]
@@ -330,7 +329,7 @@ def test_pause_ends_a_waiting_claim_and_the_worker_stays_healthy(app: Shop) -> N
 
     def store() -> Any:
         inner = worker._worker if app.awaited else worker
-        return inner and inner._run and inner._run.lanes[0].store
+        return inner and inner._run and inner._run.lanes[0].consumer
 
     with running(worker):
         until(lambda: store() and store().is_idle)
@@ -347,7 +346,7 @@ def test_pause_ends_a_waiting_claim_and_the_worker_stays_healthy(app: Shop) -> N
 
 def test_pause_returns_claimed_messages_without_an_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("qstore.worker.claiming.Claiming._batch_size", lambda _: 10)
-    monkeypatch.setattr("qstore.worker.activity.OUTDATED_AFTER", 0)
+    monkeypatch.setattr("qstore.worker.activity_status.OUTDATED_AFTER", 0)
     with LocalQueueRepository.open(tmp_path) as queue:
         queue.send_many(range(5))
         assert Worker(queue, lambda _: queue.pause()).drain() == 1
@@ -383,6 +382,6 @@ def test_kind_is_the_field_of_a_json_object(tmp_path: Path) -> None:
     ]
     with LocalQueueRepository.open(tmp_path) as queue:
         queue.send_many(payload for payload, _ in kinds)  # type: ignore[misc]  # mypy joins the payloads to object
-        assert [kind_of(each) for each in queue.receive(10)] == [kind for _, kind in kinds]
+        assert [Message(each).kind for each in queue.receive(10)] == [kind for _, kind in kinds]
         with pytest.raises(InvalidInput, match="history"):
             Worker(queue, lambda _: None, history=-1)

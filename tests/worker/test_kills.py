@@ -21,9 +21,11 @@ from tests.worker.killed_workers import (
     check_attempts,
     check_deliveries,
     managed,
+    marking_tasks,
     wait_until_empty,
     work_beside,
     work_until_deployment,
+    work_without_session,
 )
 from tests.worker.shop import Shop, shop_on
 
@@ -63,6 +65,23 @@ def disturb(shop: Shop, signals: list[signal.Signals], at_most: float = 60) -> N
 
 def test_each_message_takes_effect_once_although_workers_are_killed(killed_shop: Shop) -> None:
     disturb(killed_shop, list(SIGNALS))
+
+
+def test_no_task_without_a_session_is_lost_although_workers_are_killed(killed_shop: Shop, tmp_path: Path) -> None:
+    stores, marks = marking_tasks().stores, tmp_path / "marks"
+    assert stores.naming.metadata is not None
+    stores.naming.metadata.create_all(killed_shop.engine)
+    queue = stores.localqueue(killed_shop.engine, name="default")
+    ids = queue.send_many({"kind": "mark", "data": {"number": number}} for number in range(3000))
+    with managed(killed_shop, 2, partial(work_without_session, marks)) as manager:
+        for number in (signal.SIGKILL, *SIGNALS):
+            manager.disturb(number)
+        while queue.peek(limit=1):
+            manager.replace_ended()
+            time.sleep(0.05)
+    assert set(map(int, marks.read_text().split())) == set(range(3000))
+    successes = killed_shop.rows("SELECT message_id FROM marks_activity_attempts WHERE outcome = 'succeeded'")
+    assert sorted(id for (id,) in successes) == ids
 
 
 def test_message_that_kills_its_process_becomes_a_dead_letter_and_those_beside_it_do_not(killed_shop: Shop) -> None:

@@ -181,7 +181,9 @@ def test_queues_of_one_database_share_the_spare_pool_and_the_write_turns(tmp_pat
     with shop_on("sqlite", tmp_path, "transport") as shop, shop_on("sqlite", tmp_path / "other", "transport") as other:
         worker = Worker.combine(each.worker(print) for each in (shop, Both(shop).mails, other))
         lanes = Run(worker.all_settings, Threads(), "run").lanes
-        first, second, third = ((engine_behind(lane.store.spare).pool, lane.handling.turns) for lane in lanes)
+        first, second, third = (
+            (engine_behind(lane.consumer.own.repository).pool, lane.handling.turns) for lane in lanes
+        )
         assert first == second
         assert not {*first} & {*third, shop.engine.pool}
 

@@ -206,7 +206,7 @@ def test_exception_in_the_main_thread_ends_the_handlers(tmp_path: Path, monkeypa
     supervise, has_started = Run.supervise, threading.Event()
 
     def interrupted(run: Run) -> None:
-        if not run.lanes[0].store.is_stopped and has_started.is_set():
+        if not run.lanes[0].consumer.is_stopped and has_started.is_set():
             raise KeyboardInterrupt
         supervise(run)
 
@@ -231,7 +231,7 @@ def test_async_handlers_are_cancelled_if_leases_cannot_be_renewed(
         has_started = asyncio.Event()
 
         def fail(run: Run) -> None:
-            if not run.lanes[0].store.is_stopped and has_started.is_set():
+            if not run.lanes[0].consumer.is_stopped and has_started.is_set():
                 raise QstoreError("no tables")
             supervise(run)
 

@@ -114,11 +114,11 @@ def test_a_warning_names_a_blocked_event_loop(tmp_path: Path, caplog: pytest.Log
 
 
 def test_a_busy_worker_stays_healthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("qstore.worker.duties.CHECK_INTERVAL", 0)
+    monkeypatch.setattr("qstore.worker.lease_keeper.CHECK_INTERVAL", 0)
 
     def handle(_message: Any) -> None:
-        claimed_at = worker._run.lanes[0].store.reached_at
-        until(lambda: worker._run.lanes[0].store.reached_at > claimed_at)
+        claimed_at = worker._run.lanes[0].consumer.reached_at
+        until(lambda: worker._run.lanes[0].consumer.reached_at > claimed_at)
         assert worker.is_healthy
 
     with shop_on("sqlite", tmp_path, "localqueue") as shop:

@@ -48,13 +48,17 @@ class FollowedDatabase(_OnDatabase):
 
     @override
     def write(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: Any = None) -> R:
-        def both(tx: Transaction) -> R:
-            with tx.atomic():
-                result = operation(tx, *args)
-                self._then(tx)
-            return result
+        return self._database.write(self._both, operation, args, undo=undo)
 
-        return self._database.write(both, undo=undo)
+    @override
+    def delete_row(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        return self._database.delete_row(self._both, operation, args)
+
+    def _both(self, tx: Transaction, operation: Callable[..., R], args: tuple[Any, ...]) -> R:
+        with tx.atomic():
+            result = operation(tx, *args)
+            self._then(tx)
+        return result
 
 
 class GuestDatabase(_OnDatabase):

@@ -1,4 +1,4 @@
-"""The periodic work beside the handlers. It has a thread or task of its own, and connections of its own."""
+"""Keeps the leases, timeouts and acks on time while handlers run. It has a thread or task of its own."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from qstore.worker.consumer import TRANSIENT
 from qstore.worker.lane import Lane
 from qstore.worker.runtime import Runtime
-from qstore.worker.store import TRANSIENT
 
 INTERVAL = 0.1
 """Seconds between two rounds."""
@@ -19,11 +19,11 @@ CHECK_INTERVAL = 10.0
 """Seconds without a call of the store after which the worker checks that it still reaches it."""
 
 
-class Duties:
+class LeaseKeeper:
     """Runs each duty once in a round, for all queues. A duty that is needed less often looks at the time itself."""
 
     def __init__(self, runtime: Runtime, lanes: Sequence[Lane]) -> None:
-        self._runtime, self._lanes = runtime, lanes
+        self._lanes = lanes
         self._checked_at = dict.fromkeys(lanes, time.monotonic())
         self._ended = runtime.new_event()
         self._pause = INTERVAL
@@ -36,20 +36,20 @@ class Duties:
                 self._round()
         finally:
             for lane in self._lanes:
-                self._runtime.finish(lane.store.spare.close())
+                lane.consumer.own.close()
 
     def end(self) -> None:
         """Begin no other round."""
         self._ended.set()
 
     def _round(self) -> None:
-        if busy := [lane for lane in self._lanes if lane.handling.leases.has_work]:
+        if busy := [lane for lane in self._lanes if lane.handling.leases.has_work or lane.handling.acks.has_work]:
             # First take the messages from all late handlers: one of them can hold SQLite's write lock, which is
             # necessary to return any message.
             self._do(lambda lane: lane.handling.leases.take_from_late_handlers(), busy)
             self._do(lambda lane: lane.handling.leases.retry_late_messages(), busy)
             self._do(lambda lane: lane.handling.leases.renew(), busy)
-            self._do(self._send_acks, busy)
+            self._do(lambda lane: lane.handling.acks.catch_up(), busy)
             self._do(self._check_store, busy)
 
     def _do(self, duty: Callable[[Lane], None], lanes: Sequence[Lane]) -> None:
@@ -60,18 +60,14 @@ class Duties:
                 lane.on_error(error)
                 self._pause = PAUSE_AFTER_ERROR
 
-    def _send_acks(self, lane: Lane) -> None:
-        """Ack messages whose thread has gone on to a slow handler."""
-        lane.handling.send_acks(lane.store.spare)
-
     def _check_store(self, lane: Lane) -> None:
         """Keep `is_healthy` true while all handlers are busy, and no lease is due."""
-        store, now = lane.store, time.monotonic()
-        if now - max(store.reached_at, self._checked_at[lane]) < CHECK_INTERVAL or not store.held:
+        consumer, now = lane.consumer, time.monotonic()
+        if now - max(consumer.reached_at, self._checked_at[lane]) < CHECK_INTERVAL or not consumer.held:
             return
         self._checked_at[lane] = now
         if lane.handling.turns.is_taken:  # a session has the write lock, for which a call would wait
-            store.reached_at = now
+            consumer.reached_at = now
             return
         with suppress(*TRANSIENT):
-            store.call(store.spare.delete_dead_letters, [])
+            consumer.call(consumer.own.check_reachable)

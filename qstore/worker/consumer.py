@@ -1,4 +1,4 @@
-"""The worker's calls of its queue, and what it does while the store is not available."""
+"""The worker as a consumer of one queue: the messages that it holds, and its patience with an unavailable store."""
 
 from __future__ import annotations
 
@@ -7,24 +7,30 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
-from typing import Any
+from typing import TypeVar, TypeVarTuple
 
 from qstore.backends.database.errors import ERRORS, in_one_line
 from qstore.backends.database.watcher import EndableWait
 from qstore.errors import BackendUnsupported, StaleLease, StaleReceipt, StoreBusy, StoreFull
-from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.repository import end_silent_calls
 from qstore.worker.delivery import Delivery
+from qstore.worker.message import Message
+from qstore.worker.queue import Queue
 from qstore.worker.reports import log
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
+
+Ts = TypeVarTuple("Ts")
+R = TypeVar("R")
 
 STALE = (StaleLease, StaleReceipt)
 """The errors if the worker no longer has a message."""
 
 TRANSIENT = (StoreBusy, StoreFull, BackendUnsupported, OSError, *ERRORS)
 """Errors after which a call may succeed later: a lock timeout, a full disk, a server that restarts or is a replica."""
+
+RETRY_PAUSE = 0.1
+"""Seconds until a call is repeated after such an error."""
 
 LONGEST_SILENCE, LONGEST_SILENCE_AFTER_GRACE = 30.0, 2.0
 """Seconds for which a call waits for the server's answer."""
@@ -33,15 +39,15 @@ LONGEST_UNWATCHED = 3.0
 """Seconds after which the worker claims again if the watcher has not confirmed that the queue is empty."""
 
 
-class Store:
+class Consumer:
     """One queue of a run, and the messages that the run holds. Several threads or tasks share it."""
 
-    def __init__(self, settings: Settings, runtime: Runtime, spare: Any) -> None:
+    def __init__(self, settings: Settings, runtime: Runtime, queue: Queue, own: Queue) -> None:
         self._settings, self._runtime = settings, runtime
-        self.queue = settings.queue
-        self.spare = spare
-        """The queue for the worker's duties. It works also if the handlers use all connections of the application."""
-        self._is_localqueue = isinstance(self.queue, (LocalQueueRepository, AsyncLocalQueueRepository))
+        self.visibility = settings.visibility
+        self.queue = queue
+        self.own = own
+        """The queue for claims, renewals and batches of acks. It needs no connection of the application's pool."""
         self.held: set[Delivery] = set()
         """The messages that the worker has claimed, until the store knows what happens to them."""
         self.abandoned: set[Delivery] = set()
@@ -81,27 +87,23 @@ class Store:
         if not self._wait.is_ended:
             self._wait.end()
 
-    def claim(self, count: int, wait: float) -> list[Any]:
+    def claim(self, count: int, wait: float) -> list[Message]:
         """Take messages."""
         if wait:
             wait = self._wait = EndableWait(wait)
             if self.is_stopped:  # `stop` has ended the previous wait
                 return []
-        settings, claim = self._settings, self._runtime.claim
-        if self._is_localqueue:
-            found = claim(self.queue.receive, count, visibility_timeout=settings.visibility, wait=wait)
-        else:
-            arguments = settings.worker_id, count, settings.visibility, settings.min_priority
-            found = claim(self.queue.claim_many, *arguments, wait=wait)
+        settings = self._settings
+        found = self.own.claim(settings.worker_id, count, settings.visibility, settings.min_priority, wait)
         self.reached_at = time.monotonic()
-        return list(found)
+        return found
 
-    def call(self, method: Callable[..., Any], *args: object, **kwargs: object) -> Any:
-        """Call a method of the queue. After the grace period, wait only once for a store that is not available."""
+    def call(self, method: Callable[[*Ts], R], *args: *Ts) -> R:
+        """Call a method of a `Queue`. After the grace period, wait only once for a store that is not available."""
         if self._unavailable is not None:
             raise self._unavailable
         try:
-            result = self._runtime.call(method, *args, **kwargs)
+            result = method(*args)
         except TRANSIENT as error:
             if time.monotonic() >= self.stops_at:
                 self._unavailable = error
@@ -109,31 +111,32 @@ class Store:
         self.reached_at = time.monotonic()
         return result
 
-    def call_with_lease(self, method: Callable[..., Any], delivery: Delivery, *args: object, **kwargs: object) -> Any:
+    def call_with_lease(self, method: Callable[[Message, *Ts], None], delivery: Delivery, *args: *Ts) -> None:
         """Call a method with the newest lease, also if the handler itself has extended the lease."""
+        message = delivery.message
         try:
-            return self.call(method, delivery.message, *args, **kwargs)
+            return self.call(method, message, *args)
         except StaleLease as error:
-            is_claimed_again = any(other is not delivery and other.id == delivery.id for other in tuple(self.held))
+            is_claimed_again = any(each is not delivery and each.message.id == message.id for each in tuple(self.held))
             if error.lease is None or is_claimed_again:
                 raise
-            delivery.message = error.lease
-        return self.call(method, delivery.message, *args, **kwargs)
+            message.received = error.lease
+        return self.call(method, message, *args)
 
-    def renew(self, delivery: Delivery) -> None:
+    def renew(self, delivery: Delivery, seconds: float | None = None) -> None:
         """Renew a lease. StaleLease or StaleReceipt also if the handler itself has returned the message."""
-        call = partial(self.call_with_lease, self.spare.extend, delivery, delivery.visibility)
-        delivery.renewed(call(strict=True) if self._is_localqueue else call())
+        self.call_with_lease(self.own.renew, delivery, seconds or self.visibility)
+        delivery.renew_at = time.monotonic() + self.visibility / 3
 
-    def settle(self, method: Callable[..., object], delivery: Delivery, *args: object, **kwargs: object) -> bool:
+    def settle(self, method: Callable[[Message, *Ts], None], delivery: Delivery, *args: *Ts) -> bool:
         """Tell the store what happens to a message. Returns False if the worker has lost it.
 
         While the store is not available, repeat the call until the lease expires or the grace period ends.
         """
-        ends = time.monotonic() + min(delivery.visibility, self._settings.visibility)
+        ends = time.monotonic() + self.visibility
         while True:
             try:
-                self.call_with_lease(method, delivery, *args, **kwargs)
+                self.call_with_lease(method, delivery, *args)
                 return True
             except STALE as error:
                 return error.is_gone  # the handler itself can have acked it
@@ -141,9 +144,9 @@ class Store:
                 if time.monotonic() >= min(ends, self.stops_at):
                     log(logging.WARNING, "%s: the store is not available: %s", delivery, in_one_line(error))
                     return False
-                self._runtime.pause(0.1)
+                self._runtime.pause(RETRY_PAUSE)
 
-    def give_back(self, queue: Any, message: Any, delay: float = 0) -> bool:
+    def give_back(self, queue: Queue, message: Message, delay: float = 0) -> bool:
         """Return a message whose handler has not started. Returns False if the store is not available."""
         try:
             with suppress(*STALE):
@@ -159,5 +162,5 @@ class Store:
         if wait.call is not None and not wait.is_ended and time.monotonic() - wait.call.empty_at > LONGEST_UNWATCHED:
             wait.end()
         limit = LONGEST_SILENCE_AFTER_GRACE if time.monotonic() >= self.stops_at else LONGEST_SILENCE
-        if end_silent_calls(self.queue, limit) + end_silent_calls(self.spare, limit):
+        if end_silent_calls(self.queue.repository, limit) + end_silent_calls(self.own.repository, limit):
             log(logging.WARNING, "the server has not answered for %g s. The worker has closed the connection", limit)

@@ -30,7 +30,7 @@ def is_unavailable(error: Exception) -> bool:
     return isinstance(error, (StoreBusy, OSError)) or getattr(error, "connection_invalidated", False)
 
 
-class Activity:
+class ActivityStatus:
     """The queues of one mount or file share it. `side` has connections that no handler and no renewal uses."""
 
     def __init__(self, runtime: Runtime, side: Any) -> None:

@@ -1,47 +1,21 @@
-"""What the activity store keeps about an attempt: the kind of its message, and the texts of its error."""
+"""The texts of an error, as the activity store keeps them."""
 
 from __future__ import annotations
 
-import json
 import re
 import traceback
-from typing import Any
 
-from qstore.transport import Lease
 from qstore.worker.outcomes import storable
-
-LONGEST_KIND = 256
-"""Characters."""
 
 LONGEST_TRACEBACK, LONGEST_PART = 16 * 1024, 2 * 1024
 """Bytes of a traceback, and of each frame or message in it. So a long message does not displace the frames."""
 
 CUT = "\n[…]\n"
 
-_FIRST_FIELD = re.compile(rb'\{"kind": ?"([ !#-\[\]-~]{1,256})"[,}]').match
-
 _OWN_MODULE = re.compile(r"qstore\.(?!demo\.)")  # the demo's shop is an application
 
 _SQL_VALUES = re.compile(r"(\[parameters: |\bDETAIL: +(?:Failing row contains |Key \(.*?\)=)).*")
 """SQLAlchemy adds the parameters of a statement to its error, and PostgreSQL the values of a row."""
-
-
-def kind_of(message: Any) -> str | None:
-    """Return the field `kind` of a message's JSON. This runs for each message, so it seldom parses the JSON."""
-    is_lease = isinstance(message, Lease)
-    data = message._raw if is_lease else message._data
-    if not isinstance(data, bytes) or not (is_lease or message._type == b"json"):
-        return None
-    if found := _FIRST_FIELD(data):
-        return found[1].decode()
-    if b'"kind"' not in data:
-        return None
-    try:
-        fields = json.loads(data)
-    except (ValueError, RecursionError):
-        return None
-    kind = fields.get("kind") if isinstance(fields, dict) else None
-    return storable(kind[:LONGEST_KIND]) if kind and isinstance(kind, str) else None
 
 
 def error_line(reason: str) -> str:

@@ -1,0 +1,163 @@
+"""The handler of a worker of tasks: it reads the call in each message, and runs it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from contextvars import copy_context
+from inspect import isawaitable
+from typing import TYPE_CHECKING, Any, Never
+
+from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.util import await_only
+from typing_extensions import override
+
+from qstore.errors import InvalidInput, QstoreError, StoreBusy, short_repr
+from qstore.tasks.calls import Call, current_call, fields_of, read_call
+from qstore.worker import MessageOptions, Reject, Retry
+from qstore.worker.delivery import Delivery
+from qstore.worker.handler import GetSession, Handler, Known, PeriodicFunction
+from qstore.worker.message import Message
+from qstore.worker.reports import log
+from qstore.worker.rules import Rules
+
+if TYPE_CHECKING:
+    from qstore.tasks.registry import Tasks
+
+POSTPONEMENT, LONGEST_POSTPONEMENT = 5, 3600
+"""Seconds for which a message waits for a worker that can read it: each time, and in all."""
+
+POSTPONEMENT_KEY_LIFETIME = 30 * 86400
+
+STORE_ERRORS = (QstoreError, SQLAlchemyError)
+
+UNKNOWN_TASK = MessageOptions(max_attempts=None)
+"""Only a worker that has the task knows how many attempts it may take."""
+
+NO_KIND = 'expected a message such as {"kind": "name of a task", "data": {…}}, found one without a kind'
+
+
+class TaskHandler(Handler):
+    """Calls the tasks of one queue. `localkv`: a repository on the worker's engine."""
+
+    label = "tasks"
+    can_report_later = True
+
+    def __init__(
+        self, tasks: Tasks, queue: str, localkv: Any, periodic: Sequence[PeriodicFunction], *, is_async: bool
+    ) -> None:
+        self._tasks, self._queue, self._localkv, self._is_async = tasks, queue, localkv, is_async
+        self.shared_periodic = periodic
+
+    @override
+    def known(self) -> Known:
+        """Return the tasks that the worker can run, also those of other queues, and the schedules of its queue."""
+        tasks, schedules = self._tasks.registered.copy(), self._tasks.schedules.registered.copy()
+        return Known(
+            [name for name, task in tasks.items() if not task.why_unfit(is_async=self._is_async)],
+            [name for name, each in schedules.items() if each.task.queue == self._queue],
+        )
+
+    @override
+    def rules_for(self, message: Message, rules: Rules) -> Rules:
+        fields = fields_of(message.payload)
+        task = None if fields is None else self._tasks.registered.get(fields["kind"])
+        return rules.replaced(UNKNOWN_TASK if task is None else task.message_options)
+
+    @override
+    @contextmanager
+    def surround(self, delivery: Delivery) -> Iterator[None]:
+        call = self._prepare(delivery)
+        try:
+            with call.as_current():
+                yield
+        except Exception:
+            self._forget_postponement(delivery.message)
+            raise
+
+    @override
+    def call(self, delivery: Delivery, get_session: GetSession | None) -> Any:
+        call = current_call.get()
+        if self._is_async and not call.task.is_async:
+            return asyncio.wrap_future(_run_in_thread(call))
+        return call.run(get_session() if get_session and call.task.parameters.takes_session else None)
+
+    def _prepare(self, delivery: Delivery) -> Call:
+        """Read the call, and free its unique key. Raises Retry or Reject if the task must not run."""
+        message = delivery.message
+        if (fields := fields_of(message.payload)) is None:
+            raise Reject(NO_KIND)
+        try:
+            call = read_call(
+                self._tasks,
+                self._queue,
+                fields,
+                id=message.id,
+                group=message.group,
+                attempt=message.attempt,
+                max_attempts=delivery.rules.max_attempts,
+                is_async=self._is_async,
+            )
+        except InvalidInput as error:
+            self._postpone(message, fields["kind"], error)
+        if isinstance(key := fields.get("unique"), str) and key.startswith("qstore:unique:"):
+            try:  # this waits for senders that have skipped a message, so that the task sees their changes
+                _result(self._localkv.delete(key, if_value=b"%d" % message.id))
+            except StoreBusy as error:
+                raise Retry(1, count=False) from error
+            except STORE_ERRORS as error:  # the task has not run, so this must not use up its attempts
+                self._warn(message, call.task.name, error)
+                raise Retry(POSTPONEMENT, count=False) from error
+        return call
+
+    def _postpone(self, message: Message, kind: str, error: InvalidInput) -> Never:
+        """Leave a message to a worker with newer code, for an hour."""
+        key, localkv = self._postponement_key(message), self._localkv
+        try:
+            now = _result(localkv.now())
+            if (first := _result(localkv.get(key))) is None:
+                _result(localkv.put(key, repr(now).encode(), ttl=POSTPONEMENT_KEY_LIFETIME, if_not_exists=True))
+            elif now >= float(first) + LONGEST_POSTPONEMENT:
+                _result(localkv.delete(key))
+                raise Reject(f"no worker could run the task {short_repr(kind)} for an hour: {error}") from error
+        except STORE_ERRORS:
+            pass  # the next delivery notes the time
+        self._warn(message, kind, error)
+        raise Retry(POSTPONEMENT, count=False) from error
+
+    def _warn(self, message: Message, kind: str, error: Exception) -> None:
+        text = "message %d of the queue %s is postponed, because this worker cannot run its task %s: %s"
+        log(logging.WARNING, text, message.id, self._queue, short_repr(kind), error)
+
+    def _forget_postponement(self, message: Message) -> None:
+        """After a failure: if the message becomes a dead letter, its redrive begins a new hour."""
+        with suppress(*STORE_ERRORS):
+            if _result(self._localkv.exists(key := self._postponement_key(message))):
+                _result(self._localkv.delete(key))
+
+    def _postponement_key(self, message: Message) -> str:
+        return f"qstore:postponed:{self._queue}:{message.id}"
+
+
+def _run_in_thread(call: Call) -> Future[Any]:
+    """Start a sync task. An executor would limit the concurrency, and a task that hangs would block the exit."""
+    result: Future[Any] = Future()
+    result.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            result.set_result(call.run(None))
+        except BaseException as error:  # noqa: BLE001  the handler raises it
+            result.set_exception(error)
+
+    threading.Thread(target=copy_context().run, args=(run,), name="qstore-task", daemon=True).start()
+    return result
+
+
+def _result(value: Any) -> Any:
+    """Return the result of a repository's call. An async worker runs this in a greenlet."""
+    return await_only(value) if isawaitable(value) else value

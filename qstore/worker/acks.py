@@ -1,0 +1,129 @@
+"""Acks the messages whose handlers have nothing to commit, in batches, on the worker's own connection.
+
+If such an ack fails, only the ack is repeated.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections import deque
+from collections.abc import Iterable
+from contextvars import Context
+from functools import partial
+
+from qstore.backends.database.errors import in_one_line
+from qstore.worker.consumer import RETRY_PAUSE, STALE, TRANSIENT, Consumer
+from qstore.worker.delivery import Delivery, State
+from qstore.worker.journal import Journal
+from qstore.worker.queue import Queue
+from qstore.worker.reports import LOST, Reporter, log
+from qstore.worker.runtime import Runtime
+from qstore.worker.write_turns import WriteTurns
+
+
+class Acks:
+    """Any thread sends the acks of all threads. The thread of a handler reports its own, unless it is busy for long."""
+
+    def __init__(
+        self, runtime: Runtime, consumer: Consumer, turns: WriteTurns, journal: Journal, report: Reporter
+    ) -> None:
+        self._runtime, self._consumer, self._turns = runtime, consumer, turns
+        self._journal, self._report = journal, report
+        self._waiting: deque[Delivery] = deque()
+        self._unreported: dict[Delivery, Context] = {}
+        self._lock, self._is_sending = runtime.new_lock(), False
+        self._gives_up_at = math.inf
+        """When the waiting messages count as lost, while the store is not available."""
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `catch_up` can have anything to do."""
+        return bool(self._waiting or self._unreported)
+
+    def add(self, delivery: Delivery) -> None:
+        """Ack a message with the next batch."""
+        self._waiting.append(delivery)
+
+    def send(self) -> None:
+        """Return when all messages that were added are acked or lost."""
+        with self._lock:
+            self._is_sending = True
+            try:
+                while self._waiting and not self._send_batch():
+                    self._runtime.pause(RETRY_PAUSE)
+            finally:
+                self._is_sending = False
+
+    def report(self, delivery: Delivery) -> None:
+        """Count and report a message after its ack."""
+        if delivery.state is State.SUCCEEDED:
+            self._journal.count(delivery, has_succeeded=True)
+            self._report("succeeded", delivery)
+        else:
+            self._report("lost", delivery, reason=LOST)
+
+    def report_later(self, delivery: Delivery, context: Context) -> None:
+        """Keep the context variables of a handler for `report_acked`."""
+        self._unreported[delivery] = context
+
+    def report_acked(self, deliveries: Iterable[Delivery]) -> None:
+        """Report those of `report_later` whose ack is over."""
+        for delivery in deliveries:
+            if delivery.state is not State.FINISHED and (context := self._unreported.pop(delivery, None)) is not None:
+                if self._report.has_listener:
+                    self._runtime.run_in(context, partial(self.report, delivery))
+                else:
+                    self.report(delivery)
+
+    def catch_up(self) -> None:
+        """Work for the threads that have gone on to a slow handler. This does not wait for an unavailable store."""
+        self.report_acked(tuple(self._unreported))  # first: a thread gets a moment to report the next ones by itself
+        if self._waiting and not self._is_sending:
+            with self._lock:
+                self._send_batch()
+
+    def _send_batch(self) -> bool:
+        """Returns False if the acks have to be repeated."""
+        consumer = self._consumer
+        if not self._turns.wait_until_free(self) and time.monotonic() < consumer.stops_at:
+            return False  # no other worker can claim the messages while a session holds the write lock
+        batch = [self._waiting.popleft() for _ in range(len(self._waiting))]
+        try:
+            self._ack(batch)
+        except TRANSIENT as error:
+            left, now = [each for each in batch if each.state is State.FINISHED], time.monotonic()
+            self._gives_up_at = min(self._gives_up_at, now + consumer.visibility)
+            if now < min(self._gives_up_at, consumer.stops_at):
+                self._waiting.extendleft(left)
+                batch = [each for each in batch if each.state is not State.FINISHED]
+                return False
+            for each in left:
+                log(logging.WARNING, "%s: the store is not available: %s", each, in_one_line(error))
+        finally:
+            self._turns.wanted_by.discard(self)
+            for each in batch:
+                if each.state is State.FINISHED:
+                    each.lose()
+            consumer.held.difference_update(batch)
+        self._gives_up_at = math.inf
+        return True
+
+    def _ack(self, batch: list[Delivery]) -> None:
+        consumer, succeeding = self._consumer, partial(self._journal.succeeding, self._consumer.own)
+        if len(batch) > 1:
+            try:
+                consumer.call(succeeding(Queue.ack_many, batch), [each.message for each in batch])
+            except STALE:
+                pass  # find out below which ones
+            else:
+                for each in batch:
+                    each.succeed()
+                return
+        for each in batch:
+            try:
+                consumer.call_with_lease(succeeding(Queue.ack, [each]), each)
+                each.succeed()
+            except STALE as error:  # the handler itself can have acked it
+                each.succeed() if error.is_gone else each.lose()

@@ -1,0 +1,68 @@
+"""The application's code for the messages of one queue."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, NamedTuple
+
+from sqlalchemy import Engine
+
+from qstore.validation import Seconds
+from qstore.worker.delivery import Delivery
+from qstore.worker.message import Message
+from qstore.worker.rules import Rules
+
+PeriodicFunction = Callable[[Engine], Seconds]
+
+GetSession = Callable[[], Any]
+"""Returns the session of an attempt. The first call creates it."""
+
+
+class Known(NamedTuple):
+    """What a worker can do in one queue."""
+
+    kinds: list[str]
+    schedules: list[str]
+
+
+class Handler:
+    """What a worker calls for each message. `qstore.tasks` has a subclass that finds the task of the message."""
+
+    label: str
+    """What the log calls the handler."""
+
+    shared_periodic: Sequence[PeriodicFunction] = ()
+    """Periodic functions of the whole worker. If several queues have the same list object, it counts once."""
+
+    can_report_later = False
+    """Whether the next handler of a thread may start before `on_event` has got the success of the previous one."""
+
+    def known(self) -> Known | None:
+        """Return the kinds and the schedules that the handler has. None if it takes any message."""
+        return None
+
+    def rules_for(self, message: Message, rules: Rules) -> Rules:  # noqa: ARG002  for subclasses
+        """Return the rules for a message. `rules`: those of the worker and its `options_for`."""
+        return rules
+
+    def surround(self, delivery: Delivery) -> AbstractContextManager[object]:  # noqa: ARG002  the same
+        """Surround an attempt, and the context manager of `around`."""
+        return nullcontext()
+
+    def call(self, delivery: Delivery, get_session: GetSession | None) -> Any:
+        """Run the application's code. An async worker awaits the result."""
+        raise NotImplementedError
+
+
+class FunctionHandler(Handler):
+    """Calls one function for each message."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._function = function
+        self.label = getattr(function, "__qualname__", None) or repr(function)
+
+    def call(self, delivery: Delivery, get_session: GetSession | None) -> Any:
+        """Pass the message, and the session if the worker has sessions."""
+        received = delivery.message.received
+        return self._function(received) if get_session is None else self._function(get_session(), received)

@@ -1,0 +1,107 @@
+"""The one type that the worker has for a transport or a localqueue, sync or async. Its calls are never awaited."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from sqlalchemy import Connection, Engine
+
+from qstore.activity.records import Attempt
+from qstore.backends.database.transaction import Transaction
+from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
+from qstore.repository import engine_behind, followed_by, on_connection, with_own_pool
+from qstore.transport import AsyncTransportRepository, TransportRepository
+from qstore.worker.message import Message
+from qstore.worker.runtime import Runtime
+
+AnyRepository = (
+    TransportRepository[Any] | AsyncTransportRepository[Any] | LocalQueueRepository | AsyncLocalQueueRepository
+)
+
+
+class Queue:
+    """Calls a repository. An ack or a renewal fails unless the worker still holds the message."""
+
+    def __init__(self, repository: AnyRepository, runtime: Runtime) -> None:
+        self.repository = repository
+        self._methods: Any = repository  # both kinds have the same names for most methods
+        self._runtime, self._call = runtime, runtime.call
+        self._is_ordered = isinstance(repository, (TransportRepository, AsyncTransportRepository))
+
+    @property
+    def name(self) -> str:
+        """The name of the queue."""
+        return self.repository.name
+
+    @property
+    def engine(self) -> Engine:
+        """The sync engine of the queue."""
+        return engine_behind(self.repository)
+
+    def with_own_pool(self, shared_with: Queue | None) -> Queue:
+        """Return the queue on connections outside of the application's pool: new ones, or those of another queue."""
+        return self._of(with_own_pool(self._methods, shared_with=shared_with and shared_with._methods))
+
+    def on(self, connection: Connection) -> Queue:
+        """Return the queue in the transaction of a connection to its database."""
+        return self._of(on_connection(self._methods, connection))
+
+    def followed_by(self, then: Callable[[Transaction], object]) -> Queue:
+        """Return a queue whose writes call a function before their commit."""
+        return self._of(followed_by(self._methods, then))
+
+    def claim(self, worker_id: str, count: int, visibility: float, min_priority: int, wait: float) -> list[Message]:
+        """Take messages. If there are none, wait for one."""
+        claim = self._runtime.claim
+        if self._is_ordered:
+            found = claim(self._methods.claim_many, worker_id, count, visibility, min_priority, wait=wait)
+        else:
+            found = claim(self._methods.receive, count, visibility_timeout=visibility, wait=wait)
+        return [Message(each) for each in found]
+
+    def renew(self, message: Message, seconds: float) -> None:
+        """Let the lease end some seconds from now."""
+        if self._is_ordered:
+            message.received = self._call(self._methods.extend, message.received, seconds)
+        else:
+            self._call(self._methods.extend, message.received, seconds, strict=True)
+
+    def ack(self, message: Message) -> None:
+        """Remove a message."""
+        self._call(self._methods.ack, message.received, strict=True)
+
+    def ack_many(self, messages: Sequence[Message]) -> None:
+        """Remove all messages, or none."""
+        self._call(self._methods.ack_many, [each.received for each in messages], strict=True)
+
+    def ack_and_record(self, message: Message, attempt: Attempt) -> None:
+        """On a connection to PostgreSQL, remove a message and record its attempt, with one statement."""
+        self._methods._ack_and_record(message.received, attempt)
+
+    def nack(self, message: Message, delay: float) -> None:
+        """Return a message whose attempt has failed."""
+        self._call(self._methods.nack, message.received, delay)
+
+    def give_back(self, message: Message, delay: float) -> None:
+        """Return a message without an attempt."""
+        self._call(self._methods.give_back, message.received, delay)
+
+    def dead_letter(self, message: Message, reason: str) -> None:
+        """Make a message a dead letter."""
+        self._call(self._methods.dead_letter, message.received, reason)
+
+    def count_ready(self) -> int:
+        """Count the backlog."""
+        return int(self._call(self.repository.count_ready))
+
+    def check_reachable(self) -> None:
+        """Raise an error unless the queue's table can be read."""
+        self._call(self.repository.count_ready, at_most=1)
+
+    def close(self) -> None:
+        """Close the connections of `with_own_pool`."""
+        self._call(self.repository.close)
+
+    def _of(self, repository: AnyRepository) -> Queue:
+        return Queue(repository, self._runtime)

@@ -1,0 +1,186 @@
+"""A task that has not used a session is acked in a batch. Otherwise, its ack is one more statement in its session."""
+
+import threading
+from collections import Counter
+from contextvars import ContextVar
+from typing import Any
+
+import pytest
+from sqlalchemy import create_engine, event, text
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+from qstore import StoreBusy
+from qstore.worker.queue import Queue
+from tests.tasks.application import BOTH_KINDS, Note, wait_until
+
+
+@pytest.fixture
+def batches(monkeypatch):
+    """The size of each batch of acks."""
+    sizes, ack, ack_many = [], Queue.ack, Queue.ack_many
+    monkeypatch.setattr("qstore.worker.claiming.BATCH_TIME", 1000)
+    monkeypatch.setattr("qstore.worker.lease_keeper.INTERVAL", 1000)
+
+    def one(queue, message):
+        ack(queue, message)
+        sizes.append(1)
+
+    def many(queue, messages):
+        ack_many(queue, messages)
+        sizes.append(len(messages))
+
+    monkeypatch.setattr(Queue, "ack", one)
+    monkeypatch.setattr(Queue, "ack_many", many)
+    return sizes
+
+
+def successes(app):
+    with app.engine.connect() as connection:
+        return connection.scalar(text("SELECT count(*) FROM qstore_activity_attempts WHERE outcome = 'succeeded'"))
+
+
+@pytest.mark.parametrize("has_parameter", [False, True])
+def test_tasks_that_use_no_session_are_acked_and_recorded_together(each_app, batches, has_parameter):
+    def ignore(session: Session, value: int) -> None:
+        pass
+
+    task, before = each_app.task()(ignore) if has_parameter else each_app.recorder(), successes(each_app)
+    task.send_many(each_app.engine, [{"value": number} for number in range(20)])
+    assert (each_app.drain(), batches, each_app.waiting()) == (20, [20], [])
+    assert successes(each_app) == before + 20
+
+
+def test_a_scoped_session_joins_the_ack_only_if_the_task_has_touched_it(app, batches):
+    scoped = scoped_session(app.sessions)
+
+    @app.task()
+    def perhaps_write(number: int) -> None:
+        if number == 3:
+            scoped.add(Note(text="three"))
+
+    perhaps_write.send_many(app.engine, [{"number": number} for number in range(10)])
+    assert app.tasks.worker(scoped).drain() == 10
+    assert (batches, app.notes()) == ([1, 9], ["three"])
+
+
+def test_on_event_gets_each_success_after_its_ack_in_the_context_of_its_task(each_app, batches):
+    started, seen = ContextVar("started"), []
+
+    def on_event(event):
+        if event.name == "started":
+            started.set(event.message.id)
+        else:
+            seen.append((event.name, started.get() == event.message.id, list(batches)))
+
+    each_app.recorder().send_many(each_app.engine, [{}] * 5)
+    assert each_app.drain(on_event=on_event) == 5
+    assert seen == [("succeeded", True, [5])] * 5
+
+
+def test_a_finished_task_is_acked_and_reported_while_the_next_one_of_its_thread_runs(each_app, monkeypatch):
+    monkeypatch.setattr("qstore.worker.claiming.BATCH_TIME", 1000)
+    events = Counter()
+
+    @each_app.task(max_attempts=2)
+    def wait(for_first: bool) -> None:
+        if for_first:
+            wait_until(lambda: events["succeeded"] and len(each_app.waiting()) == 1)
+
+    wait.send_many(each_app.engine, [{"for_first": False}, {"for_first": True}])
+    assert each_app.drain(on_event=lambda event: events.update([event.name])) == 2
+    assert events == {"started": 2, "succeeded": 2}
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+@pytest.mark.parametrize("max_attempts", [1, 12])
+def test_only_the_ack_is_repeated(each_app, monkeypatch, queue, max_attempts):
+    refusals, ack = [StoreBusy("locked")] * 5, Queue.ack
+
+    def ack_at_last(queue, message):
+        if refusals:
+            raise refusals.pop()
+        ack(queue, message)
+
+    monkeypatch.setattr(Queue, "ack", ack_at_last)
+    monkeypatch.setattr("qstore.worker.acks.RETRY_PAUSE", 0)
+    each_app.recorder(queue=queue, max_attempts=max_attempts).send(each_app.engine, "mail")
+    assert each_app.drain() == 1
+    assert (each_app.calls, refusals, each_app.waiting(queue), each_app.reasons(queue)) == (["mail"], [], [], [])
+
+
+def test_a_message_that_another_worker_has_taken_does_not_hold_up_its_batch(app, batches):
+    events = Counter()
+
+    @app.task()
+    def lose(is_lost: bool) -> None:
+        if is_lost:
+            app.queue("default").release(sent[1].id)
+            app.queue("default").receive()
+
+    sent = lose.send_many(app.engine, [{"is_lost": number == 1} for number in range(3)])
+    assert app.drain(on_event=lambda event: events.update([event.name])) == 2
+    assert (events["lost"], [each.id for each in app.waiting()]) == (1, [sent[1].id])
+
+
+@pytest.mark.parametrize("loses_message", [False, True])
+def test_commit_listeners_run_after_each_task_and_their_rows_commit_with_the_ack(each_app, loses_message):
+    pending, commits = [], []
+
+    @each_app.task()
+    def remember(text: str) -> None:
+        pending.extend(text.split())
+        if loses_message and text:
+            each_app.queue("default").delete(sent[0].id)
+
+    def write(session):
+        session.add_all(Note(text=pending.pop()) for _ in range(len(pending)))
+
+    def count(_session):
+        commits.append(None)
+
+    sent = remember.send_many(each_app.engine, [{"text": "row"}, {"text": ""}])
+    event.listen(Session, "before_commit", write)
+    event.listen(Session, "after_commit", count)
+    try:
+        assert each_app.drain() == 2 - loses_message
+    finally:
+        event.remove(Session, "before_commit", write)
+        event.remove(Session, "after_commit", count)
+    assert (each_app.notes(), len(commits), each_app.waiting()) == (
+        ["row"] * (not loses_message),
+        2 - loses_message,
+        [],
+    )
+
+
+def test_tasks_without_a_session_need_no_transactions_and_no_pool_of_the_application(each_database):
+    engine = create_engine(each_database.engine.url, isolation_level="AUTOCOMMIT", pool_size=1, max_overflow=0)
+    worker = each_database.tasks.worker(sessionmaker(engine), concurrency=4, queues=["default"])
+    taken, lock = list[Any](), threading.Lock()
+
+    @each_database.task(max_attempts=1)
+    def exhaust_pool() -> None:
+        with lock:
+            taken.append(None if taken else engine.connect())
+
+    exhaust_pool.send_many(each_database.engine, [{}] * 8)
+    assert (worker.drain(), len(taken), each_database.reasons()) == (8, 8, [])
+    taken[0].close()
+    engine.dispose()
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_the_ack_of_a_task_with_a_session_and_its_history_are_one_statement(on_server, queue):
+    statements, before = [], successes(on_server)
+
+    @on_server.task(queue=queue)
+    def write(session: Session, text: str) -> None:
+        session.add(Note(text=text))
+        statements.clear()
+        event.listen(session.connection(), "before_cursor_execute", lambda *it: statements.append(it[2]))
+
+    write.send_many(on_server.engine, [{"text": "a"}, {"text": "b"}])
+    assert on_server.drain() == 2
+    [_, ack] = [each for each in statements if "pg_locks" not in each and "pg_notify" not in each]
+    assert "DELETE" in ack
+    assert (successes(on_server), on_server.notes()) == (before + 2, ["a", "b"])
