@@ -91,7 +91,10 @@ class Listener(EngineWatcher):
     @override
     def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
         with self._awaiting_answer():
-            return super().read(context, operation, *args)
+            available = super().read(context, operation, *args)
+        if available[0]:  # more messages can follow without a notification
+            self._notified_at = max(self._notified_at, time.monotonic())
+        return available
 
     @override
     def select(self, sql: str) -> Row:
