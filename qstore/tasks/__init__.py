@@ -1,9 +1,9 @@
 """Typed tasks and schedules, on top of named queues and the worker."""
 
-from qstore.tasks.calls import CurrentMessage, current_message
-from qstore.tasks.in_tests import SentCall
+from qstore.tasks.defining.task import Task
 from qstore.tasks.registry import Tasks
-from qstore.tasks.sending import Sent
-from qstore.tasks.task import Sender, Task
+from qstore.tasks.running.calls import CurrentMessage, current_message
+from qstore.tasks.running.in_tests import SentCall
+from qstore.tasks.sending import Sender, Sent
 
 __all__ = ["CurrentMessage", "Sender", "Sent", "SentCall", "Task", "Tasks", "current_message"]

@@ -17,13 +17,13 @@ from qstore.backends.binds import Bind, reading
 from qstore.clock import Clock
 from qstore.errors import InvalidInput, InvalidType
 from qstore.mounting import MountedStores, mount
-from qstore.tasks import in_tests
-from qstore.tasks.in_tests import SentCall
+from qstore.tasks.defining.task import Task, TaskOptions
+from qstore.tasks.running import in_tests
+from qstore.tasks.running.in_tests import SentCall
+from qstore.tasks.running.worker import create_worker
 from qstore.tasks.schedules import Schedules
-from qstore.tasks.sending import check_bind
-from qstore.tasks.task import Task, TaskOptions
+from qstore.tasks.sending.outgoing import check_bind
 from qstore.tasks.tracer import Tracer
-from qstore.tasks.working import create_worker
 from qstore.validation import Seconds, check_choice, check_list
 from qstore.worker import AsyncWorker, Worker
 from qstore.worker.settings import QueueOptions

@@ -148,7 +148,7 @@ def run_pgqueuer(ready: Ready, url: str) -> None:
         async with await psycopg.AsyncConnection.connect(url.replace("+psycopg", ""), autocommit=True) as connection:
             worker = module.PgQueuer(import_module("pgqueuer.db").PsycopgDriver(connection))
 
-            @worker.entrypoint("entry")  # type: ignore[untyped-decorator]  # pgqueuer has no types for it
+            @worker.entrypoint("entry")
             async def handle(_job: Any) -> None:
                 pass
 

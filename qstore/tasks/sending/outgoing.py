@@ -15,7 +15,7 @@ from sqlalchemy.util import greenlet_spawn
 from qstore.backends.aio.binds import is_async, sync_bind
 from qstore.errors import InvalidInput, InvalidType
 from qstore.serialization import dump_json
-from qstore.tasks import unique
+from qstore.tasks.sending import unique
 from qstore.validation import HIGHEST_INTEGER, check_text, seconds
 from qstore.write_session import async_write_session, write_session
 

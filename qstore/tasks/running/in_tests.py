@@ -13,7 +13,7 @@ from sqlalchemy.util import await_only
 
 from qstore.errors import InvalidInput, QstoreError, UndecodablePayload
 from qstore.queues.records import QueuedMessage
-from qstore.tasks.calls import fields_of, read_call
+from qstore.tasks.running.calls import fields_of, read_call
 from qstore.worker.settings import Settings
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from sqlalchemy.util import await_only
 from typing_extensions import override
 
 from qstore.errors import InvalidInput, QstoreError, StoreBusy, short_repr
-from qstore.tasks.calls import Call, current_call, fields_of, read_call
+from qstore.tasks.running.calls import Call, current_call, fields_of, read_call
 from qstore.worker import MessageOptions, Reject, Retry
 from qstore.worker.delivery import Delivery
 from qstore.worker.handler import GetSession, Handler, Known, PeriodicFunction

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from qstore.backends.aio.binds import is_async
 from qstore.errors import InvalidInput, InvalidType
-from qstore.tasks.handler import TaskHandler
+from qstore.tasks.running.handler import TaskHandler
 from qstore.validation import check_list
 from qstore.worker import AsyncWorker, Worker
 from qstore.worker.arguments import check_callbacks, check_periodic, new_worker_id

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 from qstore.errors import InvalidInput, short_repr
 
 if TYPE_CHECKING:
+    from qstore.tasks.defining.task import Task
     from qstore.tasks.registry import Tasks
-    from qstore.tasks.task import Task
 
 
 @dataclass(frozen=True, slots=True)

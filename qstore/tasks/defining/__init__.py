@@ -1,0 +1,1 @@
+"""Defines a task: its options, and how its arguments become JSON."""

@@ -1,0 +1,116 @@
+"""A task: a registered function with its options."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from functools import update_wrapper
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
+
+from qstore.errors import InvalidInput
+from qstore.tasks.defining.parameters import Parameters
+from qstore.tasks.sending.sender import DefaultSender
+from qstore.validation import Seconds, check_text
+from qstore.worker import MessageOptions
+from qstore.worker.rules import check_max_attempts, check_retry_delay, check_retry_on, check_timeout
+
+if TYPE_CHECKING:
+    from qstore.tasks.registry import Tasks
+
+P = ParamSpec("P")
+F = TypeVar("F", bound=Callable[..., Any])
+
+LONGEST_NAME = 200
+
+
+class TaskOptions(TypedDict, total=False):
+    """The arguments of `@tasks.task`."""
+
+    name: str
+    queue: str
+    group: str
+    max_attempts: int | None
+    retry_delay: Seconds | Callable[[int], Seconds]
+    retry_on: type[BaseException] | tuple[type[BaseException], ...]
+    timeout: Seconds
+    cron: str
+    every: Seconds
+    timezone: str
+
+
+class Task(DefaultSender[P], Generic[P, F]):
+    """A function that `@tasks.task` has registered. Calling it calls the function, now."""
+
+    def __init__(self, tasks: Tasks, function: F, options: TaskOptions) -> None:
+        parameters = Parameters(function)
+        update_wrapper(self, function, updated=())
+        self.tasks, self.function, self.parameters = tasks, function, parameters
+        self.name: str = check_text("name", options.get("name", function.__name__), at_most=LONGEST_NAME)
+        if self.name == "<lambda>":
+            raise InvalidInput("name", "a lambda has no name: pass name=")
+        self.queue: str = tasks.check_queue(options.get("queue"))
+        self.group = options.get("group")
+        self.is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
+        self.message_options = _message_options(options)
+        super().__init__(self)
+        if self.group is not None:
+            names = list(parameters.all)[parameters.begins_with_session() :]
+            if not self._options.is_ordered:
+                raise InvalidInput("group", f"expected none, because {self.queue!r} is not one of the ordered_queues")
+            if self.group not in names:
+                expected = f"a parameter of {self.name} ({', '.join(names) or 'it has none'})"
+                raise InvalidInput("group", f"expected {expected}, found {self.group!r}")
+
+    if TYPE_CHECKING:
+
+        @property
+        def __call__(self) -> F:
+            """For type checkers, the task has the signature of its function."""
+
+    else:
+
+        def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+            """Call the function."""
+            return self.function(*args, **kwargs)
+
+        def __getattr__(self, name: str) -> Any:
+            """Help with the names that other task queues have for `send`."""
+            is_send = name in ("delay", "apply_async", "defer", "enqueue")
+            advice = ". Use send(session, …), or options(delay=…).send(session, …)" if is_send else ""
+            raise AttributeError(f"a task has no attribute {name!r}{advice}")
+
+    def named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the arguments of a call by name."""
+        return self.parameters.named(args, kwargs)
+
+    def encode(self, arguments: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+        """Check the arguments of a call. Returns its group, and the JSON object of its message."""
+        message = {"kind": self.name, "data": self.parameters.encode(arguments)}
+        if self.group is None:
+            return self.name, message
+        return str(arguments.get(self.group, self.parameters.all[self.group].default)), message
+
+    def why_unfit(self, *, is_async: bool) -> str | None:
+        """Return why a worker with sync or async sessions cannot run the task, or None."""
+        if self.is_async and not is_async:
+            return f"the task {self.name} is async, so it needs an AsyncSession: use an async_sessionmaker"
+        if is_async and not self.is_async and self.parameters.takes_session:
+            return f"the task {self.name} is not async, so it cannot use an AsyncSession: use a sessionmaker"
+        return None
+
+    def __repr__(self) -> str:
+        return f"<task {self.name} of the queue {self.queue}>"
+
+
+def _message_options(options: TaskOptions) -> MessageOptions:
+    """Check the options that replace the settings of the worker."""
+    checked = MessageOptions()
+    if "max_attempts" in options:
+        checked["max_attempts"] = check_max_attempts(options["max_attempts"])
+    if (timeout := options.get("timeout")) is not None:
+        checked["timeout"] = check_timeout(timeout)
+    if (delay := options.get("retry_delay")) is not None:
+        checked["retry_delay"] = check_retry_delay(delay)
+    if (kinds := options.get("retry_on")) is not None:
+        checked["retry_on"] = check_retry_on(kinds)
+    return checked

@@ -1,0 +1,1 @@
+"""Runs the calls of tasks, in a worker or in a test."""
