@@ -76,7 +76,7 @@ class Claiming:
         self._settings, self._runtime, self._consumer, self._handling = settings, runtime, consumer, handling
         self._claims, self._is_draining = claims, claims.is_draining
         claims.members.append(self)
-        self._rules = Rules(settings.max_attempts, settings.retry_delay, settings.timeout)
+        self._rules = Rules(settings.max_attempts, settings.retry_delay, settings.timeout, atomic=settings.atomic)
         self._lock = runtime.new_lock()
         self._ready: deque[Delivery] = deque()
         """Claimed messages for the idle threads."""

@@ -50,8 +50,8 @@ class Handler:
         """Surround an attempt, and the context manager of `around`."""
         return nullcontext()
 
-    def call(self, delivery: Delivery, get_session: GetSession | None) -> Any:
-        """Run the application's code. An async worker awaits the result."""
+    def call(self, delivery: Delivery, get_session: GetSession | None, context: object) -> Any:
+        """Run the application's code. `context`: the value of `around`. An async worker awaits the result."""
         raise NotImplementedError
 
 
@@ -62,7 +62,7 @@ class FunctionHandler(Handler):
         self._function = function
         self.label = getattr(function, "__qualname__", None) or repr(function)
 
-    def call(self, delivery: Delivery, get_session: GetSession | None) -> Any:
+    def call(self, delivery: Delivery, get_session: GetSession | None, context: object) -> Any:  # noqa: ARG002  only tasks take it
         """Pass the message, and the session if the worker has sessions."""
         received = delivery.message.received
         return self._function(received) if get_session is None else self._function(get_session(), received)

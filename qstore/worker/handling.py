@@ -175,26 +175,26 @@ class Handling:
         """Run the handler and the commit in the context manager of `around`. It cannot suppress their exception."""
         with self._settings.handler.surround(delivery):
             if self._settings.around is None:
-                self._run_handler(delivery)
+                self._run_handler(delivery, None)
                 return
             leave = self._runtime.enter(self._settings.around(delivery.message.received))
             try:
-                self._run_handler(delivery)
+                self._run_handler(delivery, None)
             except BaseException as error:
                 self._runtime.finish(leave(type(error), error, error.__traceback__))
                 raise
             self._runtime.finish(leave(None, None, None))
 
-    def _run_handler(self, delivery: Delivery) -> None:
+    def _run_handler(self, delivery: Delivery, context: object) -> None:
         call = self._settings.handler.call
         if self._sessions is None:
-            self._runtime.run_handler(call, delivery, None)
+            self._runtime.run_handler(call, delivery, None, None)
             return
         session = AttemptSession(self._sessions, delivery)
         try:
             session.begin()
             try:
-                self._runtime.run_handler(call, delivery, session.get)
+                self._runtime.run_handler(call, delivery, session.get, context)
             except BaseException as error:
                 if session.holds_write_lock and is_conflict(error):
                     raise QstoreError(BLOCKED_BY_ITSELF) from error

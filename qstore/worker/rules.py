@@ -1,4 +1,4 @@
-"""The attempts and the timeout of one message."""
+"""The attempts, the timeout and the kind of session of one message."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ class MessageOptions(TypedDict, total=False):
     retry_delay: Seconds | Callable[[int], Seconds]
     retry_on: Errors
     timeout: Seconds
+    atomic: bool
 
 
 @dataclass(slots=True)
@@ -33,6 +34,7 @@ class Rules:
     retry_delay: Callable[[int], Seconds]
     timeout: float
     retry_on: Errors = BaseException
+    atomic: bool = True
 
     def replaced(self, options: MessageOptions) -> Rules:
         """Check the options, and return the rules with them."""
@@ -84,9 +86,17 @@ def check_timeout(value: Any) -> float:
     return seconds("timeout", value, above_zero=True)
 
 
+def check_atomic(value: Any) -> bool:
+    """Check the kind of a handler's session."""
+    if not isinstance(value, bool):
+        raise InvalidType.of("atomic", value, "bool")
+    return value
+
+
 CHECKS: dict[str, Callable[[Any], object]] = {
     "max_attempts": check_max_attempts,
     "retry_delay": check_retry_delay,
     "retry_on": check_retry_on,
     "timeout": check_timeout,
+    "atomic": check_atomic,
 }

@@ -24,7 +24,7 @@ from qstore.worker.handler import FunctionHandler, Handler, PeriodicFunction
 from qstore.worker.outcomes import exponential
 from qstore.worker.queue import AnyRepository
 from qstore.worker.reports import WorkerEvent
-from qstore.worker.rules import MessageOptions, check_max_attempts, check_retry_delay, check_timeout
+from qstore.worker.rules import MessageOptions, check_atomic, check_max_attempts, check_retry_delay, check_timeout
 
 LONGEST_ID = 1024
 """Bytes of UTF-8 in a worker id."""
@@ -46,6 +46,7 @@ class QueueOptions(TypedDict, total=False):
     options_for: Callable[[Any], MessageOptions] | None
     periodic: Sequence[PeriodicFunction]
     history: Seconds | None
+    atomic: bool
 
 
 class WorkerOptions(QueueOptions, total=False):
@@ -76,6 +77,7 @@ class Settings:
     options_for: Callable[[Any], MessageOptions] | None = None
     periodic: Sequence[PeriodicFunction] = ()
     history: float | None = None
+    atomic: bool = True
     ends_after_timeout: bool = False
     """Whether the worker stops after a handler has run beyond its timeout, because a new process will replace it."""
 
@@ -107,6 +109,7 @@ class Settings:
         self.visibility = seconds("visibility", self.visibility, above_zero=True)
         self.timeout = check_timeout(self.timeout)
         self.max_attempts = check_max_attempts(self.max_attempts)
+        self.atomic = check_atomic(self.atomic)
         self.periodic = check_periodic(self.periodic)
         self.history = None if self.history is None else seconds("history", self.history) or None
         self.grace = seconds("grace", self.grace)

@@ -48,11 +48,11 @@ class Worker(BaseWorker):
     `session`: a sessionmaker or scoped session for the database of the queue. The handler then gets a session and the
     message, and its changes are committed together with the ack, so each message takes effect exactly once. This also
     holds if the handler commits or rolls back by itself. On SQLite, the session takes the write lock with its first
-    statement: do slow work before that. Without `session`, the handler gets only the message, and may get it again
-    after a crash.
+    statement. Without `session`, the handler gets only the message, and may get it again after a crash.
 
     The options, with their defaults:
 
+    - `atomic=True`: with False, the handler's commits are real, as in a request. Use it for slow work.
     - `concurrency=1`: the number of threads.
     - `visibility=30`: seconds after which another worker gets the message if this process dies.
     - `timeout=3600`: seconds for which the worker renews this time while the handler runs.

@@ -19,6 +19,7 @@ from typing_extensions import override
 from qstore.errors import InvalidInput, QstoreError, StoreBusy, short_repr
 from qstore.tasks.running.calls import Call, current_call, fields_of, read_call
 from qstore.worker import MessageOptions, Reject, Retry
+from qstore.worker.current import loop_of_thread
 from qstore.worker.delivery import Delivery
 from qstore.worker.handler import GetSession, Handler, Known, PeriodicFunction
 from qstore.worker.message import Message
@@ -80,7 +81,7 @@ class TaskHandler(Handler):
             raise
 
     @override
-    def call(self, delivery: Delivery, get_session: GetSession | None) -> Any:
+    def call(self, delivery: Delivery, get_session: GetSession | None, context: object) -> Any:
         call = current_call.get()
         if self._is_async and not call.task.is_async:
             return asyncio.wrap_future(_run_in_thread(call))
@@ -148,7 +149,10 @@ def _run_in_thread(call: Call) -> Future[Any]:
     result: Future[Any] = Future()
     result.set_running_or_notify_cancel()
 
+    loop = asyncio.get_running_loop()
+
     def run() -> None:
+        loop_of_thread.set(loop)
         try:
             result.set_result(call.run(None))
         except BaseException as error:  # noqa: BLE001  the handler raises it
