@@ -1,0 +1,197 @@
+"""Writes that wait for the commit of a session, and run in its transaction.
+
+They wait until the application's listeners and the last flush have run. So they can be written together, and their locks
+are held only for a moment. A write that is added even later runs at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+from sqlalchemy import event
+from sqlalchemy.orm import Session, SessionTransaction
+
+from qstore.backends.zope import announce_write
+from qstore.errors import InvalidInput
+
+Writer = Callable[[Session, list[Any]], object]
+"""Writes all values that were added with it. It gets them in the order in which they were added."""
+
+KEY = "qstore_commit_writes"
+MOST_FLUSHES = 100
+
+
+@dataclass(slots=True)
+class _Write:
+    writer: Writer
+    value: Any
+    added_in: SessionTransaction | None
+    """The transaction or savepoint whose rollback drops it. None after a commit of a held session."""
+    written_in: SessionTransaction | None = None
+
+
+@dataclass(slots=True)
+class _Writes:
+    all: list[_Write] = field(default_factory=list)
+    is_held: bool = False
+
+
+_begun_commits: WeakKeyDictionary[Session, int] = WeakKeyDictionary()
+"""How many commits have begun while a savepoint was open, and have not ended."""
+_committing: WeakSet[SessionTransaction] = WeakSet()
+_committed: WeakSet[SessionTransaction] = WeakSet()
+
+
+def add(session: Session, writer: Writer, value: Any) -> None:
+    """Let the next commit write a value. `listen` must have been called before the transaction began."""
+    refuse_after_commit(session)
+    announce_write(session)
+    if not session.in_transaction():
+        session.begin()  # otherwise, a rollback would do nothing
+    writes = _writes_of(session)
+    writes.all.append(_Write(writer, value, _innermost(session)))
+    if not writes.is_held and session.get_transaction() in _committing:
+        _write(session)
+
+
+def refuse_after_commit(session: Session) -> None:
+    """InvalidInput in a listener of `after_commit`, where the session cannot write."""
+    if not session.is_active and _innermost(session) in _committed:
+        raise InvalidInput(
+            "session",
+            "expected a session that can still write, found one that has just committed. Move the call from the"
+            " listener of `after_commit` to one of `before_commit`",
+        )
+
+
+def hold(session: Session) -> None:
+    """From now on, a commit writes nothing. It only protects the pending writes from later rollbacks."""
+    _writes_of(session).is_held = True
+
+
+def release(session: Session) -> None:
+    """End the hold. The pending writes stay."""
+    if KEY in session.info:
+        session.info[KEY].is_held = False
+
+
+def discard(session: Session) -> None:
+    """End the hold, and drop the pending writes."""
+    session.info.pop(KEY, None)
+
+
+def has_pending(session: Session) -> bool:
+    """Whether writes wait for the commit."""
+    return bool(_pending(session))
+
+
+def write_pending(session: Session) -> None:
+    """Flush, and run the pending writes now. If a savepoint around this is rolled back, older ones wait again."""
+    session.flush()
+    for _ in range(MOST_FLUSHES):  # listeners of a flush can change more objects
+        if not (has_pending(session) and (session.new or session.dirty or session.deleted)):
+            break
+        session.flush()
+    _write(session)
+
+
+@cache
+def listen() -> None:
+    """Follow the transactions of all sessions. Not at import: most processes need no listeners."""
+    event.listen(Session, "after_transaction_create", _after_create)
+    event.listen(Session, "before_commit", _before_commit)
+    event.listen(Session, "after_commit", _after_commit, insert=True)
+    event.listen(Session, "after_transaction_end", _after_end)
+
+
+def _writes_of(session: Session) -> _Writes:
+    writes: _Writes = session.info.get(KEY) or session.info.setdefault(KEY, _Writes())
+    return writes
+
+
+def _pending(session: Session) -> list[_Write]:
+    writes = session.info.get(KEY)
+    return [] if writes is None else [write for write in writes.all if write.written_in is None]
+
+
+def _innermost(session: Session) -> SessionTransaction | None:
+    return session.get_nested_transaction() or session.get_transaction()
+
+
+def _write(session: Session) -> None:
+    pending = _pending(session)
+    for writer in dict.fromkeys(write.writer for write in pending):
+        if not session.in_transaction():
+            session.begin()
+        own = [write for write in pending if write.writer == writer]
+        writer(session, [write.value for write in own])
+        for write in own:
+            write.written_in = _innermost(session)
+
+
+def _after_create(session: Session, transaction: SessionTransaction) -> None:
+    """If the application listens to `before_commit`, listen after it. The listeners of an instance run last."""
+    listeners = session.dispatch.before_commit
+    if transaction.parent is None and len(listeners) > 1 and _after_listeners not in listeners:
+        event.listen(session, "before_commit", _after_listeners)
+
+
+def _before_commit(session: Session) -> None:
+    if _after_listeners not in session.dispatch.before_commit:
+        _after_listeners(session)
+
+
+def _after_listeners(session: Session) -> None:
+    if session.in_nested_transaction():  # the event does not say whether the savepoint commits, or all of it
+        _begun_commits[session] = _begun_commits.get(session, 0) + 1
+    else:
+        _write_for_commit(session)
+
+
+def _write_for_commit(session: Session) -> None:
+    transaction, writes = session.get_transaction(), session.info.get(KEY)
+    if transaction is None or transaction in _committing:
+        return
+    if writes is None or not writes.is_held:
+        *_, last = session.dispatch.before_commit
+        if writes is not None or last in (_before_commit, _after_listeners):  # a later one may look at `session.new`
+            write_pending(session)
+    _committing.add(transaction)
+
+
+def _after_commit(session: Session) -> None:
+    if (ended := _innermost(session)) is None:
+        return
+    _committed.add(ended)
+    if KEY in session.info:
+        outer = ended.parent
+        while outer is not None and outer.parent is not None and not outer.nested:  # that of a flush
+            outer = outer.parent
+        for write in session.info[KEY].all:
+            if write.added_in is ended:
+                write.added_in = outer
+            if write.written_in is ended and outer is not None:
+                write.written_in = outer
+
+
+def _after_end(session: Session, ended: SessionTransaction) -> None:
+    if ended.parent is not None and not ended.nested:
+        return
+    if (writes := session.info.get(KEY)) is not None:
+        if ended.parent is None and not writes.is_held:
+            discard(session)
+        elif ended not in _committed:
+            writes.all = [write for write in writes.all if write.added_in is not ended]
+            for write in writes.all:
+                if write.written_in is ended:
+                    write.written_in = None
+    begun = _begun_commits.pop(session, 0)
+    if ended.nested and ended in _committed and begun > 1:  # an outer commit has committed this savepoint
+        if session.in_nested_transaction():
+            _begun_commits[session] = begun - 1
+        else:
+            _write_for_commit(session)
