@@ -30,7 +30,7 @@ from qstore.tasks import CurrentMessage, Sender, Sent, SentCall, Task, Tasks, cu
 from qstore.transport import AsyncTransportRepository, Event, Lease, TransportRepository
 from qstore.validation import Seconds
 from qstore.version import __version__
-from qstore.worker import AsyncWorker, MessageOptions, Reject, Retry, Worker, WorkerEvent
+from qstore.worker import AsyncWorker, MessageOptions, Reject, Retry, Worker, WorkerEvent, backoff
 from qstore.write_session import async_write_session, write_session
 
 if TYPE_CHECKING:
@@ -102,6 +102,7 @@ __all__ = [
     "WorkerEvent",
     "__version__",
     "async_write_session",
+    "backoff",
     "checkpoint",
     "current_message",
     "doctor",

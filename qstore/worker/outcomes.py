@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import random
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from qstore.backends.database.errors import ERRORS, is_busy, is_conflict_error
-from qstore.errors import InvalidType, StoreBusy
+from qstore.errors import InvalidInput, InvalidType, StoreBusy
 from qstore.validation import Seconds, seconds
 
 LONGEST_REASON = 2000
@@ -42,9 +43,31 @@ class Reject(Exception):
         super().__init__(self.reason or "the handler rejected the message")
 
 
-def exponential(attempt: int) -> float:
-    """Exponential backoff: about 1 s after the first attempt, then twice as long each time, at most 10 minutes."""
-    return min(600.0, 2.0 ** min(attempt - 1, 10) * random.uniform(0.9, 1.1))  # noqa: S311  spreads the retries
+def backoff(first: Seconds, factor: float = 2, most: Seconds = 600) -> Callable[[int], float]:
+    """Return a function for `retry_delay`: `first` seconds at first, then `factor` times as long each time.
+
+    Each delay varies by up to 10%, so that messages that have failed together do not return together. None is longer
+    than `most`.
+    """
+    shortest, longest = seconds("first", first, above_zero=True), seconds("most", most, above_zero=True)
+    if isinstance(factor, bool) or not isinstance(factor, (int, float)):
+        raise InvalidType.of("factor", factor, "a number")
+    if not 1 <= factor < math.inf:
+        raise InvalidInput("factor", f"expected a finite number of 1 or more, found {factor!r}")
+    if shortest > longest:
+        raise InvalidInput("first", f"expected at most {longest:g} seconds, found {shortest:g}. Pass a higher `most`")
+
+    def delay(attempt: int) -> float:
+        try:
+            return min(longest, shortest * math.pow(factor, attempt - 1) * random.uniform(0.9, 1.1))  # noqa: S311  no secret
+        except OverflowError:
+            return longest
+
+    return delay
+
+
+exponential = backoff(1)
+"""The default of `retry_delay`."""
 
 
 def decision(error: BaseException) -> Reject | Retry | None:
