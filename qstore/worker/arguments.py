@@ -7,6 +7,7 @@ import os
 import socket
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from secrets import token_hex
 from typing import Any
 
@@ -98,6 +99,28 @@ def check_callbacks(options: Mapping[str, Any], *, awaited: bool) -> None:
             raise InvalidType.of(name, function, expected)
         if function is not None and _is_async(function) and not (awaited and name == "on_event"):
             raise InvalidType(name, f"expected {expected}, found the async function {_name(function)}")
+
+
+def check_lifespan(function: Any) -> None:
+    """Check that `lifespan` can be called without arguments. Its result is checked when the worker starts."""
+    if function is None:
+        return
+    expected = "a function without arguments that returns a context manager"
+    if isinstance(function, (AbstractContextManager, AbstractAsyncContextManager)):
+        raise InvalidType("lifespan", f"expected {expected}, found a context manager. Pass the function uncalled")
+    if not callable(function):
+        raise InvalidType.of("lifespan", function, expected)
+    if _is_async(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        advice = "Let it yield once, and add @contextmanager or @asynccontextmanager"
+        raise InvalidType("lifespan", f"expected {expected}, found {_name(function)}. {advice}")
+    try:
+        signature = _signature(function)
+    except (TypeError, ValueError):  # some callables that are written in C have no signature
+        return
+    try:
+        signature.bind()
+    except TypeError as error:
+        raise InvalidType("lifespan", f"expected {expected}, found {_name(function)}{signature}") from error
 
 
 def check_periodic(functions: Any) -> tuple[Any, ...]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, Unpack, overload
@@ -20,6 +20,7 @@ from qstore.validation import Seconds
 from qstore.worker.base import BaseWorker
 from qstore.worker.lane import Lane
 from qstore.worker.lease_keeper import INTERVAL
+from qstore.worker.lifespan import async_lifespans
 from qstore.worker.reports import log
 from qstore.worker.run import Mode, Run
 from qstore.worker.runtime import Greenlets
@@ -59,15 +60,15 @@ class AsyncWorker(BaseWorker):
     """The async twin of `Worker`: it awaits an async function for each message.
 
     The arguments are the same, but `session` is an async_sessionmaker or async_scoped_session, and `concurrency` the
-    number of tasks. `on_event` and the context manager of `around` can be async. A handler is cancelled if it runs
-    longer than `timeout`, or if another worker has taken its message. The functions of `periodic` are sync here too.
-    They get a sync engine, whose sessions do not block the event loop.
+    number of tasks. `on_event` and the context managers of `around` and `lifespan` can be async. A handler is cancelled
+    if it runs longer than `timeout`, or if another worker has taken its message. The functions of `periodic` are sync
+    here too. They get a sync engine, whose sessions do not block the event loop.
 
     `async with AsyncWorker(…):` handles messages in the background, for example in the lifespan of a web application.
     If the tables are missing there, the worker logs this, and goes on when they exist.
     """
 
-    _background: asyncio.Task[int] | None
+    _background: AbstractAsyncContextManager[None] | None
 
     @overload
     def __init__(
@@ -122,9 +123,9 @@ class AsyncWorker(BaseWorker):
                 self._loop.call_soon_threadsafe(self._wake)
 
     async def __aenter__(self) -> Self:
-        if self._background is not None:
-            raise QstoreError("this worker is already running")
-        self._background = asyncio.create_task(self._run_in_background())
+        background = self._in_background()
+        await background.__aenter__()
+        self._background = background
         return self
 
     async def __aexit__(
@@ -132,24 +133,36 @@ class AsyncWorker(BaseWorker):
     ) -> None:
         background, self._background = self._background, None
         if background is not None:
-            if not background.done():  # otherwise, `stop` would end the next run
-                self.stop()
-            await background
+            await background.__aexit__(kind, error, traceback)
 
     @override
     def _prepare(self) -> None:
         self._background = None
 
+    @asynccontextmanager
+    async def _in_background(self) -> AsyncIterator[None]:
+        with self._running():
+            async with async_lifespans(self.all_settings):
+                task = asyncio.create_task(self._run_in_background())
+                try:
+                    yield
+                finally:
+                    self.stop()
+                    await task
+
     async def _run_in_background(self) -> int:
         try:
-            return await self._start("background")
+            return await self._handle_messages("background")
         except Exception as error:
             log(logging.ERROR, "%s has failed, and handles no more messages", self, error=error)
             raise
 
     async def _start(self, mode: Mode) -> int:
-        if self._run is not None:
-            raise QstoreError("this worker is already running")
+        with self._running():
+            async with async_lifespans(self.all_settings):
+                return await self._handle_messages(mode)
+
+    async def _handle_messages(self, mode: Mode) -> int:
         self._loop, self._change, self._runtime = asyncio.get_running_loop(), asyncio.Event(), Greenlets()
         run = self._run = Run(self.all_settings, self._runtime, mode)
         if self._is_stopped:
@@ -163,7 +176,7 @@ class AsyncWorker(BaseWorker):
             await wait_for(supervising)
             raise
         finally:
-            self._run, self._is_stopped = None, False
+            self._run = None
         return run.result()
 
     def _wake(self) -> None:

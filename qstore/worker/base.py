@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import copy
 from typing import Self
 
-from qstore.errors import InvalidInput, InvalidType
+from qstore.errors import InvalidInput, InvalidType, QstoreError
 from qstore.worker.run import Run
 from qstore.worker.settings import Settings
 from qstore.worker.signals import stop_on_signals
@@ -20,14 +20,15 @@ class BaseWorker(ABC):
     def __init__(self, settings: Settings, *others: Settings) -> None:
         self.settings, self._others = settings, others
         self._run: Run | None = None
-        self._is_stopped = False
+        self._is_running = self._is_stopped = False
         self._prepare()
 
     @classmethod
     def combine(cls, workers: Iterable[Self]) -> Self:
         """Return one worker for the queues of several. Each queue keeps its handler, concurrency and other options.
 
-        It handles signals unless one of them has `handle_signals=False`. The given workers do not change.
+        It handles signals unless one of them has `handle_signals=False`. It enters a `lifespan` once, also if several
+        of them have it. The given workers do not change.
         """
         if not isinstance(workers, Iterable):
             raise InvalidType.of("workers", workers, "a list of workers")
@@ -84,6 +85,16 @@ class BaseWorker(ABC):
     def _with(self, all_settings: list[Settings]) -> Self:
         BaseWorker.__init__(self, *map(copy, all_settings))
         return self
+
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        if self._is_running:
+            raise QstoreError("this worker is already running")
+        self._is_running = True
+        try:
+            yield
+        finally:
+            self._run, self._is_running, self._is_stopped = None, False, False
 
     def _stopping_on_signals(self, *, repeat: bool = False) -> AbstractContextManager[None]:
         is_wanted = all(each.handle_signals for each in self.all_settings)

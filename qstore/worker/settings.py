@@ -13,6 +13,7 @@ from qstore.validation import Seconds, check_int, check_text, seconds
 from qstore.worker.arguments import (
     check_callbacks,
     check_handler,
+    check_lifespan,
     check_min_priority,
     check_periodic,
     check_queue,
@@ -41,6 +42,7 @@ class QueueOptions(TypedDict, total=False):
     worker_id: str | None
     on_event: Callable[[WorkerEvent], object] | None
     around: Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]] | None
+    lifespan: Callable[[], AbstractContextManager[object] | AbstractAsyncContextManager[object]] | None
     min_priority: int
     handle_signals: bool
     options_for: Callable[[Any], MessageOptions] | None
@@ -72,6 +74,7 @@ class Settings:
     worker_id: str = ""
     on_event: Callable[[WorkerEvent], object] | None = None
     around: Callable[[Any], Any] | None = None
+    lifespan: Callable[[], object] | None = None
     min_priority: int = 0
     handle_signals: bool = True
     options_for: Callable[[Any], MessageOptions] | None = None
@@ -110,6 +113,7 @@ class Settings:
         self.timeout = check_timeout(self.timeout)
         self.max_attempts = check_max_attempts(self.max_attempts)
         self.atomic = check_atomic(self.atomic)
+        check_lifespan(self.lifespan)
         self.periodic = check_periodic(self.periodic)
         self.history = None if self.history is None else seconds("history", self.history) or None
         self.grace = seconds("grace", self.grace)

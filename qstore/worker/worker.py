@@ -18,6 +18,7 @@ from qstore.validation import Seconds
 from qstore.worker.base import BaseWorker
 from qstore.worker.lane import Lane
 from qstore.worker.lease_keeper import INTERVAL
+from qstore.worker.lifespan import Variables, lifespans
 from qstore.worker.reports import log
 from qstore.worker.run import Mode, Run
 from qstore.worker.runtime import Threads
@@ -63,6 +64,8 @@ class Worker(BaseWorker):
     - `worker_id=None`: the name in leases and logs. By default, it has the host and the process id.
     - `on_event=None`: a function that gets each `WorkerEvent`.
     - `around=None`: a function of the message that returns a context manager. It surrounds the handler and the commit.
+    - `lifespan=None`: a function without arguments that returns a context manager. `run` and `drain` enter it before
+      the first message, and leave it after the last one. Handlers see the context variables that it sets.
     - `min_priority=0`: in the transport, handle only the groups with at least this priority.
     - `handle_signals=True`: whether SIGTERM and Ctrl-C stop the worker.
     - `options_for=None`: a function of the message that returns `MessageOptions`, such as its own `max_attempts`.
@@ -139,10 +142,13 @@ class Worker(BaseWorker):
     @override
     def _prepare(self) -> None:
         self._changes: queues.SimpleQueue[None] = queues.SimpleQueue()  # a signal handler may use it at any time
+        self._variables: Variables = {}
 
     def _start(self, mode: Mode) -> int:
-        if self._run is not None:
-            raise QstoreError("this worker is already running")
+        with self._running(), lifespans(self.all_settings) as self._variables:
+            return self._handle_messages(mode)
+
+    def _handle_messages(self, mode: Mode) -> int:
         run = self._run = Run(self.all_settings, Threads(), mode)
         if self._is_stopped:
             run.stop()
@@ -163,12 +169,14 @@ class Worker(BaseWorker):
             run.end()
             while services and not run.is_overdue:
                 self._wait(run)
-            self._run, self._is_stopped = None, False
+            self._run = None
         return run.result()
 
     def _start_thread(self, function: Callable[[], None], name: str, running: set[threading.Thread]) -> None:
         def run() -> None:
             try:
+                for variable, value in self._variables.items():
+                    variable.set(value)
                 function()
             finally:
                 running.discard(thread)
