@@ -113,19 +113,22 @@ class Schedules:
         timezone: str | ZoneInfo | None = None,
         arguments: Mapping[str, Any] | None = None,
     ) -> None:
-        """Check and register a schedule."""
+        """Check and register a schedule. The same one again changes nothing."""
         name = check_text("name", task.name if name is None else name, at_most=LONGEST_NAME)
         ticks = timetable(cron, every, timezone)
         if arguments is not None and not isinstance(arguments, Mapping):
             raise InvalidType.of("arguments", arguments, "a dict of the task's arguments by name")
         given = dict(arguments or {})
         task.message(given)
+        schedule = Schedule(name, task, ticks, deepcopy(given))
+        if self.registered.get(name) == schedule:
+            return
         taken = _NAMES.setdefault(self.tasks.stores, set())
         if name in taken:
             where = "" if name in self.registered else " in another Tasks with this base and prefix"
             raise InvalidInput("name", f"there is already a schedule {name!r}{where}. Pass another name")
         taken.add(name)
-        self.registered[name] = Schedule(name, task, ticks, deepcopy(given))
+        self.registered[name] = schedule
 
     def periodic(self, queue: str) -> list[Callable[[Engine], float]]:
         """Return the option `periodic` for a worker of a queue. It also finds schedules that are added later."""

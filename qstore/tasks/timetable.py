@@ -16,6 +16,14 @@ EPOCH = datetime.fromtimestamp(0, UTC)
 SHORTEST_INTERVAL = 0.01
 """Seconds."""
 
+NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+}
+
 
 @dataclass(frozen=True, slots=True)
 class Cron:
@@ -72,10 +80,12 @@ def timetable(cron: str | None, every: Seconds | None, timezone: str | tzinfo | 
 
 
 def _cron(expression: str, zone: tzinfo) -> Cron:
-    fields = check_text("cron", expression).upper().split()
+    fields = NICKNAMES.get(check_text("cron", expression).strip().lower(), expression).upper().split()
     expected = "expected five fields (minute, hour, day of month, month, day of week), such as '0 4 * * *'"
     if len(fields) != 5:
         advice = ". For seconds, use every" if len(fields) == 6 else ""
+        if expression.startswith("@"):
+            expected += f", or one of {', '.join(NICKNAMES)}"
         raise InvalidInput("cron", f"{expected}, found {short_repr(expression)}{advice}")
     cron = Cron(" ".join(fields), zone)
     try:

@@ -115,7 +115,7 @@ def wait_until(condition: Callable[[], object]) -> None:
     ("options", "error"),
     [
         ({"cron": "0 0 4 * * *"}, "five fields.*For seconds, use every"),
-        ({"cron": "@daily"}, "five fields"),
+        ({"cron": "@reboot"}, "five fields.*@daily"),
         ({"cron": "0 24 * * *"}, "Bad hour"),
         ({"cron": "0 0 * * MON#1/2"}, "Bad"),
         ({"cron": "0 0 */30 2 MON#5"}, "a day that exists"),
