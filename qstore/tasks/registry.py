@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from difflib import get_close_matches
 from functools import partial
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, Unpack, overload
 from weakref import WeakKeyDictionary
 
 from pydantic import TypeAdapter
@@ -17,15 +18,16 @@ from qstore.backends.binds import Bind, reading
 from qstore.clock import Clock
 from qstore.errors import InvalidInput, InvalidType
 from qstore.mounting import MountedStores, mount
-from qstore.tasks.defining.task import Task, TaskOptions
+from qstore.tasks.defining.task import OPTIONS, Task, TaskOptions, check_defaults
 from qstore.tasks.running import in_tests
-from qstore.tasks.running.in_tests import SentCall
+from qstore.tasks.running.in_tests import Around, SentCall
 from qstore.tasks.running.worker import create_worker
 from qstore.tasks.schedules import Schedules
 from qstore.tasks.sending.outgoing import check_bind
 from qstore.tasks.tracer import Tracer
 from qstore.validation import Seconds, check_choice, check_list
 from qstore.worker import AsyncWorker, Worker
+from qstore.worker.arguments import check_callbacks
 from qstore.worker.settings import QueueOptions
 
 if TYPE_CHECKING:
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+C = TypeVar("C")
 S = TypeVar("S", bound="Session | AsyncSession")
 
 _ANY_JSON: TypeAdapter[Any] = TypeAdapter(Any)
@@ -49,11 +52,19 @@ class TaskDecorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Task[P, Callable[P, R]]: ...
 
 
+class ContextTaskDecorator(Protocol):
+    """What `tasks.task(context=True, …)` returns."""
+
+    def __call__(self, function: Callable[Concatenate[C, P], R], /) -> Task[P, Callable[Concatenate[C, P], R]]:
+        """Register a function whose first parameter is for its context."""
+
+
 class Tasks:
     """Mounts named queues on the base of your models, and registers the functions that workers call.
 
     The first of `queues` is the default of each task. In `ordered_queues`, the messages of a group are handled one at a
     time, in order. `prefix`, `schema`, `max_payload` and `formats` as in `mount`. `clock`: for tests on SQLite.
+    `defaults`: options of `task` for all tasks, except names, `group` and schedules. A task's own option wins.
     """
 
     def __init__(
@@ -67,12 +78,14 @@ class Tasks:
         clock: Clock | None = None,
         max_payload: int | None = None,
         formats: Iterable[str] | None = None,
+        defaults: Mapping[str, Any] | None = None,
     ) -> None:
         self.queues = tuple(check_list("queues", queues, "names"))
         self.ordered_queues = tuple(check_list("ordered_queues", ordered_queues, "names"))
         self.all_queues = self.queues + self.ordered_queues
         if not self.all_queues:
             raise InvalidInput("queues", "expected at least one name, found none")
+        self._defaults = check_defaults(self, defaults)
         self.stores = mount(
             base,
             prefix=prefix,
@@ -91,41 +104,83 @@ class Tasks:
         self.clock = clock
         self.registered: dict[str, Task[..., Any]] = {}
         """The tasks by name."""
+        self._by_former_name: dict[str, Task[..., Any]] = {}
         self.schedules = Schedules(self)
         self.tracer = Tracer()
 
     @overload
     def task(
-        self, function: Callable[Concatenate[S, P], R], /, **options: Unpack[TaskOptions]
+        self, function: Callable[Concatenate[C, P], R], /, *, context: Literal[True], **options: Unpack[TaskOptions]
+    ) -> Task[P, Callable[Concatenate[C, P], R]]: ...
+    @overload
+    def task(
+        self,
+        function: Callable[Concatenate[S, P], R],
+        /,
+        *,
+        context: Literal[False] = False,
+        **options: Unpack[TaskOptions],
     ) -> Task[P, Callable[Concatenate[S, P], R]]: ...
     @overload
-    def task(self, function: Callable[P, R], /, **options: Unpack[TaskOptions]) -> Task[P, Callable[P, R]]: ...
+    def task(
+        self, function: Callable[P, R], /, *, context: Literal[False] = False, **options: Unpack[TaskOptions]
+    ) -> Task[P, Callable[P, R]]: ...
     @overload
-    def task(self, /, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
-    def task(self, function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
+    def task(self, /, *, context: Literal[True], **options: Unpack[TaskOptions]) -> ContextTaskDecorator: ...
+    @overload
+    def task(self, /, *, context: Literal[False] = False, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
+    def task(self, function: Any = None, /, **options: Any) -> Any:
         """Register a function. If its first parameter is a session, its changes are committed with the ack.
 
         - `name`: the `kind` of its messages. By default, the name of the function.
+        - `former_names`: other kinds whose messages it receives.
+        - `atomic`: with False, the commits of its session are real, as in a request. Use it for slow work.
+        - `context`: with True, its first parameter gets the value of the context manager of the worker's `around`.
         - `queue`: by default, the first one. `group`: in an ordered queue, the parameter whose argument is the group.
         - `max_attempts`, `retry_delay` (seconds, or a function of the attempt), `timeout`: replace those of the worker.
         - `retry_on`: the exceptions after which the task is tried again. Others make a dead letter at once.
         - `cron`, `every`, `timezone`: a schedule, as in `schedule`.
         """
-        if unknown := options.keys() - TaskOptions.__annotations__:
-            raise InvalidType(
-                min(unknown), f"a task has no such option. Expected {', '.join(TaskOptions.__annotations__)}"
-            )
+        if unknown := options.keys() - OPTIONS:
+            raise InvalidType(min(unknown), f"a task has no such option. Expected {', '.join(OPTIONS)}")
         if function is None:
             return partial(self.task, **options)
-        task = Task[..., Any](self, function, options)
-        if (other := self.registered.get(task.name)) is not None:
-            where = f"{other.function.__module__}.{other.function.__qualname__}"
-            raise InvalidInput("name", f"the task {task.name} exists already, as {where}. Pass another name=")
+        task = Task[..., Any](self, function, self._defaults | options)
+        for name in (task.name, *task.former_names):
+            if (other := self.lookup(name)) is not None:
+                where = f"{other.function.__module__}.{other.function.__qualname__}"
+                field = "name" if name == task.name else "former_names"
+                raise InvalidInput(field, f"the task {name} exists already, as {where}. Pass another {field}=")
         cron, every, timezone = options.get("cron"), options.get("every"), options.get("timezone")
         if (cron, every, timezone) != (None, None, None):
             self.schedules.add(task, name=None, cron=cron, every=every, timezone=timezone, arguments=None)
         self.registered[task.name] = task
+        self._by_former_name.update(dict.fromkeys(task.former_names, task))
         return task
+
+    def lookup(self, kind: str) -> Task[..., Any] | None:
+        """Return the task that has this name, or had it formerly."""
+        return self.registered.get(kind) or self._by_former_name.get(kind)
+
+    def __getitem__(self, name: str) -> Task[..., Any]:
+        """Return the task of a name or former name. The KeyError suggests similar names."""
+        if (task := self.lookup(name)) is None:
+            similar = " or ".join(map(repr, get_close_matches(str(name), self.registered)))
+            advice = f"Did you mean {similar}?" if similar else "Import its module"
+            raise KeyError(f"there is no task {name!r}. {advice}")
+        return task
+
+    def __contains__(self, name: str) -> bool:
+        return self.lookup(name) is not None
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.registered)
+
+    def check(self) -> None:
+        """Raise one InvalidInput that lists each task whose calls cannot be sent, because of a parameter's type."""
+        found = {name: task.parameters.problems() for name, task in self.registered.copy().items()}
+        if lines := [f"- {name}: {problem}" for name, problems in found.items() for problem in problems]:
+            raise InvalidInput("tasks", "\n".join(["these cannot be sent:", *lines]))
 
     def schedule(
         self,
@@ -177,7 +232,7 @@ class Tasks:
     @overload
     def sent(self, bind: AsyncBind) -> Coroutine[Any, Any, list[SentCall]]: ...
     def sent(self, bind: Any) -> Any:
-        """For tests: return the waiting messages, also delayed ones, by queue and id. This changes nothing."""
+        """For tests: return the waiting messages, also delayed ones, by queue and id. This runs and commits nothing."""
         check_bind(bind)
         if is_async(bind):
             return greenlet_spawn(self.sent, sync_bind(bind))
@@ -187,22 +242,26 @@ class Tasks:
             return in_tests.sent(self, connection)
 
     @overload
-    def drain(self, session: Session | scoped_session[Any]) -> int: ...
+    def drain(self, session: Session | scoped_session[Any], *, around: Around | None = None) -> int: ...
     @overload
-    def drain(self, session: AsyncSession | async_scoped_session[Any]) -> Coroutine[Any, Any, int]: ...
-    def drain(self, session: Any) -> Any:
+    def drain(
+        self, session: AsyncSession | async_scoped_session[Any], *, around: Around | None = None
+    ) -> Coroutine[Any, Any, int]: ...
+    def drain(self, session: Any, *, around: Around | None = None) -> Any:
         """For tests: run the waiting calls in this session, also delayed ones and those that they send.
 
         Returns their number. Commits and rollbacks of the tasks stay inside the session's transaction. If a task
-        fails, its changes are undone, its message stays, and you get its exception.
+        fails, its changes are undone, its message stays, and you get its exception. With `atomic=False`, what it has
+        committed stays. `around`: as in `worker`.
         """
+        check_callbacks({"around": around}, awaited=False)
         if isinstance(session, scoped_session) or is_scoped_session(session):
             session = session()
         if isinstance(session, Session):
-            return in_tests.drain(self, session, session)
+            return in_tests.drain(self, session, session, around)
         if not hasattr(session, "sync_session"):
             raise InvalidType.of("session", session, "a Session or an AsyncSession. With an engine, use a worker")
-        return greenlet_spawn(in_tests.drain, self, session.sync_session, session)
+        return greenlet_spawn(in_tests.drain, self, session.sync_session, session, around)
 
     def check_queue(self, name: str | None, field: str = "queue") -> str:
         """Return the name of a queue, or that of the default one for None. InvalidInput if it is unknown."""

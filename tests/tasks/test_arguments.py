@@ -104,10 +104,10 @@ def test_what_would_arrive_as_something_else_is_refused(app: Application) -> Non
         (Address, {"street": "a", "since": "2020-01-01"}),
         (SecretStr, SecretStr("would arrive as stars")),
         (str, "lone \ud800"),
-        (Any, UUID(int=7)),
+        (Any, {UUID(int=7): 1}),
         (None, (1, 2)),
         (None, {1: 2}),
-        (None, Decimal(1)),
+        (None, [Decimal(1), (1, 2)]),
         (None, object()),
     ]
     for annotation, value in cases:

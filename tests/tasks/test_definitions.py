@@ -120,14 +120,13 @@ def test_the_session_is_no_group(app: Application) -> None:
 
 def test_variable_arguments_methods_and_generators_are_refused(app: Application) -> None:
     def positional(*numbers: int) -> None: ...
-    def named(**numbers: int) -> None: ...
     def generator() -> Any:
         yield
 
     class Mailer:
         def deliver(self, number: int) -> None: ...
 
-    functions: list[Any] = [positional, named, generator, Mailer.deliver, Mailer().deliver, "name"]
+    functions: list[Any] = [positional, generator, Mailer.deliver, Mailer().deliver, "name"]
     for function in functions:
         with pytest.raises(InvalidInput):
             app.tasks.task(function)

@@ -49,6 +49,18 @@ async def notify(session: AsyncSession, user_id: int) -> int:
     return user_id
 
 
+class Request:
+    pass
+
+
+pages = Tasks(Base, queues=["pages"])
+
+
+@pages.task(context=True, atomic=False, former_names=["clear"])
+def purge(request: Request, project: str) -> str:
+    return project
+
+
 @pytest.fixture
 def engine(tmp_path: Path) -> Iterator[Engine]:
     engine = create_engine(f"sqlite:///{tmp_path / 'host.sqlite'}")
@@ -72,6 +84,15 @@ def test_right_arguments(engine: Engine) -> None:
     scoped.remove()
     assert_type(tasks.worker(sessions, queues=["default"], concurrency={"default": 2}, grace=1), Worker)
     assert len(tasks.sent(engine)) == 6
+
+
+def test_the_context_is_no_argument(engine: Engine) -> None:
+    assert_type(purge.send(engine, "a"), Sent)
+    assert_type(purge(Request(), "a"), str)
+    with pytest.raises(InvalidInput):
+        purge.send(engine, Request(), "a")  # type: ignore[call-overload]
+    with pytest.raises(InvalidInput):
+        purge.send(engine, project=1)  # type: ignore[call-overload]
 
 
 def test_right_arguments_with_an_async_bind(engine: Engine) -> None:

@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import inspect
 import json
-import sys
+import re
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from types import SimpleNamespace
-from typing import Any, get_origin, get_type_hints
+from typing import Any, get_type_hints
 
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
 from sqlalchemy import inspect as inspect_orm
 from sqlalchemy.orm import InstanceState
 
 from qstore.errors import InvalidInput, InvalidType, short_repr
-from qstore.serialization import dump_typed
 from qstore.serialization.comparison import equal
 from qstore.serialization.decoding import problems, read
+from qstore.tasks.defining import data_types
+from qstore.tasks.defining.signatures import Parameter, decorators_of, maker_of, parameters_of, underlying, unpacked
 
 UNRESOLVED = (NameError, AttributeError, TypeError, SyntaxError)
 """What the evaluation of an annotation can raise."""
@@ -25,11 +26,13 @@ UNRESOLVED = (NameError, AttributeError, TypeError, SyntaxError)
 SESSIONS = {False: ("Session", "scoped_session"), True: ("AsyncSession", "async_scoped_session")}
 """SQLAlchemy's classes for a sync and an async function. The async ones can be imported only with the extra."""
 
+_names_session = re.compile(r"(Optional\[|Annotated\[)*[\w.]*Session\b(?!\.)").match
+
 
 class Parameters:
     """Reads annotations only when they are needed, so they can name classes that the module defines later."""
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    def __init__(self, function: Callable[..., Any], *, takes_context: bool) -> None:
         inner = inspect.unwrap(function)
         if not inspect.isfunction(inner) or inner.__qualname__.split(".")[-2:-1] not in ([], ["<locals>"]):
             raise InvalidType.of("function", function, "a function, and no method or class. Call it from a function")
@@ -39,26 +42,38 @@ class Parameters:
             )
         self._name, self._globals = inner.__name__, inner.__globals__
         self._is_async = inspect.iscoroutinefunction(inner)
-        self.all = _signature(function).parameters
+        self._decorators = decorators_of(function)
+        self.all = parameters_of(function)
+        self.takes_context = takes_context
+        """Whether the first parameter gets the value of `around`."""
         for each in self.all.values():
-            if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
-                raise InvalidInput("function", f"expected named parameters in {self._name}, found {each}")
+            if each.kind is each.VAR_POSITIONAL:
+                is_nested = "<locals>" in inner.__code__.co_qualname
+                advice = f". If {maker_of(inner)} is a decorator, let it use functools.wraps" if is_nested else ""
+                raise InvalidInput("function", f"expected named parameters in {self._name}, found {each}{advice}")
+        self._rest = next((each for each in self.all.values() if each.kind is each.VAR_KEYWORD), None)
+        if takes_context and self._first() is None:
+            advice = "Add one, or pass context=False"
+            raise InvalidInput("context", f"expected a first parameter for it in {self._name}, found none. {advice}")
         self._adapters: dict[str, TypeAdapter[Any]] = {}
         self.begins_with_session()  # refuses a session of the wrong kind
 
+    def _first(self) -> Parameter | None:
+        first = next(iter(self.all.values()), None)
+        return None if first is None or first.kind in (first.KEYWORD_ONLY, first.VAR_KEYWORD) else first
+
     def begins_with_session(self) -> bool:
         """Whether the first parameter is for a session, as far as its annotation can be resolved by now."""
-        first = next(iter(self.all.values()), None)
-        if first is None or first.kind is first.KEYWORD_ONLY:
+        if self.takes_context or (first := self._first()) is None:
             return False
         if first.annotation is first.empty:
             return first.name == "session"
         try:
-            kind = self._annotation(first.name, include_extras=False)
+            kind = underlying(self._annotation(first), or_none=first.default is first.empty)
         except UNRESOLVED:  # it is imported only for type checkers
             text = str(getattr(first.annotation, "__forward_arg__", first.annotation)).strip("'\"]")
-            return first.name == "session" or text.endswith("Session")
-        kind = get_origin(kind) or kind
+            is_named = text.endswith("Session") or (first.default is first.empty and bool(_names_session(text)))
+            return first.name == "session" or is_named
         names = {each.__name__ for each in getattr(kind, "__mro__", ()) if each.__module__.startswith("sqlalchemy.")}
         if not names.isdisjoint(SESSIONS[not self._is_async]):
             expected, advice = ("an AsyncSession", "remove") if self._is_async else ("a Session", "add")
@@ -73,53 +88,106 @@ class Parameters:
 
     @cached_property
     def _sent(self) -> inspect.Signature:
-        """The parameters whose arguments are in the message."""
-        return inspect.Signature(list(self.all.values())[self.takes_session :])
+        """The parameters whose arguments are in the message. Those of `Unpack` take the place of `**kwargs`."""
+        parameters = list(self.all.values())[self.takes_context or self.takes_session :]
+        if self._rest is not None:
+            try:
+                fields = unpacked(self._annotation(self._rest))
+            except UNRESOLVED as error:
+                raise self._unresolved(self._rest.name, error) from error
+            parameters[-1:] = [self._rest] if fields is None else fields
+        return inspect.Signature(parameters)
+
+    @cached_property
+    def _named(self) -> dict[str, Parameter]:
+        return {name: each for name, each in self._sent.parameters.items() if each is not self._rest}
+
+    @cached_property
+    def _takes_any_name(self) -> bool:
+        return len(self._named) < len(self._sent.parameters)
 
     def named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name."""
         try:
-            return self._sent.bind(*args, **kwargs).arguments
+            arguments = self._sent.bind(*args, **kwargs).arguments
+        except InvalidInput:
+            raise
         except TypeError as error:
-            raise InvalidType("arguments", f"{self._expected()}: {error}") from error
+            raise self._unfit(f": {error}") from error
+        if self._rest is not None and self._takes_any_name:
+            rest = arguments.pop(self._rest.name, {})
+            if twice := rest.keys() & self._named.keys():
+                raise self._unfit(f", found the positional-only {min(twice)} as a keyword")
+            arguments |= rest
+        return arguments
 
     def encode(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the JSON values of arguments. InvalidInput if one would not arrive as it is."""
+        """Return the fields of a message that hold these arguments. InvalidInput if one would not arrive as it is."""
         self._check_names(arguments)
-        return {name: json.loads(self._dump(name, value)) for name, value in arguments.items()}
+        marks: list[data_types.Mark] = []
+        data = {name: json.loads(self._dump(name, value, marks)) for name, value in arguments.items()}
+        return {"data": data, data_types.FIELD: marks} if marks else {"data": data}
 
-    def decode(self, data: Any) -> dict[str, Any]:
-        """Return the arguments that were sent. InvalidInput if they do not fit the function."""
-        self._check_names(data)
+    def decode(self, fields: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the arguments in the fields of a message. InvalidInput if they do not fit the function."""
+        self._check_names(data := fields.get("data", {}))
         arguments = {}
         for name, value in data.items():
             try:
                 arguments[name] = read(json.dumps(value), self._adapter(name))
             except ValidationError as error:
                 raise InvalidInput(name, problems(error)) from error
-        return arguments
+        return data_types.restore(arguments, fields[data_types.FIELD]) if data_types.FIELD in fields else arguments
 
-    def for_call(self, session: Any, arguments: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-        """Return the positional and the keyword arguments for the function."""
-        kwargs, parameters = dict(arguments), self._sent.parameters.values()
+    def for_call(self, first: Any, arguments: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        """Return the positional and the keyword arguments for the function. `first`: its session or context."""
+        kwargs, parameters = dict(arguments), self._named.values()
         args = [kwargs.pop(each.name, each.default) for each in parameters if each.kind is each.POSITIONAL_ONLY]
-        return [session, *args] if self.takes_session else args, kwargs
+        return [first, *args] if self.takes_session or self.takes_context else args, kwargs
+
+    def problems(self) -> list[str]:
+        """Return why calls cannot be sent. A parameter with a default may have a type that no message can hold."""
+        try:
+            parameters = self._sent.parameters
+        except InvalidInput as error:
+            return [str(error)]
+        found = []
+        for name, each in parameters.items():
+            try:
+                self._adapter(name)
+            except InvalidInput as error:
+                if each.default is each.empty or not isinstance(error, InvalidType):
+                    found.append(str(error))
+        return found
 
     def _check_names(self, arguments: object) -> None:
         if not isinstance(arguments, Mapping):
-            raise InvalidType("arguments", f"{self._expected()} in a dict, found a {type(arguments).__name__}")
-        parameters = self._sent.parameters
+            raise self._unfit(f" in a dict, found a {type(arguments).__name__}")
+        parameters = self._named
         for name in arguments:
-            if name not in parameters:
-                raise InvalidType("arguments", f"{self._expected()}, found the unknown argument {short_repr(name)}")
+            if name not in parameters and not self._is_for_rest(name):
+                raise self._unfit(f", found the unknown argument {short_repr(name)}")
         for name, each in parameters.items():
             if name not in arguments and each.default is each.empty:
-                raise InvalidType("arguments", f"{self._expected()}, but {name} is missing")
+                raise self._unfit(f", but {name} is missing")
 
-    def _expected(self) -> str:
-        return f"expected the arguments of {self._name}({', '.join(self._sent.parameters)})"
+    def _is_for_rest(self, name: object) -> bool:
+        """Whether `**kwargs` takes a name. That of the session or the context is not free."""
+        return self._takes_any_name and isinstance(name, str) and self.all.get(name, self._rest) is self._rest
 
-    def _dump(self, name: str, value: Any) -> str:
+    def _unfit(self, found: str) -> InvalidType:
+        names = ", ".join("**" * (each is self._rest) + name for name, each in self._sent.parameters.items())
+        return InvalidType("arguments", f"expected the arguments of {self._name}({names}){found}{self._wrapped()}")
+
+    def _wrapped(self) -> str:
+        if not self._decorators:
+            return ""
+        return (
+            f". If the decorator {' or '.join(self._decorators)} supplies an argument, give this parameter a default,"
+            " or let the wrapper name its own parameters"
+        )
+
+    def _dump(self, name: str, value: Any, marks: list[data_types.Mark]) -> str:
         if (found := _orm_object(value)) is not None:
             raise InvalidType(name, f"expected a value, found the ORM object {type(found).__name__}. Pass its id")
         adapter = self._adapter(name)
@@ -128,31 +196,40 @@ class Parameters:
         except ValidationError as error:
             raise InvalidType(name, f"expected a value of the type that {self._name} has: {problems(error)}") from error
         if equal(value, checked):
-            return dump_typed(name, checked, adapter)
+            return data_types.dump(name, checked, adapter, marks)
         if type(checked) is not type(value):
             expected, found = type(checked).__name__, type(value).__name__
             raise InvalidType(name, f"expected {expected}, as {self._name} has it, found {found}. Convert it first")
-        return dump_typed(name, value, adapter)  # it names the part that differs
+        return data_types.dump(name, value, adapter, marks)  # it names the part that differs
 
     def _adapter(self, name: str) -> TypeAdapter[Any]:
-        if name not in self._adapters:
-            try:
-                self._adapters[name] = TypeAdapter(self._annotation(name, include_extras=True))
-            except PydanticUserError as error:  # it is a TypeError
-                found = short_repr(self.all[name].annotation)
-                raise InvalidType(
-                    name, f"expected a type that pydantic knows in {self._name}, found {found}"
-                ) from error
-            except UNRESOLVED as error:
-                advice = "Import or define the type at the top level of its module, and not under TYPE_CHECKING"
-                raise InvalidInput(name, f"its type in {self._name} cannot be resolved: {error}. {advice}") from error
-        return self._adapters[name]
+        if (adapter := self._adapters.get(name)) is not None:
+            return adapter
+        if self._rest is not None and name not in self._sent.parameters:
+            return self._adapter(self._rest.name)
+        parameter = self._sent.parameters[name]
+        try:
+            adapter = TypeAdapter(self._annotation(parameter))
+            if not adapter.pydantic_complete:  # a field of a model has a type that is not defined yet
+                adapter.rebuild()
+        except PydanticUserError as error:  # it is a TypeError
+            found = f"found {short_repr(parameter.annotation)}{self._wrapped()}"
+            raise InvalidType(name, f"expected a type that pydantic knows in {self._name}, {found}") from error
+        except UNRESOLVED as error:
+            raise self._unresolved(name, error) from error
+        self._adapters[name] = adapter
+        return adapter
 
-    def _annotation(self, name: str, *, include_extras: bool) -> Any:
-        if (annotation := self.all[name].annotation) is inspect.Parameter.empty:
+    def _unresolved(self, name: str, error: Exception) -> InvalidInput:
+        reason = str(error).partition("\n")[0]
+        advice = "Import or define the type at the top level of its module, and not under TYPE_CHECKING"
+        return InvalidInput(name, f"its type in {self._name} cannot be resolved: {reason}. {advice}")
+
+    def _annotation(self, parameter: Parameter) -> Any:
+        if parameter.annotation is parameter.empty:
             return Any
-        holder = SimpleNamespace(__annotations__={name: annotation})
-        return get_type_hints(holder, self._globals, include_extras=include_extras)[name]
+        holder = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
+        return get_type_hints(holder, self._globals, include_extras=True)[parameter.name]
 
 
 def _orm_object(value: Any, depth: int = 3) -> object:
@@ -162,11 +239,3 @@ def _orm_object(value: Any, depth: int = 3) -> object:
         return next((found for part in parts if (found := _orm_object(part, depth - 1)) is not None), None)
     is_plain = isinstance(value, (str, int, float))
     return value if not is_plain and isinstance(inspect_orm(value, raiseerr=False), InstanceState) else None
-
-
-def _signature(function: Callable[..., Any]) -> inspect.Signature:
-    if sys.version_info >= (3, 14):  # the annotations can name types that are imported only for type checkers
-        from annotationlib import Format  # noqa: PLC0415  it is new in this version
-
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import update_wrapper
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
 
-from qstore.errors import InvalidInput
+from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks.defining.parameters import Parameters
 from qstore.tasks.sending.sender import DefaultSender
-from qstore.validation import Seconds, check_text
+from qstore.validation import Seconds, check_list, check_text
 from qstore.worker import MessageOptions
-from qstore.worker.rules import check_max_attempts, check_retry_delay, check_retry_on, check_timeout
+from qstore.worker.rules import check_atomic, check_max_attempts, check_retry_delay, check_retry_on, check_timeout
 
 if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks
@@ -24,37 +24,49 @@ LONGEST_NAME = 200
 
 
 class TaskOptions(TypedDict, total=False):
-    """The arguments of `@tasks.task`."""
+    """The arguments of `@tasks.task`, except `context`, which changes the type of the result."""
 
     name: str
+    former_names: Iterable[str]
     queue: str
     group: str
     max_attempts: int | None
     retry_delay: Seconds | Callable[[int], Seconds]
     retry_on: type[BaseException] | tuple[type[BaseException], ...]
     timeout: Seconds
+    atomic: bool
     cron: str
     every: Seconds
     timezone: str
 
 
+OPTIONS = (*TaskOptions.__annotations__, "context")
+
+SHARED_OPTIONS = tuple(
+    name for name in OPTIONS if name not in ("name", "former_names", "group", "cron", "every", "timezone")
+)
+
+
 class Task(DefaultSender[P], Generic[P, F]):
     """A function that `@tasks.task` has registered. Calling it calls the function, now."""
 
-    def __init__(self, tasks: Tasks, function: F, options: TaskOptions) -> None:
-        parameters = Parameters(function)
+    def __init__(self, tasks: Tasks, function: F, options: Mapping[str, Any]) -> None:
+        parameters = Parameters(function, takes_context=_takes_context(options))
         update_wrapper(self, function, updated=())
         self.tasks, self.function, self.parameters = tasks, function, parameters
         self.name: str = check_text("name", options.get("name", function.__name__), at_most=LONGEST_NAME)
         if self.name == "<lambda>":
             raise InvalidInput("name", "a lambda has no name: pass name=")
+        former = check_list("former_names", options.get("former_names", ()), "names")
+        self.former_names = tuple(check_text("former_names", name, at_most=LONGEST_NAME) for name in former)
         self.queue: str = tasks.check_queue(options.get("queue"))
-        self.group = options.get("group")
+        self.group: str | None = options.get("group")
         self.is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
         self.message_options = _message_options(options)
         super().__init__(self)
         if self.group is not None:
-            names = list(parameters.all)[parameters.begins_with_session() :]
+            names = [name for name, each in parameters.all.items() if each.kind is not each.VAR_KEYWORD]
+            names = names[parameters.takes_context or parameters.begins_with_session() :]
             if not self._options.is_ordered:
                 raise InvalidInput("group", f"expected none, because {self.queue!r} is not one of the ordered_queues")
             if self.group not in names:
@@ -85,7 +97,7 @@ class Task(DefaultSender[P], Generic[P, F]):
 
     def encode(self, arguments: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
         """Check the arguments of a call. Returns its group, and the JSON object of its message."""
-        message = {"kind": self.name, "data": self.parameters.encode(arguments)}
+        message = {"kind": self.name, **self.parameters.encode(arguments)}
         if self.group is None:
             return self.name, message
         return str(arguments.get(self.group, self.parameters.all[self.group].default)), message
@@ -98,11 +110,38 @@ class Task(DefaultSender[P], Generic[P, F]):
             return f"the task {self.name} is not async, so it cannot use an AsyncSession: use a sessionmaker"
         return None
 
+    def without_context(self) -> InvalidInput:
+        """Return the error for a task with `context=True` that would run without `around`."""
+        expected = "expected a function that takes the message and returns a context manager"
+        return InvalidInput("around", f"{expected}, because the task {self.name} has context=True. Found none")
+
     def __repr__(self) -> str:
         return f"<task {self.name} of the queue {self.queue}>"
 
 
-def _message_options(options: TaskOptions) -> MessageOptions:
+def check_defaults(tasks: Tasks, defaults: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Check the options that all tasks share."""
+    if defaults is None:
+        return {}
+    if not isinstance(defaults, Mapping):
+        raise InvalidType.of("defaults", defaults, "a dict of options of @tasks.task")
+    for name in defaults:
+        if name not in SHARED_OPTIONS:
+            expected = f"expected options that tasks can share ({', '.join(SHARED_OPTIONS)})"
+            raise InvalidInput("defaults", f"{expected}, found {name!r}")
+    tasks.check_queue(defaults.get("queue"))
+    _takes_context(defaults)
+    _message_options(defaults)
+    return dict(defaults)
+
+
+def _takes_context(options: Mapping[str, Any]) -> bool:
+    if not isinstance(value := options.get("context", False), bool):
+        raise InvalidType.of("context", value, "bool")
+    return value
+
+
+def _message_options(options: Mapping[str, Any]) -> MessageOptions:
     """Check the options that replace the settings of the worker."""
     checked = MessageOptions()
     if "max_attempts" in options:
@@ -113,4 +152,6 @@ def _message_options(options: TaskOptions) -> MessageOptions:
         checked["retry_delay"] = check_retry_delay(delay)
     if (kinds := options.get("retry_on")) is not None:
         checked["retry_on"] = check_retry_on(kinds)
+    if "atomic" in options:
+        checked["atomic"] = check_atomic(options["atomic"])
     return checked

@@ -41,9 +41,9 @@ class Call:
     arguments: dict[str, Any]
     message: CurrentMessage
 
-    def run(self, session: Any) -> Any:
-        """Call the function."""
-        args, kwargs = self.task.parameters.for_call(session, self.arguments)
+    def run(self, first: Any) -> Any:
+        """Call the function. `first`: its session or its context, if it takes one."""
+        args, kwargs = self.task.parameters.for_call(first, self.arguments)
         return self.task.function(*args, **kwargs)
 
     @contextmanager
@@ -83,7 +83,7 @@ def read_call(
     is_async: bool,
 ) -> Call:
     """Return the call in a message. InvalidInput if this process cannot run it, but a later version perhaps can."""
-    if (task := tasks.registered.get(fields["kind"])) is None:
+    if (task := tasks.lookup(fields["kind"])) is None:
         raise InvalidInput("kind", f"this process knows no task {short_repr(fields['kind'])}. Import its module")
     if reason := task.why_unfit(is_async=is_async):
         raise InvalidInput("kind", reason)
@@ -98,7 +98,7 @@ def read_call(
         scheduled_for=_time(fields["scheduled_for"]) if "scheduled_for" in fields else None,
         headers=headers if isinstance(headers, dict) else {},
     )
-    return Call(task, task.parameters.decode(fields.get("data", {})), current)
+    return Call(task, task.parameters.decode(fields), current)
 
 
 def _time(text: Any) -> datetime | None:

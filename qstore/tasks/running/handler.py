@@ -58,15 +58,16 @@ class TaskHandler(Handler):
     def known(self) -> Known:
         """Return the tasks that the worker can run, also those of other queues, and the schedules of its queue."""
         tasks, schedules = self._tasks.registered.copy(), self._tasks.schedules.registered.copy()
+        fit = [task for task in tasks.values() if not task.why_unfit(is_async=self._is_async)]
         return Known(
-            [name for name, task in tasks.items() if not task.why_unfit(is_async=self._is_async)],
+            [name for task in fit for name in (task.name, *task.former_names)],
             [name for name, each in schedules.items() if each.task.queue == self._queue],
         )
 
     @override
     def rules_for(self, message: Message, rules: Rules) -> Rules:
         fields = fields_of(message.payload)
-        task = None if fields is None else self._tasks.registered.get(fields["kind"])
+        task = None if fields is None else self._tasks.lookup(fields["kind"])
         return rules.replaced(UNKNOWN_TASK if task is None else task.message_options)
 
     @override

@@ -2,24 +2,34 @@
 
 from __future__ import annotations
 
+import json
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Never
 
-from sqlalchemy.orm import Session
+from pydantic import TypeAdapter
+from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy.orm import InstanceState, Session, scoped_session
 from sqlalchemy.util import await_only
 
-from qstore.errors import InvalidInput, QstoreError, UndecodablePayload
+from qstore.commit_writes import write_pending
+from qstore.errors import InvalidInput, InvalidType, QstoreError, UndecodablePayload
+from qstore.localqueue import ReceivedMessage
 from qstore.queues.records import QueuedMessage
-from qstore.tasks.running.calls import fields_of, read_call
+from qstore.tasks.running.calls import Call, fields_of, read_call
+from qstore.tasks.running.savepoints import Savepoints
+from qstore.transport import Lease
+from qstore.worker.current import NOT_IN_THREAD, using
 from qstore.worker.settings import Settings
 
 if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks
 
 LONGEST_CHAIN = 100
+
+Around = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,17 +47,18 @@ def sent(tasks: Tasks, bind: Any) -> list[SentCall]:
     for queue, message in _waiting(tasks, bind, {}):
         fields = _fields_of(message) or {"kind": ""}
         arguments = fields.get("data", {})
-        if (task := tasks.registered.get(fields["kind"])) is not None:
+        if (task := tasks.lookup(fields["kind"])) is not None:
             with suppress(InvalidInput):
-                arguments = task.parameters.decode(arguments)
-        calls.append(SentCall(fields["kind"], queue, arguments))
+                arguments = task.parameters.decode(fields)
+        calls.append(SentCall(task.name if task else fields["kind"], queue, arguments))
     return calls
 
 
-def drain(tasks: Tasks, session: Session, given: Any) -> int:
+def drain(tasks: Tasks, session: Session, given: Any, around: Around | None) -> int:
     """Run the waiting messages and those that they send. `given`: the session that tasks get. It can be async."""
     count, last_ids = 0, dict[str, int]()
     session.flush()
+    loaded = {} if given is session else {state: set(state.dict) for state in session.identity_map.all_states()}
     pending = deque((each, 1) for each in _waiting(tasks, session, last_ids))
     try:
         while pending:
@@ -56,11 +67,24 @@ def drain(tasks: Tasks, session: Session, given: Any) -> int:
                 kind = (_fields_of(message) or {}).get("kind")
                 raise QstoreError(f"tasks have sent each other more than {LONGEST_CHAIN} times, last {kind!r}")
             session.expire_all()
-            count += _run(tasks, session, given, queue, message)
+            count += _run(tasks, session, given, around, queue, message)
             pending.extend((each, length + 1) for each in _waiting(tasks, session, last_ids))
     finally:
         session.expire_all()
+        if given is not session and session.is_active:
+            _reload(session, loaded)
     return count
+
+
+def _reload(session: Session, loaded: dict[InstanceState[Any], set[str]]) -> None:
+    """Load the columns of all objects, and what else they had loaded. Async code cannot read an expired attribute."""
+    for state in session.identity_map.all_states():
+        earlier, mapper = loaded.get(state, set()), state.mapper
+        names = {each.key for each in mapper.column_attrs if not each.deferred} | earlier.intersection(
+            mapper.attrs.keys()
+        )
+        with suppress(InvalidRequestError):  # a task has deleted the row, or nothing refers to the object any more
+            session.refresh(state.obj(), names)
 
 
 def _fields_of(message: QueuedMessage) -> dict[str, Any] | None:
@@ -72,6 +96,8 @@ def _fields_of(message: QueuedMessage) -> dict[str, Any] | None:
 
 def _waiting(tasks: Tasks, bind: Any, last_ids: dict[str, int]) -> Iterator[tuple[str, QueuedMessage]]:
     """Yield the messages after the last id of each queue, and note the new last ids."""
+    if isinstance(session := bind() if isinstance(bind, scoped_session) else bind, Session):
+        write_pending(session)
     for name in tasks.all_queues:
         queue = tasks.repository(bind, name)
         while messages := queue.peek(after=last_ids.get(name)):
@@ -79,7 +105,7 @@ def _waiting(tasks: Tasks, bind: Any, last_ids: dict[str, int]) -> Iterator[tupl
             yield from ((name, message) for message in messages if not message.is_in_flight)
 
 
-def _run(tasks: Tasks, session: Session, given: Any, queue: str, message: QueuedMessage) -> bool:
+def _run(tasks: Tasks, session: Session, given: Any, around: Around | None, queue: str, message: QueuedMessage) -> bool:
     """Run one call in a savepoint. False if a task has deleted its message."""
     if (fields := _fields_of(message)) is None:
         raise QstoreError(f"message {message.id} of the queue {queue} has no kind, so no task can run it")
@@ -93,52 +119,64 @@ def _run(tasks: Tasks, session: Session, given: Any, queue: str, message: Queued
         max_attempts=Settings.max_attempts,
         is_async=given is not session,
     )
-    savepoint = session.begin_nested()
-    try:
-        if exists := bool(tasks.repository(session, queue).delete(message.id)):
-            with call.as_current(), _commits_as_savepoints(session):
-                result = call.run(given)
-                if call.task.is_async:
-                    await_only(result)
-        savepoint.commit()
-    except BaseException:
-        while (nested := session.get_nested_transaction()) is not None and nested is not savepoint.parent:
-            nested.rollback()
-        raise
-    return exists
+    if call.task.parameters.takes_context and around is None:
+        raise call.task.without_context()
+    repository, atomic = tasks.repository(session, queue), call.task.message_options.get("atomic", True)
+    if not repository.peek([message.id]):
+        return False
+    savepoints = Savepoints(session, atomic=atomic)
+    with savepoints.in_place_of_commits(), call.as_current(), using(lambda: given):
+        if isinstance(key := fields.get("unique"), str):
+            tasks.localkv(session).delete(key, if_value=b"%d" % message.id)
+        if atomic:
+            repository.delete(message.id)
+        savepoints.commit()
+        with _entered(around, message, is_async=given is not session) as context:
+            _call(call, given, context, is_async=given is not session)
+            if not atomic:
+                repository.delete(message.id)
+            savepoints.commit()
+    return True
+
+
+def _call(call: Call, session: Any, context: object, *, is_async: bool) -> None:
+    first = context if call.task.parameters.takes_context else session
+    if call.task.is_async:
+        await_only(call.run(first))
+    else:
+        with using(_no_session if is_async else lambda: session):
+            call.run(first)
+
+
+def _no_session() -> Never:
+    raise QstoreError(NOT_IN_THREAD)
 
 
 @contextmanager
-def _commits_as_savepoints(session: Session) -> Iterator[None]:
-    """Keep what a task does with the test's session inside a savepoint. So this also works for a scoped session."""
-    begin = session.begin
-    current = begin(nested=True)
-
-    def commit() -> None:
-        nonlocal current
-        current.commit()
-        current = begin(nested=True)
-
-    def rollback() -> None:
-        nonlocal current
-        current.rollback()
-        current = begin(nested=True)
-
-    def close() -> None:
-        commit() if session.is_active else rollback()
-
-    replaced = {
-        "commit": commit,
-        "rollback": rollback,
-        "close": close,
-        "begin": lambda *_, **__: begin(nested=True),
-    }
-    earlier = {name: vars(session)[name] for name in replaced if name in vars(session)}
-    vars(session).update(replaced)
+def _entered(around: Around | None, message: QueuedMessage, *, is_async: bool) -> Iterator[object]:
+    """Enter the context manager of `around`. As in a worker, it cannot suppress an exception."""
+    if around is None:
+        yield None
+        return
+    manager: Any = around(_as_received(message))
+    awaited = is_async and hasattr(manager, "__aenter__")
+    if not awaited and not hasattr(manager, "__enter__"):
+        raise InvalidType.of("around", manager, "a context manager as its result. An async one needs an AsyncSession")
+    leave = (lambda *error: await_only(manager.__aexit__(*error))) if awaited else manager.__exit__
+    value = await_only(manager.__aenter__()) if awaited else manager.__enter__()
     try:
-        yield
-        current.commit()
-    finally:
-        for name in replaced:
-            del vars(session)[name]
-        vars(session).update(earlier)
+        yield value
+    except BaseException as error:
+        leave(type(error), error, error.__traceback__)
+        raise
+    leave(None, None, None)
+
+
+def _as_received(message: QueuedMessage) -> ReceivedMessage | Lease[Any]:
+    """Return the message as a worker has it, but without a valid lease."""
+    data, attempt = json.dumps(message.payload).encode(), message.attempts + 1
+    if message.group_id is None:
+        return ReceivedMessage(message.id, "", attempt, previous_lease_expired=False, _type=b"json", _data=data)
+    return Lease(
+        message.id, message.group_id, "", 0, attempt, previous_lease_expired=False, _raw=data, _adapter=TypeAdapter(Any)
+    )

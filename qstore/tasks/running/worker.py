@@ -43,6 +43,8 @@ def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, op
     for task in tasks.registered.values():
         if task.queue in names and (reason := task.why_unfit(is_async=awaited)):
             raise InvalidInput("sessions", f"{reason}, or leave its queue {task.queue!r} to another worker (queues=)")
+        if task.queue in names and task.parameters.takes_context and options.get("around") is None:
+            raise task.without_context()
     shared = {"history": HISTORY, **options}
     if shared.get("worker_id") is None:
         shared["worker_id"] = new_worker_id()
