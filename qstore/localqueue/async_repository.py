@@ -71,5 +71,6 @@ class AsyncLocalQueueRepository(AsyncQueueRepository):
     delete_dead_letters = awaited(LocalQueueRepository.delete_dead_letters)
     peek = awaited(LocalQueueRepository.peek)
     release = awaited(LocalQueueRepository.release)
+    rewrite = awaited(LocalQueueRepository.rewrite)
     delete = awaited(LocalQueueRepository.delete)
     purge = awaited(LocalQueueRepository.purge)

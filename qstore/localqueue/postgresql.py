@@ -164,6 +164,11 @@ def release(tx: Transaction, id: int) -> bool:
     return tx.change(statements.RELEASE, id=id) > 0 or tx.row(statements.EXISTS, id=id) is not None
 
 
+def rewrite(tx: Transaction, id: int, payload_type: str, payload_data: str) -> bool:
+    """Change a message that waits for its first delivery. Returns whether there was one."""
+    return tx.change(statements.REWRITE, id=id, payload_type=payload_type, payload_data=payload_data) > 0
+
+
 def delete(tx: Transaction, id: int) -> bool:
     """Remove a message, whichever worker has it. Returns whether it existed."""
     return tx.change(statements.DELETE, id=id) > 0

@@ -232,3 +232,8 @@ LOCK = Statement("""
 """)
 
 UNLOCK = Statement("DELETE FROM {messages} WHERE id = CAST(:id AS bigint)")
+
+REWRITE = Statement(f"""
+    UPDATE {{messages}} SET payload_type = CAST(:payload_type AS text), payload_data = CAST(:payload_data AS text)
+     WHERE id = CAST(:id AS bigint) AND attempt = 0 AND {LIMIT_LOCK_WAIT}
+""")

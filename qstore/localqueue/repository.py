@@ -216,6 +216,14 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         """
         return self._database.write(self._operations.release, check_id("id", id))
 
+    def rewrite(self, id: int, payload: Payload) -> bool:
+        """Give a message another payload. It keeps its place and its delay.
+
+        Returns False, and changes nothing, unless the message waits for its first delivery.
+        """
+        encoded = _encode_payload(payload, self._context.max_payload or LARGEST_PAYLOAD)
+        return self._database.write(self._operations.rewrite, check_id("id", id), *encoded)
+
     def delete(self, id: int) -> bool:
         """Remove a message, whichever worker has it. Returns False if it does not exist."""
         return self._database.write(self._operations.delete, check_id("id", id))

@@ -181,3 +181,7 @@ PEEK = Statement("""
 PURGE = Statement("DELETE FROM {messages}")
 
 PURGE_SIDE_TABLES = (Statement("DELETE FROM {redeliveries}"), Statement("DELETE FROM {given_back}"))
+
+REWRITE = Statement("""
+    UPDATE {messages} SET payload_type = :payload_type, payload_data = :payload_data WHERE id = :id AND attempt = 0
+""")

@@ -89,4 +89,5 @@ class AsyncTransportRepository(AsyncQueueRepository, Generic[EventT]):
     delete_dead_letters = awaited(TransportRepository[EventT].delete_dead_letters)
     peek = awaited(TransportRepository[EventT].peek)
     release = awaited(TransportRepository[EventT].release)
+    rewrite = awaited(TransportRepository[EventT].rewrite)
     delete = awaited(TransportRepository[EventT].delete)

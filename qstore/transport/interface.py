@@ -85,6 +85,9 @@ class TransportOperations(Protocol):
     def release(self, tx: Transaction, seq: int) -> bool:
         """Make a message available now, whichever worker has it. Returns whether it exists."""
 
+    def rewrite(self, tx: Transaction, seq: int, event: str) -> bool:
+        """Change a message that waits for its first delivery. Returns whether there was one."""
+
     def delete(self, tx: Transaction, seq: int) -> bool:
         """Remove a message, whichever worker has it. Returns whether it existed."""
 

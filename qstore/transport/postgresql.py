@@ -221,6 +221,11 @@ def release(tx: Transaction, seq: int) -> bool:
     return tx.change(statements.RELEASE, seq=seq) > 0 or bool(tx.rows(HOLDERS, seqs=[seq]))
 
 
+def rewrite(tx: Transaction, seq: int, event: str) -> bool:
+    """Change a message that waits for its first delivery. Returns whether there was one."""
+    return tx.change(statements.REWRITE, seq=seq, event=event) > 0
+
+
 def delete(tx: Transaction, seq: int) -> bool:
     """Remove a message, whichever worker has it. Returns whether it existed."""
     return tx.change(statements.DELETE, seq=seq) > 0

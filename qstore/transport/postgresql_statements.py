@@ -340,3 +340,18 @@ PEEK = Statement(f"""
            locked_by <> '__parked__' AND lock_expiry >= {SERVER_NOW}, event
       FROM ({messages_in_ranges("seq")}) AS m ORDER BY seq
 """)
+
+# For the first message of a group, this locks the group, so that claims skip it and do not wait for the caller. For a
+# later one it does not: the worker of the first one could then neither extend its lease nor ack.
+REWRITE = Statement(f"""
+    WITH s AS MATERIALIZED (
+      SELECT group_id, tried_seq, attempts FROM {{groups}}
+       WHERE group_id = (SELECT group_id FROM {{messages}} WHERE seq = CAST(:seq AS bigint)) AND {LIMIT_LOCK_WAIT}),
+    l AS MATERIALIZED (
+      SELECT group_id, tried_seq, attempts FROM {{groups}} AS g WHERE group_id = (SELECT group_id FROM s)
+         AND CAST(:seq AS bigint) = (SELECT seq FROM {{messages}} WHERE group_id = g.group_id ORDER BY seq LIMIT 1)
+         FOR NO KEY UPDATE)
+    UPDATE {{messages}} SET event = CAST(:event AS text)
+     WHERE seq = CAST(:seq AS bigint) AND coalesce(locked_by, '__parked__') = '__parked__' AND NOT EXISTS (
+       SELECT FROM (TABLE l UNION ALL TABLE s) AS g WHERE tried_seq = CAST(:seq AS bigint) AND attempts > 0)
+""")

@@ -232,6 +232,13 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         """
         return self._database.write(self._operations.release, check_id("seq", seq))
 
+    def rewrite(self, seq: int, event: EventT) -> bool:
+        """Give a message another event. It keeps its place in its group.
+
+        Returns False, and changes nothing, unless the message waits for its first delivery.
+        """
+        return self._database.write(self._operations.rewrite, check_id("seq", seq), self._encode(event))
+
     def delete(self, seq: int) -> bool:
         """Remove a message, whichever worker has it. Returns False if it does not exist."""
         return self._database.write(self._operations.delete, check_id("seq", seq))
@@ -248,12 +255,15 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         for lease in leases:
             self._operations.undo_claim(tx, lease)
 
-    def _check_message(self, group_id: str, event: EventT, priority: int = LOWEST_PRIORITY) -> tuple[str, str, int]:
+    def _encode(self, event: EventT) -> str:
         if self._model is not None and not isinstance(event, self._model):
             raise InvalidType.of("event", event, self._model.__qualname__)
+        return dump_typed("event", event, self._adapter, untyped=Event)
+
+    def _check_message(self, group_id: str, event: EventT, priority: int = LOWEST_PRIORITY) -> tuple[str, str, int]:
         return (
             check_text("group_id", group_id, at_most=LONGEST_ID),
-            dump_typed("event", event, self._adapter, untyped=Event),
+            self._encode(event),
             check_int("priority", priority, at_least=LOWEST_PRIORITY, at_most=HIGHEST_PRIORITY),
         )
 

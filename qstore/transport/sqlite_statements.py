@@ -218,3 +218,9 @@ PEEK = Statement(f"""
         {_HAS_WORKER} AND coalesce(lock_expiry >= :now, 1), CAST(event AS BLOB)
       FROM {{messages}} AS m WHERE seq BETWEEN :first AND :last ORDER BY seq LIMIT :limit
 """)
+
+REWRITE = Statement(f"""
+    UPDATE {{messages}} SET event = :event WHERE seq = :seq AND NOT {_HAS_WORKER} AND NOT EXISTS (
+      SELECT 1 FROM {{group_schedule}}
+       WHERE group_id = (SELECT group_id FROM {{messages}} WHERE seq = :seq) AND tried_seq = :seq AND attempts > 0)
+""")
