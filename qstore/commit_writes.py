@@ -1,7 +1,7 @@
 """Writes that wait for the commit of a session, and run in its transaction.
 
-They wait until the application's listeners and the last flush have run. So they can be written together, and their locks
-are held only for a moment. A write that is added even later runs at once.
+They wait until the application's listeners and the last flush have run. So they can be written together, and their
+locks are held only for a moment. A write that is added even later runs at once.
 """
 
 from __future__ import annotations

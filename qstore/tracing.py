@@ -48,7 +48,7 @@ class _Spans(Tracer):
             yield sent
             if len(sent) == 1:
                 span.set_attribute("messaging.message.id", str(sent[0].id))
-            else:
+            elif sent:  # `send_on_commit` has no id yet
                 span.set_attribute("messaging.batch.message_count", len(sent))
 
     @override

@@ -28,6 +28,12 @@ SCHEMA = Statement("SELECT lower(name), lower(tbl_name) FROM sqlite_master")
 FILE = Statement("SELECT file FROM pragma_database_list WHERE name = 'main'")
 
 
+def max_payload_of(naming: Naming) -> int | None:
+    """Return the `max_payload` with which a localqueue was mounted."""
+    limits: dict[str, int] = {} if naming.metadata is None else naming.metadata.info.get("qstore_max_payloads", {})
+    return limits.get(naming.prefix)
+
+
 class StoreContext:
     """The names of a store's tables, its SQL and its clock. All transactions of a store share it.
 
@@ -58,8 +64,7 @@ class StoreContext:
         self.naming = naming
         self.names = naming.of(store)
         """The names in the schema of the engine or connection. A `schema_translate_map` can change it."""
-        limits = {} if naming.metadata is None else naming.metadata.info.get("qstore_max_payloads", {})
-        self.max_payload: int | None = limits.get(naming.prefix)
+        self.max_payload = max_payload_of(naming)
         """The limit for the payloads of a localqueue, if `mount` has set one."""
         self.clock = clock
         self.now: Callable[[], float] = time.time if clock is None else self._time_of_clock

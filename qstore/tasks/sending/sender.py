@@ -6,13 +6,18 @@ from collections.abc import Coroutine, Iterable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, overload
 
+from qstore import commit_writes
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.binds import Bind
 from qstore.errors import InvalidInput
-from qstore.tasks.sending.outgoing import Outgoing, SendOptions, Sent, check_bind, in_transaction
+from qstore.tasks.sending.message import SendOptions, Sent
+from qstore.tasks.sending.outgoing import Outgoing, check_bind, in_transaction, sync_session
 from qstore.validation import Seconds, check_list, check_text
 
 if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
+    from sqlalchemy.orm import Session, scoped_session
+
     from qstore.tasks.registry import Tasks
 
 P = ParamSpec("P")
@@ -51,6 +56,20 @@ class Sender(Generic[P]):
         check_bind(bind)
         return in_transaction(bind, self.message(self._task.named(args, kwargs)).send)
 
+    def send_on_commit(
+        self,
+        session: Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> None:
+        """Send the call at the session's next commit, in this transaction. A rollback drops it.
+
+        It checks the arguments now, and runs no statement. Do not await it.
+        """
+        found = sync_session(session)
+        self.message(self._task.named(args, kwargs)).send_on_commit(found)
+
     @overload
     def send_many(self, bind: Bind, calls: Iterable[Mapping[str, Any]], /) -> list[Sent]: ...
     @overload
@@ -80,6 +99,7 @@ class DefaultSender(Sender[P]):
 
     def __init__(self, task: Definition) -> None:
         super().__init__(task, SendOptions(queue=task.queue, is_ordered=task.queue in task.tasks.ordered_queues))
+        commit_writes.listen()
 
     def options(
         self,
@@ -90,13 +110,15 @@ class DefaultSender(Sender[P]):
         group: str | None = None,
         unique: str | None = None,
         unique_for: Seconds | None = None,
+        replace: bool = False,
         headers: Mapping[str, Any] | None = None,
     ) -> Sender[P]:
         """Return a sender with options.
 
         `delay` or `at`: when the call is due; not on ordered queues. `queue`, `group`: in place of those of the task.
         `unique`: send nothing if a message of this task with this key still waits for its first delivery. With
-        `unique_for`: if one was sent within these seconds. `headers`: JSON values for `current_message()`.
+        `unique_for`: if one was sent within these seconds. `replace`: the waiting message gets the new arguments and
+        headers. `headers`: JSON values for `current_message()`.
         """
         queue = self._task.queue if queue is None else self._task.tasks.check_queue(queue)
         options = SendOptions(
@@ -107,6 +129,7 @@ class DefaultSender(Sender[P]):
             group=None if group is None else check_text("group", group),
             unique=unique,
             unique_for=unique_for,
+            replace=replace,
             headers={} if headers is None else headers,
         )
         return Sender(self._task, options)

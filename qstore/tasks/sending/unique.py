@@ -1,18 +1,17 @@
-"""Unique messages. Each has a key in the localkv, which the sender writes in the transaction of the message."""
+"""Unique messages. Each has a key in the localkv, which the sender writes in the transaction of the message.
+
+The key stays locked until the commit. The worker deletes it before the handler starts, and so waits for the sender.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from hashlib import sha256
 from typing import Any
 from urllib.parse import quote
 
-from qstore.errors import InvalidInput, UndecodablePayload
-from qstore.localkv import LocalKvRepository
+from qstore.errors import UndecodablePayload
 from qstore.localkv.repository import LONGEST_KEY
-
-Place = tuple[str, int]
-"""The queue and the id of a message."""
+from qstore.tasks.sending.message import Message, Sent
 
 KEY_LIFETIME = 90 * 86400
 """Seconds after a message's delay for which its key exists, if the message is deleted before a worker gets it."""
@@ -26,41 +25,43 @@ def key_of(scope: str, task: str, unique: str, *, has_period: bool) -> str:
     return key if len(key.encode()) <= LONGEST_KEY else f"qstore:{kind}:{sha256(rest.encode()).hexdigest()}"
 
 
-def unless_waiting(
-    localkv: LocalKvRepository, key: str, queues: list[Any], send: Callable[[], Place], delay: float
-) -> tuple[Place, bool]:
-    """Send, unless the message of the key waits for its first delivery in one of the queues. True if it was sent.
-
-    The key stays locked until the commit. The worker deletes it before the handler starts, and so waits for the sender.
-    """
-    if id := localkv.increment(key, 0):
-        for queue in queues:
-            if any(each.attempts == 0 and _key_in(each) == key for each in queue.peek([id])):
-                return (queue.name, id), False
-    place = _send_or_free(localkv, key, send)
-    localkv.put(key, b"%d" % place[1], ttl=delay + KEY_LIFETIME)
-    return place, True
-
-
-def once_in_period(
-    localkv: LocalKvRepository, key: str, period: float, send: Callable[[], Place]
-) -> tuple[Place, bool]:
-    """Send, unless the key was used within the period. True if it was sent."""
-    while not localkv.put(key, b"", ttl=period, if_not_exists=True):
-        if (earlier := localkv.get(key)) is not None:  # otherwise, it has just expired
+def take_key(transaction: Any, message: Message) -> Sent | None:
+    """Lock the key of a message. Returns the earlier message that makes it superfluous, or None if it must be sent."""
+    localkv, period = message.tasks.localkv(transaction), message.options.unique_for
+    if period is None:
+        id = localkv.increment(message.key, 0)
+        return _waiting(transaction, message, id) if id else None
+    while not localkv.put(message.key, b"", ttl=period, if_not_exists=True):
+        if (earlier := localkv.get(message.key)) is not None:  # otherwise, it has just expired
             queue, _, id = earlier.decode().rpartition(":")
-            return (queue, int(id or 0)), False
-    place = _send_or_free(localkv, key, send)
-    localkv.put(key, f"{place[0]}:{place[1]}".encode(), ttl=period)
-    return place, True
+            return Sent(queue, int(id or 0), is_new=False)
+    return None
 
 
-def _send_or_free(localkv: LocalKvRepository, key: str, send: Callable[[], Place]) -> Place:
-    try:
-        return send()
-    except InvalidInput:  # the caller can still commit
-        localkv.delete(key)
-        raise
+def save_key(transaction: Any, message: Message, sent: Sent, delay: float) -> None:
+    """Let the key point to the message that was sent."""
+    localkv, period = message.tasks.localkv(transaction), message.options.unique_for
+    if period is None:
+        localkv.put(message.key, b"%d" % sent.id, ttl=delay + KEY_LIFETIME)
+    else:
+        localkv.put(message.key, f"{sent.queue}:{sent.id}".encode(), ttl=period)
+
+
+def _waiting(transaction: Any, message: Message, id: int) -> Sent | None:
+    """Return the message of the key if it waits for its first delivery, in any queue. Replace it, if that is wanted."""
+    for name in dict.fromkeys((message.options.queue, *message.tasks.all_queues)):
+        queue = message.tasks.repository(transaction, name)
+        for found in queue.peek([id]):
+            if found.attempts or _key_in(found) != message.key:
+                continue
+            if message.options.replace:
+                if not queue.rewrite(id, message.fields):  # a worker has claimed it since
+                    return None
+                if found.group_id != (message.group if message.options.is_ordered else None):
+                    queue.delete(id)  # here, it could overlap with the calls of its new group
+                    return None
+            return Sent(name, id, is_new=False)
+    return None
 
 
 def _key_in(message: Any) -> object:

@@ -1,0 +1,101 @@
+"""A message before it is written, its options, and the result."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from qstore.backends.database.transaction import max_payload_of
+from qstore.errors import InvalidInput, InvalidType
+from qstore.localqueue.repository import LARGEST_PAYLOAD
+from qstore.serialization import dump_json
+from qstore.transport.repository import LONGEST_ID
+from qstore.validation import HIGHEST_INTEGER, check_text, seconds
+
+if TYPE_CHECKING:
+    from qstore.tasks.registry import Tasks
+
+
+@dataclass(frozen=True, slots=True)
+class Sent:
+    """The message of a call. If `is_new` is false, nothing was added, and this is the earlier unique message."""
+
+    queue: str
+    id: int
+    is_new: bool = True
+
+
+@dataclass(kw_only=True)
+class SendOptions:
+    """The arguments of `Task.options`. Durations are in seconds."""
+
+    queue: str
+    is_ordered: bool
+    delay: Any = None
+    at: datetime | None = None
+    group: str | None = None
+    unique: str | None = None
+    unique_for: Any = None
+    replace: bool = False
+    headers: Mapping[str, Any] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        if self.delay is not None:
+            self.delay = seconds("delay", self.delay)
+        if self.at is not None and not (isinstance(self.at, datetime) and self.at.utcoffset() is not None):
+            raise InvalidType.of("at", self.at, "a datetime with a time zone")
+        if self.at is not None and self.delay is not None:
+            raise InvalidInput("at", "expected only one of delay and at")
+        if self.unique is not None:
+            self.unique = check_text("unique", self.unique)
+        if self.unique_for is not None:
+            self.unique_for = seconds("unique_for", self.unique_for, above_zero=True)
+            if self.unique is None:
+                raise InvalidInput("unique_for", "expected it together with a key: add unique=")
+        if not isinstance(self.headers, Mapping):
+            raise InvalidType.of("headers", self.headers, "a dict")
+        self.headers = dict(self.headers)
+        dump_json("headers", self.headers, at_most=HIGHEST_INTEGER)
+        self._check_queue()
+        self._check_replace()
+
+    def delay_after(self, now: float) -> float:
+        """Return the seconds until the call is due. `now` is only used with `at`."""
+        return (self.delay or 0) if self.at is None else max(0, self.at.timestamp() - now)
+
+    def _check_queue(self) -> None:
+        if not self.is_ordered:
+            if self.group is not None:
+                raise InvalidInput("group", f"expected none, because {self.queue!r} is not one of the ordered_queues")
+        elif self.delay is not None or self.at is not None:
+            name = "delay" if self.at is None else "at"
+            raise InvalidInput(name, f"expected none, because the queue {self.queue!r} is ordered. Use another queue")
+
+    def _check_replace(self) -> None:
+        if not isinstance(self.replace, bool):
+            raise InvalidType.of("replace", self.replace, "bool")
+        if self.replace and self.unique is None:
+            raise InvalidInput("replace", "expected it together with a key: add unique=")
+        if self.replace and self.unique_for is not None:
+            raise InvalidInput("replace", "expected only one of replace and unique_for")
+
+
+@dataclass(eq=False, slots=True)
+class Message:
+    """The message of a call. `fields`: its JSON object. `key`: in the localkv; empty if it is not unique."""
+
+    tasks: Tasks
+    options: SendOptions
+    group: str
+    fields: dict[str, Any]
+    key: str
+
+    def check(self) -> None:
+        """InvalidInput if the queue would refuse the message."""
+        if self.options.is_ordered:
+            check_text("group", self.group, at_most=LONGEST_ID)
+        else:
+            limit = max_payload_of(self.tasks.stores.queue(self.options.queue).naming)
+            dump_json("payload", self.fields, at_most=limit or LARGEST_PAYLOAD)

@@ -1,0 +1,74 @@
+"""Writes messages, with few statements. It locks the keys and then the groups, each in a fixed order."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import groupby
+from typing import TYPE_CHECKING, Any
+
+from qstore.errors import InvalidInput
+from qstore.tasks.sending import unique
+from qstore.tasks.sending.message import Message, Sent
+
+if TYPE_CHECKING:
+    from qstore.tasks.registry import Tasks
+
+
+def write(transaction: Any, messages: list[Message]) -> list[Sent]:
+    """Write in a sync session or connection. Each queue gets its messages in order. A repeated key counts once."""
+    messages, sent = _without_repeated_keys(messages), dict[Message, Sent]()
+    taken: list[Message] = []
+    try:
+        for message in sorted((each for each in messages if each.key), key=lambda it: _rank(it.tasks, it.key)):
+            if (earlier := unique.take_key(transaction, message)) is None:
+                taken.append(message)
+            else:
+                sent[message] = earlier
+        queues: dict[tuple[Tasks, str], list[Message]] = {}
+        for message in messages:
+            if message not in sent:
+                queues.setdefault((message.tasks, message.options.queue), []).append(message)
+        for tasks, name in sorted(queues, key=lambda it: _rank(*it)):
+            sent |= _write_to_queue(transaction, tasks.repository(transaction, name), queues[tasks, name])
+    except InvalidInput:  # the caller can still commit
+        for message in taken:
+            message.tasks.localkv(transaction).delete(message.key)
+        raise
+    return [sent[message] for message in messages]
+
+
+def _without_repeated_keys(messages: list[Message]) -> list[Message]:
+    """Keep the first message of each key. A later one with `replace` gives it its contents."""
+    kept: dict[object, Message] = {}
+    for number, message in enumerate(messages):
+        place = (message.tasks, message.key) if message.key else number
+        first = kept.setdefault(place, message)
+        if first is not message and message.options.replace:
+            is_same_kind = first.options.is_ordered == message.options.is_ordered
+            options = replace(first.options, replace=True) if is_same_kind else message.options
+            kept[place] = replace(message, options=options)
+    return list(kept.values())
+
+
+def _rank(tasks: Tasks, name: str) -> tuple[str, str, str]:
+    """The place of a key or queue in the order of locks. It is the same in all processes."""
+    naming = tasks.stores.naming
+    return naming.schema or "", naming.prefix, name
+
+
+def _write_to_queue(transaction: Any, queue: Any, messages: list[Message]) -> dict[Message, Sent]:
+    now = queue.now() if any(message.options.at for message in messages) else 0
+    sent = {}
+    for delay, run in groupby(messages, lambda message: message.options.delay_after(now)):
+        batch = list(run)
+        if batch[0].options.is_ordered:
+            ids = queue.publish_many([(message.group, message.fields) for message in batch])
+        elif len(batch) == 1:
+            ids = [queue.send(batch[0].fields, delay=delay)]
+        else:
+            ids = queue.send_many([message.fields for message in batch], delay=delay)
+        for message, id in zip(batch, ids, strict=True):
+            sent[message] = Sent(message.options.queue, id)
+            if message.key:
+                unique.save_key(transaction, message, sent[message], delay)
+    return sent

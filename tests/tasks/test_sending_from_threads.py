@@ -1,0 +1,65 @@
+"""A sync task of an async worker sends with an async engine."""
+
+import asyncio
+from typing import Any
+
+import pytest
+from sqlalchemy.ext.asyncio import async_sessionmaker
+
+import qstore
+from tests.tasks.application import Application
+
+
+def run_in_worker(app: Application, work: Any) -> Any:
+    """Return the result of `work(engine)` in a sync task."""
+    results = []
+
+    async def run() -> None:
+        async with app.async_engine() as engine:
+
+            @app.tasks.task(max_attempts=1, queue="reports")
+            def outer() -> None:
+                results.append(work(engine))
+
+            await outer.send(engine)
+            await app.tasks.worker(async_sessionmaker(engine), queues=["reports"]).drain()
+
+    asyncio.run(run())
+    assert app.reasons("reports") == []
+    return results[0]
+
+
+def test_the_send_happens_and_returns_its_result(each_database: Application) -> None:
+    app = each_database
+    record = app.recorder()
+
+    def work(engine: Any) -> Any:
+        with pytest.raises(qstore.PayloadTooLarge):
+            record.send(engine, "x" * 70_000)
+        return [record.send(engine), record.send(async_sessionmaker(engine)), *record.send_many(engine, [{}])]
+
+    sent = run_in_worker(app, work)
+    assert len(sent) == 3
+    assert sent == [qstore.Sent("default", each.id) for each in app.waiting()]
+
+
+def test_the_task_can_still_run_the_send_in_its_own_loop(each_database: Application) -> None:
+    app = each_database
+    record = app.recorder()
+
+    async def with_own_engine() -> Any:
+        async with app.async_engine() as own:
+            return await record.send(own)
+
+    async def awaiting(result: Any) -> Any:
+        return await result
+
+    def work(engine: Any) -> Any:
+        return [
+            asyncio.run(record.send(engine)),
+            *asyncio.run(record.send_many(engine, [{}])),
+            asyncio.run(awaiting(record.send(engine))),
+            asyncio.run(with_own_engine()),
+        ]
+
+    assert run_in_worker(app, work) == [qstore.Sent("default", each.id) for each in app.waiting()]
