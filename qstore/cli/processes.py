@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from qstore.worker import AsyncWorker, Worker
+from qstore.worker.quota import Quota
 from qstore.worker.signals import SIGNALS, ignore_further_signals, stop_on_signals
 
 logger = logging.getLogger("qstore.worker")
@@ -36,6 +37,9 @@ STOP_TIME = 20
 
 CANNOT_START = b"!"
 """What a child sends if its worker cannot run, although the application has been loaded."""
+
+QUOTA_USED = b"$"
+"""What a child sends if it ends because of `--max-messages`."""
 
 
 class Child:
@@ -63,9 +67,14 @@ class Child:
         return bool(self._received) and not self._received.endswith(CANNOT_START)
 
     @property
+    def has_used_quota(self) -> bool:
+        """Whether the child ends because it has handled enough messages."""
+        return self._received.endswith(QUOTA_USED)
+
+    @property
     def grace(self) -> float:
         """The `grace` of its worker."""
-        return float(self._received) if self.has_started else 0
+        return float(self._received.removesuffix(QUOTA_USED)) if self.has_started else 0
 
     def stop(self, number: int) -> None:
         """Pass a signal on."""
@@ -105,6 +114,10 @@ class Place:
             if code <= 0:  # otherwise, the child has printed its error
                 logger.error("process %d %s before its worker had started", child.process.pid, _ending(code))
             return max(code, 1)
+        if code == 0 and child.has_used_quota:
+            logger.info("process %d has reached --max-messages; a new one starts", child.process.pid)
+            self.child, self._pause = Child(self._arguments, self._number), SHORTEST_PAUSE
+            return None
         if now - child.started_at > LONGEST_PAUSE:
             self._pause = SHORTEST_PAUSE
         logger.warning("process %d %s; a new one starts in %g s", child.process.pid, _ending(code), self._pause)
@@ -116,7 +129,8 @@ class Parent:
     """Keeps `count` children running, until a signal comes or they cannot start."""
 
     def __init__(self, arguments: list[str], count: int) -> None:
-        self._places = [Place(arguments, number) for number in range(1, count + 1)]
+        self._arguments, self._count = arguments, count
+        self._places: list[Place] = []
         self._signals: list[int] = []
 
     def run(self) -> int:
@@ -126,7 +140,7 @@ class Parent:
         try:
             code = self._keep_running()
         finally:
-            self._stop([place.child for place in self._places if place.child is not None])
+            self._stop()
         if len(self._signals) > 1:
             signal.signal(self._signals[1], signal.SIG_DFL)
             signal.raise_signal(self._signals[1])
@@ -134,18 +148,27 @@ class Parent:
         return code
 
     def _keep_running(self) -> int:
+        self._places = [Place(self._arguments, number) for number in range(1, self._count + 1)]
         first = self._places[0]
         places = [first]  # alone at first, so that an application that cannot be imported prints its error once
-        while not self._signals:
+        while not self._is_interrupted():
             for place in places:
                 if (code := place.keep_filled()) is not None:
                     return 0 if self._signals else code
             if first.child is not None and first.child.has_started:
                 places = self._places
-            time.sleep(INTERVAL)
+            self._pause()
         return 0
 
-    def _stop(self, children: list[Child]) -> None:
+    def _is_interrupted(self) -> bool:
+        return bool(self._signals)
+
+    def _pause(self) -> None:
+        time.sleep(INTERVAL)
+
+    def _stop(self) -> None:
+        children = [place.child for place in self._places if place.child is not None]
+        self._places = []
         for child in children:
             child.stop(self._signals[0] if self._signals else signal.SIGTERM)
         began = time.monotonic()
@@ -171,17 +194,21 @@ class Link:
         threading.Thread(target=self._watch, name="qstore-parent", daemon=True).start()
 
     @contextmanager
-    def running(self, worker: Worker | AsyncWorker) -> Iterator[None]:
+    def running(self, worker: Worker | AsyncWorker, max_messages: int | None) -> Iterator[None]:
         """Prepare the worker for being one of several. In the block, the parent can stop it."""
+        quota = Quota() if max_messages is None else Quota(max_messages)
         for settings in worker.all_settings:
             settings.worker_id += f"-{self._number}"
             settings.ends_after_timeout = True
+            settings.quota = quota
         ignore_further_signals()
         with stop_on_signals(worker.stop):
             with self._lock:
                 self._worker = worker
             self._send(str(_grace(worker)).encode())
             yield
+            if quota.is_used:
+                self._send(QUOTA_USED)
 
     def cannot_start(self) -> None:
         """Tell the parent that a new process would fail in the same way."""

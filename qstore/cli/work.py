@@ -17,6 +17,7 @@ from typing import Annotated
 import typer
 
 from qstore.cli.processes import Link, Parent
+from qstore.cli.reload import ReloadingParent
 from qstore.errors import FormatError, QstoreError
 from qstore.validation import check_int
 from qstore.worker import AsyncWorker, Worker
@@ -33,6 +34,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 def work(
+    *,
     target: Annotated[
         str,
         typer.Argument(
@@ -52,6 +54,12 @@ def work(
         int | None,
         typer.Option(help="Run the worker in so many processes. Replace one that dies, or whose handler hangs."),
     ] = None,
+    max_messages: Annotated[
+        int | None, typer.Option(help="Replace a process after about so many messages, for example if it leaks memory.")
+    ] = None,
+    reload: Annotated[
+        bool, typer.Option("--reload", help="For development: start the worker again when a Python file changes.")
+    ] = False,
     child: Annotated[str | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Run a worker of your application until SIGTERM or Ctrl-C.
@@ -62,18 +70,23 @@ def work(
     """
     if concurrency is not None:
         check_int("--concurrency", concurrency, at_least=1, at_most=1000)
-    if processes is None:
-        raise typer.Exit(_run(target, concurrency, queues, None if child is None else Link(child)))
-    check_int("--processes", processes, at_least=1, at_most=1000)
+    if processes is not None:
+        check_int("--processes", processes, at_least=1, at_most=1000)
+    if max_messages is not None:
+        check_int("--max-messages", max_messages, at_least=1)
+    if child is not None or not (processes or max_messages or reload):
+        raise typer.Exit(_run(target, concurrency, queues, max_messages, None if child is None else Link(child)))
     if os.name != "posix":
-        raise QstoreError("--processes needs Linux, macOS or another Unix. Start the command several times instead")
+        if processes:
+            raise QstoreError("--processes needs Linux, macOS or another Unix. Start the command several times instead")
+        raise QstoreError(f"{'--reload' if reload else '--max-messages'} needs Linux, macOS or another Unix")
     _set_up_logging()
-    options = {"concurrency": concurrency, "queues": queues}
+    options = {"concurrency": concurrency, "queues": queues, "max-messages": max_messages}
     arguments = ["work", target, *(f"--{name}={value}" for name, value in options.items() if value is not None)]
-    raise typer.Exit(Parent(arguments, processes).run())
+    raise typer.Exit((ReloadingParent if reload else Parent)(arguments, processes or 1).run())
 
 
-def _run(target: str, concurrency: int | None, queues: str | None, link: Link | None) -> int:
+def _run(target: str, concurrency: int | None, queues: str | None, max_messages: int | None, link: Link | None) -> int:
     """Run the worker in this process. Returns the exit code."""
     with closing(asyncio.Runner()) as runner:  # it creates an event loop only when one is needed
         worker = find_worker(target, runner)
@@ -84,7 +97,7 @@ def _run(target: str, concurrency: int | None, queues: str | None, link: Link | 
             settings.concurrency = concurrency or settings.concurrency
         code = 0
         try:
-            with nullcontext() if link is None else link.running(worker):
+            with nullcontext() if link is None else link.running(worker, max_messages):
                 if isinstance(worker, AsyncWorker):
                     runner.run(worker.run())
                 else:

@@ -153,7 +153,7 @@ class Claiming:
         idle = self._idle()
         count = 1 if self._is_careful else min(idle * self._batch_size(), max(idle, MAX_BATCH))
         try:
-            messages = self._consumer.claim(count, 0 if self._is_draining else IDLE_WAIT)
+            messages = self._consumer.claim(self._settings.quota.limit(count), 0 if self._is_draining else IDLE_WAIT)
         except TRANSIENT as error:
             is_unfit = isinstance(error, BackendUnsupported) and not self.has_claimed
             if is_unfit or (self._is_draining and not isinstance(error, StoreBusy)):

@@ -15,9 +15,11 @@ from typing import Literal
 
 from qstore.worker.bookkeeper import Bookkeeper
 from qstore.worker.claiming import Claims
+from qstore.worker.delivery import Delivery
 from qstore.worker.lane import Lane
 from qstore.worker.lease_keeper import LeaseKeeper
 from qstore.worker.periodic import Periodic
+from qstore.worker.quota import Quota
 from qstore.worker.reports import log
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
@@ -103,6 +105,7 @@ class Run:
                 if not (deliveries := lane.claiming.next()):
                     return
                 lane.handling.handle(deliveries)
+                self._count(lane.settings.quota, deliveries)
             except Exception as error:  # noqa: BLE001  it is logged, or raised by the thread that started the run
                 self._on_error(lane, error)
                 if not lane.consumer.is_stopped:
@@ -126,6 +129,12 @@ class Run:
             # A task that was cancelled gets a second to end by itself.
             if lane.settings.ends_after_timeout and any(now >= it.ends_at + 1 for it in tuple(lane.consumer.abandoned)):
                 self._stop_after_handlers()
+
+    def _count(self, quota: Quota, deliveries: list[Delivery]) -> None:
+        count = sum(each.started is not None for each in deliveries)
+        quota.left -= count
+        if quota.is_used:
+            self._stop_after_handlers()
 
     def _stop_after_handlers(self) -> None:
         running = [each.rules.timeout for lane in self.lanes for each in tuple(lane.consumer.held)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, TypedDict
 
 from qstore.errors import InvalidType
@@ -24,6 +24,7 @@ from qstore.worker.atomic_session import listen_to_sessions
 from qstore.worker.handler import FunctionHandler, Handler, PeriodicFunction
 from qstore.worker.outcomes import exponential
 from qstore.worker.queue import AnyRepository
+from qstore.worker.quota import Quota
 from qstore.worker.reports import WorkerEvent
 from qstore.worker.rules import MessageOptions, check_atomic, check_max_attempts, check_retry_delay, check_timeout
 
@@ -83,6 +84,7 @@ class Settings:
     atomic: bool = True
     ends_after_timeout: bool = False
     """Whether the worker stops after a handler has run beyond its timeout, because a new process will replace it."""
+    quota: Quota = field(default_factory=Quota)
 
     @classmethod
     def checked(cls, queue: Any, handler: Any, session: Any, options: WorkerOptions, *, awaited: bool) -> Settings:

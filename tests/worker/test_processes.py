@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -31,6 +32,7 @@ def note(kind, text=""):
 
 def handle(message):
     note("began", message.payload)
+    note(f"attempt {message.attempt}")
     if message.payload == "hang" and not Path("has hung").exists():
         note("has hung")
         time.sleep(3600)
@@ -49,8 +51,14 @@ note("imports")
 def worker(**options):
     return Worker(LocalQueueRepository.open("data"), handle, **OPTIONS, **options)
 
-async def async_worker():
-    return AsyncWorker(await AsyncLocalQueueRepository.open("data"), handle_async, **OPTIONS)
+async def async_worker(**options):
+    return AsyncWorker(await AsyncLocalQueueRepository.open("data"), handle_async, **OPTIONS, **options)
+
+def hasty():
+    return worker(grace=0, concurrency=2)
+
+async def async_hasty():
+    return await async_worker(grace=0, concurrency=2)
 
 def impatient():
     return worker(timeout=1)
@@ -76,8 +84,9 @@ class Command:
         self.directory, self.queue = directory, queue
         (directory / "shop.py").write_text(SHOP)
 
-    def start(self, name: str, processes: int, *options: str) -> None:
-        command = [sys.executable, "-m", "qstore", "work", f"shop:{name}", f"--processes={processes}", *options]
+    def start(self, name: str, processes: int | None, *options: str) -> None:
+        command = [sys.executable, "-m", "qstore", "work", f"shop:{name}", *options]
+        command += [] if processes is None else [f"--processes={processes}"]
         with (self.directory / "log").open("w") as log:
             self.process = subprocess.Popen(
                 command, cwd=self.directory, stdout=subprocess.PIPE, stderr=log, start_new_session=True
@@ -223,3 +232,67 @@ def test_replacement_that_cannot_be_loaded_is_tried_three_times(command: Command
     os.kill(command.pids("began")[0], signal.SIGKILL)
     assert command.end() == 1
     assert command.log.count("RuntimeError: half deployed") == 3
+
+
+@pytest.mark.parametrize("name", ["worker", "async_worker"])
+def test_max_messages_replaces_the_process_without_an_attempt_or_a_warning(command: Command, name: str) -> None:
+    command.queue.send_many(["quick"] * 7)
+    command.start(name, None, "--max-messages=3")
+    command.until(lambda: len(command.pids("done")) == 7)
+    command.process.terminate()
+    assert command.end() == 0
+    command.assert_is_done(7)
+    assert list(Counter(command.pids("attempt 1")).values()) == [3, 3, 1]
+    assert command.log.count("has reached --max-messages") == 2
+    assert "WARNING" not in command.log
+
+
+@pytest.mark.parametrize("name", ["hasty", "async_hasty"])
+def test_max_messages_lets_handlers_finish_beyond_grace(command: Command, name: str) -> None:
+    command.queue.send("wait")
+    command.start(name, 1, "--max-messages=1")
+    command.until(lambda: command.pids("began"))
+    command.queue.send_many(["quick"] * 2)
+    command.until(lambda: command.pids("done"))
+    time.sleep(0.5)  # time in which a wrong worker takes the message from its handler
+    command.release()
+    command.until(lambda: command.log.count("has reached --max-messages") == 2)
+    command.process.terminate()
+    assert command.end() == 0
+    command.assert_is_done(3)
+    assert len(command.pids("attempt 1")) == 3
+    assert "WARNING" not in command.log
+
+
+@pytest.mark.parametrize("name", ["worker", "async_worker"])
+def test_reload_runs_the_new_code_and_waits_after_a_syntax_error(command: Command, name: str) -> None:
+    source = command.directory / "shop.py"
+    command.queue.send("wait")
+    command.start(name, None, "--reload")
+    command.until(lambda: command.pids("began"))
+    source.write_text("def broken(:")
+    command.until(lambda: "shop.py has changed" in command.log)
+    command.release()
+    command.until(lambda: "Waiting for a change" in command.log)
+    assert command.log.count("SyntaxError") == 1
+    source.write_text(SHOP.replace('note("done"', 'note("new"'))
+    command.queue.send("quick")
+    command.until(lambda: command.pids("new"))
+    command.process.terminate()
+    assert command.end() == 0
+    command.assert_is_done(1)
+    assert len(command.pids("imports")) == 2  # the other files that have changed are no reason
+
+
+def test_reload_ends_at_a_signal_while_it_waits(command: Command) -> None:
+    command.start("broken", 2, "--reload")
+    command.until(lambda: "Waiting for a change" in command.log)
+    os.killpg(command.process.pid, signal.SIGINT)
+    assert command.end() == 0
+    assert command.log.count("RuntimeError: no settings") == 1
+
+
+def test_max_messages_must_be_positive(command: Command) -> None:
+    command.start("worker", None, "--max-messages=0")
+    assert command.end() == 2
+    assert "--max-messages: expected" in command.log
