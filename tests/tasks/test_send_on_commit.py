@@ -3,11 +3,10 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from importlib import import_module
 from typing import Any
 
 import pytest
-import transaction
-import zope.sqlalchemy
 from sqlalchemy import event
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
@@ -215,9 +214,9 @@ def test_after_commit_only_other_binds_can_send(each_database: Application) -> N
 
 def test_zope_commits_a_session_that_has_only_calls(each_database: Application) -> None:
     app = each_database
-    send, manager = app.recorder().send_on_commit, transaction.TransactionManager(explicit=True)
+    send, manager = app.recorder().send_on_commit, import_module("transaction").TransactionManager(explicit=True)
     with app.sessions() as session:
-        zope.sqlalchemy.register(session, transaction_manager=manager)
+        import_module("zope.sqlalchemy").register(session, transaction_manager=manager)
         for value, end in (("aborted", manager.abort), ("committed", manager.commit)):
             manager.begin()
             send(session, value)

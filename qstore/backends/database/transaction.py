@@ -30,8 +30,9 @@ FILE = Statement("SELECT file FROM pragma_database_list WHERE name = 'main'")
 
 def max_payload_of(naming: Naming) -> int | None:
     """Return the `max_payload` with which a localqueue was mounted."""
-    limits: dict[str, int] = {} if naming.metadata is None else naming.metadata.info.get("qstore_max_payloads", {})
-    return limits.get(naming.prefix)
+    limits = {} if naming.metadata is None else naming.metadata.info.get("qstore_max_payloads", {})
+    limit: int | None = limits.get(naming.prefix)
+    return limit
 
 
 class StoreContext:

@@ -53,7 +53,7 @@ def _without_repeated_keys(messages: list[Message]) -> list[Message]:
 def _rank(tasks: Tasks, name: str) -> tuple[str, str, str]:
     """The place of a key or queue in the order of locks. It is the same in all processes."""
     naming = tasks.stores.naming
-    return naming.schema or "", naming.prefix, name
+    return naming.schema or "", naming.prefix or "", name
 
 
 def _write_to_queue(transaction: Any, queue: Any, messages: list[Message]) -> dict[Message, Sent]:
