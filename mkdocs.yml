@@ -47,6 +47,7 @@ nav:
   - In your application:
       - sqlalchemy.md
       - tasks.md
+      - sending.md
       - schedules.md
       - testing.md
       - alembic.md
