@@ -178,9 +178,14 @@ class Tasks:
 
     def check(self) -> None:
         """Raise one InvalidInput that lists each task whose calls cannot be sent, because of a parameter's type."""
-        found = {name: task.parameters.problems() for name, task in self.registered.copy().items()}
-        if lines := [f"- {name}: {problem}" for name, problems in found.items() for problem in problems]:
-            raise InvalidInput("tasks", "\n".join(["these cannot be sent:", *lines]))
+        if problems := self.problems():
+            raise InvalidInput("tasks", "\n- ".join(["these cannot be sent:", *problems]))
+
+    def problems(self) -> list[str]:
+        """Return the lines of `check`."""
+        return [
+            f"{name}: {each}" for name, task in self.registered.copy().items() for each in task.parameters.problems()
+        ]
 
     def schedule(
         self,

@@ -151,3 +151,27 @@ def test_after_an_async_drain_the_test_can_read_its_objects() -> None:
             await engine.dispose()
 
     asyncio.run(test())
+
+
+def test_sent_and_drain_see_the_calls_of_send_on_commit(each_app: Application) -> None:
+    app = each_app
+    record = app.recorder()
+
+    @app.task(atomic=False)
+    def deliver(session: Session) -> None:
+        record.send_on_commit(session, "committed")
+        session.commit()
+        record.send_on_commit(session, "left")
+        if not app.calls:
+            app.calls.append("failed")
+            raise ZeroDivisionError
+
+    def test(session, drain):
+        deliver.send_on_commit(session)
+        with pytest.raises(ZeroDivisionError):
+            drain()
+        assert [each.arguments for each in app.tasks.sent(session)] == [{}, {"value": "committed"}]
+        assert drain() == 4
+
+    in_test(app, test)
+    assert app.calls == ["failed", "committed", "committed", "left"]

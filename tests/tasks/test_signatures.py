@@ -1,6 +1,7 @@
 """Functions that an application already has: own session types, `**kwargs`, decorators, and no annotations."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import wraps
@@ -14,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from typing_extensions import TypeAliasType, TypedDict
 
-from qstore import InvalidInput
+from qstore import InvalidInput, Worker
 from tests.tasks.application import BOTH_KINDS, Application
 from tests.tasks.test_arguments import task_of
 
@@ -219,3 +220,21 @@ def test_check_lists_each_task_that_cannot_be_sent(app: Application) -> None:
         task_of(app, annotation)
     with pytest.raises(InvalidInput, match=r"take_1: .*TYPE_CHECKING\n- take_2: .*Crm.*\n- take_3: .*Fraction.*$"):
         app.tasks.check()
+
+
+def test_a_worker_logs_them_once_at_its_start(each_app: Application, caplog: pytest.LogCaptureFixture) -> None:
+    for annotation in ("Fraction", int):
+        task_of(each_app, annotation)
+    each_app.drain()
+    [line] = [each for each in caplog.messages if "cannot be sent" in each]
+    assert "take_0" in line
+
+
+def test_combined_workers_of_tasks_enter_their_lifespan_once(app: Application) -> None:
+    def lifespan():
+        app.calls.append("entered")
+        return nullcontext()
+
+    workers = [app.tasks.worker(app.sessions, queues=[name], lifespan=lifespan) for name in BOTH_KINDS]
+    Worker.combine(workers).drain()
+    assert app.calls == ["entered"]

@@ -14,7 +14,7 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session, scoped_session
 from sqlalchemy.util import await_only
 
-from qstore.commit_writes import write_pending
+from qstore.commit_writes import has_pending, write_pending
 from qstore.errors import InvalidInput, InvalidType, QstoreError, UndecodablePayload
 from qstore.localqueue import ReceivedMessage
 from qstore.queues.records import QueuedMessage
@@ -96,7 +96,8 @@ def _fields_of(message: QueuedMessage) -> dict[str, Any] | None:
 
 def _waiting(tasks: Tasks, bind: Any, last_ids: dict[str, int]) -> Iterator[tuple[str, QueuedMessage]]:
     """Yield the messages after the last id of each queue, and note the new last ids."""
-    if isinstance(session := bind() if isinstance(bind, scoped_session) else bind, Session):
+    session = bind() if isinstance(bind, scoped_session) else bind
+    if isinstance(session, Session) and has_pending(session):
         write_pending(session)
     for name in tasks.all_queues:
         queue = tasks.repository(bind, name)

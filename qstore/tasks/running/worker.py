@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 from qstore.backends.aio.binds import is_async
@@ -10,7 +12,8 @@ from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks.running.handler import TaskHandler
 from qstore.validation import check_list
 from qstore.worker import AsyncWorker, Worker
-from qstore.worker.arguments import check_callbacks, check_periodic, new_worker_id
+from qstore.worker.arguments import check_callbacks, check_lifespan, check_periodic, new_worker_id
+from qstore.worker.reports import log
 
 if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks
@@ -22,6 +25,26 @@ NO_ENGINE = (
     "expected sessions that know their engine by now. With Flask, create the worker in `with app.app_context():`, and"
     " pass `around=lambda message: app.app_context()`, so that each task has a context too"
 )
+
+
+class _Lifespan:
+    """Logs the tasks that cannot be sent, before the application's lifespan. By then, all types are defined."""
+
+    def __init__(self, tasks: Tasks, own: Callable[[], Any] | None) -> None:
+        check_lifespan(own)
+        self._tasks, self._own = tasks, own
+
+    def __call__(self) -> Any:
+        for problem in self._tasks.problems():
+            log(logging.WARNING, "a task cannot be sent: %s", problem)
+        return nullcontext() if self._own is None else self._own()
+
+    def __eq__(self, other: object) -> bool:
+        """Combined workers enter equal lifespans once."""
+        return bool((self._own or self._tasks) == other)
+
+    def __hash__(self) -> int:
+        return hash(self._own or self._tasks)
 
 
 def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, options: dict[str, Any]) -> Any:
@@ -45,7 +68,7 @@ def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, op
             raise InvalidInput("sessions", f"{reason}, or leave its queue {task.queue!r} to another worker (queues=)")
         if task.queue in names and task.parameters.takes_context and options.get("around") is None:
             raise task.without_context()
-    shared = {"history": HISTORY, **options}
+    shared = {"history": HISTORY, **options, "lifespan": _Lifespan(tasks, options.get("lifespan"))}
     if shared.get("worker_id") is None:
         shared["worker_id"] = new_worker_id()
     periodic = list(check_periodic(shared.pop("periodic", ())))
