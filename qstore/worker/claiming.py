@@ -177,6 +177,7 @@ class Claiming:
             if delivery not in kept:
                 consumer.give_back(consumer.queue, delivery.message)  # this does not count as an attempt
         consumer.held.update(kept)
+        self._settings.quota.left -= len(kept)
         self._claims.latest = object()  # last: a thread that sees it must also see the held messages
         if suspect:
             self._handle_alone(suspect)

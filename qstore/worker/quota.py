@@ -11,6 +11,7 @@ class Quota:
     """The messages that are left of `qstore work --max-messages`. The queues of a worker share it."""
 
     left: float = math.inf
+    """A message counts from its claim, because the threads can hold many. One that goes back unhandled does not."""
 
     @property
     def is_used(self) -> bool:

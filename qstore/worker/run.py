@@ -105,7 +105,7 @@ class Run:
                 if not (deliveries := lane.claiming.next()):
                     return
                 lane.handling.handle(deliveries)
-                self._count(lane.settings.quota, deliveries)
+                self._stop_if_used(lane.settings.quota, deliveries)
             except Exception as error:  # noqa: BLE001  it is logged, or raised by the thread that started the run
                 self._on_error(lane, error)
                 if not lane.consumer.is_stopped:
@@ -130,9 +130,9 @@ class Run:
             if lane.settings.ends_after_timeout and any(now >= it.ends_at + 1 for it in tuple(lane.consumer.abandoned)):
                 self._stop_after_handlers()
 
-    def _count(self, quota: Quota, deliveries: list[Delivery]) -> None:
-        count = sum(each.started is not None for each in deliveries)
-        quota.left -= count
+    def _stop_if_used(self, quota: Quota, deliveries: list[Delivery]) -> None:
+        count_returned = sum(each.started is None for each in deliveries)
+        quota.left += count_returned
         if quota.is_used:
             self._stop_after_handlers()
 

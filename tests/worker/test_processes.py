@@ -54,6 +54,9 @@ def worker(**options):
 async def async_worker(**options):
     return AsyncWorker(await AsyncLocalQueueRepository.open("data"), handle_async, **OPTIONS, **options)
 
+def busy():
+    return worker(concurrency=16)
+
 def hasty():
     return worker(grace=0, concurrency=2)
 
@@ -245,6 +248,14 @@ def test_max_messages_replaces_the_process_without_an_attempt_or_a_warning(comma
     assert list(Counter(command.pids("attempt 1")).values()) == [3, 3, 1]
     assert command.log.count("has reached --max-messages") == 2
     assert "WARNING" not in command.log
+
+
+def test_max_messages_counts_the_batches_of_all_threads(command: Command) -> None:
+    command.queue.send_many(["quick"] * 1000)
+    command.start("busy", None, "--max-messages=400")
+    command.until(lambda: "has reached --max-messages" in command.log)
+    done = command.pids("done")
+    assert done.count(done[0]) <= 400 + 16
 
 
 @pytest.mark.parametrize("name", ["hasty", "async_hasty"])
