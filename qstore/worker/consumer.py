@@ -32,6 +32,9 @@ TRANSIENT = (StoreBusy, StoreFull, BackendUnsupported, OSError, *ERRORS)
 RETRY_PAUSE = 0.1
 """Seconds until a call is repeated after such an error."""
 
+MOST_RENEWALS = 20
+"""How often a call can find that the lease keeper or a commit of the handler has just renewed the lease."""
+
 LONGEST_SILENCE, LONGEST_SILENCE_AFTER_GRACE = 30.0, 2.0
 """Seconds for which a call waits for the server's answer."""
 
@@ -114,13 +117,14 @@ class Consumer:
     def call_with_lease(self, method: Callable[[Message, *Ts], None], delivery: Delivery, *args: *Ts) -> None:
         """Call a method with the newest lease, also if the handler itself has extended the lease."""
         message = delivery.message
-        try:
-            return self.call(method, message, *args)
-        except StaleLease as error:
-            is_claimed_again = any(each is not delivery and each.message.id == message.id for each in tuple(self.held))
-            if error.lease is None or is_claimed_again:
-                raise
-            message.received = error.lease
+        for _ in range(MOST_RENEWALS):
+            try:
+                return self.call(method, message, *args)
+            except StaleLease as error:
+                held = tuple(self.held)
+                if error.lease is None or any(each is not delivery and each.message.id == message.id for each in held):
+                    raise  # perhaps this worker has claimed it again
+                message.received = error.lease
         return self.call(method, message, *args)
 
     def renew(self, delivery: Delivery, seconds: float | None = None) -> None:

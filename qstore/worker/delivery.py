@@ -62,12 +62,20 @@ class Delivery:
         """Whether the ack has joined a batch, and the result is still to be reported."""
         self.had_conflict = False
         """Whether the handler runs again because of another transaction."""
+        self.has_committed = False
+        """Whether a handler with `atomic=False` has committed a write."""
         self._ended: float | None = None
 
     @property
     def duration(self) -> float:
         """Seconds since the handler was started. After its success, the wait for a shared ack does not count."""
         return 0.0 if self.started is None else (self._ended or time.monotonic()) - self.started
+
+    @property
+    def can_be_repeated(self) -> bool:
+        """Whether a quicker ack may fail, because the handler can simply run again. Not if it already does."""
+        is_first_run = self.message.attempt == 1 and not (self.had_conflict or self.is_unrecorded)
+        return is_first_run and not self.has_committed and self.rules.max_attempts != 1
 
     @property
     def is_abandoned(self) -> bool:

@@ -42,7 +42,15 @@ class Handler:
         """Return the kinds and the schedules that the handler has. None if it takes any message."""
         return None
 
-    def rules_for(self, message: Message, rules: Rules) -> Rules:  # noqa: ARG002  for subclasses
+    def name_of(self, message: Message) -> str:  # noqa: ARG002  for subclasses
+        """Return what advice calls the code for a message."""
+        return f"the handler {self.label}"
+
+    def can_be_atomic(self, *, by_default: bool) -> bool:
+        """Whether the session for some message can be atomic."""
+        return by_default
+
+    def rules_for(self, message: Message, rules: Rules) -> Rules:  # noqa: ARG002  the same
         """Return the rules for a message. `rules`: those of the worker and its `options_for`."""
         return rules
 

@@ -10,15 +10,17 @@ from contextvars import copy_context
 from qstore.backends.database.errors import in_one_line
 from qstore.errors import QstoreError
 from qstore.worker.acks import Acks
-from qstore.worker.atomic_session import LeaseLost
 from qstore.worker.consumer import Consumer
+from qstore.worker.current import session_of_attempt
 from qstore.worker.delivery import Delivery, State
+from qstore.worker.handler_session import LeaseLost
 from qstore.worker.journal import Journal, NotRecorded
 from qstore.worker.leases import Leases
 from qstore.worker.outcomes import Reject, is_conflict
 from qstore.worker.reports import LOST, Reporter, log
 from qstore.worker.retries import Retries
 from qstore.worker.runtime import Runtime
+from qstore.worker.session_lease import SessionLease
 from qstore.worker.sessions import AttemptSession, Sessions
 from qstore.worker.settings import Settings
 from qstore.worker.write_turns import WriteTurns
@@ -29,11 +31,6 @@ PAUSES = (0.01, 0.05, 0.25)
 UNFINISHED = (
     "The worker ended or lost the lease during the last delivery, and reported no result. Perhaps the message crashes"
     " the process of its worker"
-)
-
-BLOCKED_BY_ITSELF = (
-    "the handler waited for SQLite's write lock, which the handler's own session holds. Use this session for all"
-    " changes: repository.within(session)"
 )
 
 ACKED_BY_ITSELF = (
@@ -64,7 +61,9 @@ class Handling:
         self._retries = Retries(consumer, report, journal)
         self.leases = Leases(settings, consumer, turns, self._retries, report)
         self.acks = Acks(runtime, consumer, turns, journal, report)
-        self._sessions = settings.session and Sessions(settings, runtime, consumer, turns, self.leases, journal)
+        self._sessions = None
+        if settings.session is not None:
+            self._sessions = Sessions(settings, runtime, turns, SessionLease(consumer, self.leases, journal))
         self._acks_each = report.has_listener and not settings.handler.can_report_later
         self.usual_duration = 1.0
         """How long handlers have taken recently. It rises at once, and falls slowly."""
@@ -130,6 +129,9 @@ class Handling:
             if delivery.state in HANDLED:
                 text = "%s was handled, but a listener or `around` has failed after the commit"
                 log(logging.ERROR, text, delivery, error=error)
+            elif delivery.has_committed:  # a repeat without an attempt could commit the same again and again
+                self._fail(delivery, error)
+                return True
             elif isinstance(error, NotRecorded) and delivery.repeat():
                 delivery.is_unrecorded = is_repeated = True
             elif may_repeat and is_conflict(error) and time.monotonic() < delivery.ends_at and delivery.repeat():
@@ -173,33 +175,37 @@ class Handling:
 
     def _surround(self, delivery: Delivery) -> None:
         """Run the handler and the commit in the context manager of `around`. It cannot suppress their exception."""
-        with self._settings.handler.surround(delivery):
-            if self._settings.around is None:
-                self._run_handler(delivery, None)
-                return
-            leave = self._runtime.enter(self._settings.around(delivery.message.received))
-            try:
-                self._run_handler(delivery, None)
-            except BaseException as error:
-                self._runtime.finish(leave(type(error), error, error.__traceback__))
-                raise
-            self._runtime.finish(leave(None, None, None))
+        session = None if self._sessions is None else AttemptSession(self._sessions, delivery)
+        session_of_attempt.set(None if session is None else session.get)
+        try:
+            with self._settings.handler.surround(delivery):
+                if self._settings.around is None:
+                    self._run_handler(delivery, session, None)
+                    return
+                context, leave = self._runtime.enter(self._settings.around(delivery.message.received))
+                try:
+                    self._run_handler(delivery, session, context)
+                except BaseException as error:
+                    self._runtime.finish(leave(type(error), error, error.__traceback__))
+                    raise
+                self._runtime.finish(leave(None, None, None))
+        finally:
+            if session is not None:
+                session.end()
 
-    def _run_handler(self, delivery: Delivery, context: object) -> None:
+    def _run_handler(self, delivery: Delivery, session: AttemptSession | None, context: object) -> None:
         call = self._settings.handler.call
-        if self._sessions is None:
-            self._runtime.run_handler(call, delivery, None, None)
+        if session is None:
+            self._runtime.run_handler(call, delivery, None, context)
             return
-        session = AttemptSession(self._sessions, delivery)
         try:
             session.begin()
-            try:
-                self._runtime.run_handler(call, delivery, session.get, context)
-            except BaseException as error:
-                if session.holds_write_lock and is_conflict(error):
-                    raise QstoreError(BLOCKED_BY_ITSELF) from error
-                raise
+            self._runtime.run_handler(call, delivery, session.for_handler, context)
             session.commit()
             self._finish(delivery)
+        except Exception as error:
+            if delivery.state not in HANDLED:
+                session.explain(error)
+            raise
         finally:
             session.close()

@@ -112,7 +112,7 @@ class Journal:
 
     def _ack_on_server(self, consumer: Consumer, queue: Queue, delivery: Delivery, connection: Connection) -> None:
         # A savepoint takes a round trip. So it is only for a store that may be broken, or a handler that must run once.
-        is_careful = not self._has_worked or delivery.had_conflict or delivery.rules.max_attempts == 1
+        is_careful = not (self._has_worked and delivery.can_be_repeated)
         if is_careful:
             connection.exec_driver_sql("SAVEPOINT qstore_optional")  # the commit releases it
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 from qstore.backends.database.errors import in_one_line
 from qstore.worker.consumer import STALE, TRANSIENT, Consumer
@@ -32,6 +32,7 @@ class Leases:
             retries,
             report,
         )
+        self._is_sqlite = consumer.queue.engine.name == "sqlite"
         self._taken: list[tuple[Delivery, bool]] = []
         """Messages of late handlers, and whether the reason was their timeout."""
 
@@ -105,7 +106,8 @@ class Leases:
 
     def _renew(self, delivery: Delivery) -> bool:
         """Renew a lease. Returns False if the store is not available."""
-        with delivery.lock:
+        # A handler that has SQLite's write lock needs `delivery.lock` for its ack. They would wait for each other.
+        with nullcontext() if self._is_sqlite and delivery.state is State.RUNNING else delivery.lock:
             try:
                 if delivery.is_due:
                     self._consumer.renew(delivery)

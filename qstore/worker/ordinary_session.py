@@ -1,60 +1,181 @@
-"""A session whose commit is real. The ack is part of it only if it has written.
+"""The session of a handler with `atomic=False`: its commits are real.
 
-This uses only public interfaces of SQLAlchemy.
+A commit that has written renews the lease in its own transaction, so a worker that has lost the message commits
+nothing. The last one has the ack instead. This uses only public interfaces of SQLAlchemy.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import threading
+from contextlib import suppress
 from typing import Any
 
 from sqlalchemy import Connection, Engine, event
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm import SessionTransaction
+from typing_extensions import override
 
+from qstore.backends.database.errors import ERRORS, translating_errors
+from qstore.backends.postgresql.before_commit import expect_writes
 from qstore.backends.postgresql.engine import uses_autocommit
+from qstore.backends.sqlite.host_transaction import begin_if_needed, is_in_transaction, take_write_lock, will_autocommit
+from qstore.backends.writes import Writes
 from qstore.backends.zope import announce_write, current_transaction, transaction_manager
 from qstore.errors import InvalidInput
-from qstore.worker.atomic_session import NO_TRANSACTIONS
 from qstore.worker.delivery import Delivery
+from qstore.worker.handler_session import (
+    NO_TRANSACTIONS,
+    HandlerSession,
+    LeaseLost,
+    LeaseOfSession,
+    disable_writes,
+    has_snapshot,
+)
 
 
-def commit_for_listeners(
-    session: Session, engine: Engine, delivery: Delivery, ack: Callable[[Connection], None]
-) -> None:
-    """Commit a session that the handler has not used. What its listeners write commits with the ack."""
-    acked: list[Connection] = []
+class OrdinarySession(HandlerSession):
+    """Checks each commit, just before the driver sends it. `locks_first`: on SQLite, each transaction does."""
 
-    def after_begin(_session: Session, transaction: SessionTransaction, connection: Connection) -> None:
-        if connection.engine is engine and not transaction.nested:
-            if engine.name == "postgresql" and uses_autocommit(connection):
-                raise InvalidInput("session", NO_TRANSACTIONS)
-            event.listen(connection, "commit", before_commit)
+    def __init__(
+        self, session: Any, engine: Engine, delivery: Delivery, lease: LeaseOfSession, *, locks_first: bool
+    ) -> None:
+        super().__init__(session, engine, delivery, lease)
+        self._locks_first = locks_first
+        self._writes: dict[Connection, Writes] = {}
+        """The connections of the present transaction."""
+        self._checked: set[Connection] = set()
+        """Those that are still to be committed after a check."""
+        self._in_file: Connection | None = None
+        """The connection to the queue's SQLite file, while its transaction lasts."""
+        self._ending = threading.Lock()
+        self._has_returned = self._is_lost = self._is_writing = self._is_acking = False
 
-    def before_commit(connection: Connection) -> None:
-        driver: Any = connection.connection.dbapi_connection
+    @property
+    @override
+    def is_connected(self) -> bool:
+        return bool(self._writes)
+
+    @override
+    def begin(self) -> None:
+        super().begin()
+        # `around` can have used a scoped session already.
+        if (begun := self._session.get_transaction()) is not None and not self._writes:
+            connection = self._session.connection(bind_arguments={"bind": self._engine})
+            if connection not in self._writes:
+                self._after_begin(begun, connection)
+                self._writes[connection].assume()
+
+    @override
+    def commit(self) -> None:
+        session, self._has_returned = self._session, True
+        if self._is_lost or self._delivery.is_abandoned:
+            raise LeaseLost(self._delivery)
         try:
-            ack(connection)
-        except BaseException:  # SQLAlchemy takes the transaction for ended, so the pool would not roll it back
-            if not connection.invalidated:
-                driver.rollback()
-            raise
-        acked.append(connection)
-
-    def after_commit(_session: Session) -> None:
-        if acked:
-            delivery.succeed()
-
-    event.listen(session, "after_begin", after_begin)
-    event.listen(session, "after_commit", after_commit)
-    try:
-        if (manager := transaction_manager(session)) is None:
-            session.commit()
-        else:
+            if (manager := transaction_manager(session)) is None:  # only now: the handler can have registered it
+                with translating_errors(self._engine):
+                    session.commit()
+                return
             if current_transaction(manager) is None:
                 manager.begin()
-            session.begin()
-            announce_write(session)
-            manager.commit()
-    finally:
-        event.remove(session, "after_begin", after_begin)
-        event.remove(session, "after_commit", after_commit)
+            with suppress(InvalidInput):  # it is read-only
+                announce_write(session)
+            self._end_with(manager, commits=True)
+        except BaseException:
+            self._roll_back_drivers()
+            raise
+
+    @override
+    def close(self) -> None:
+        try:
+            if (manager := transaction_manager(self._session)) is not None:
+                self._end_with(manager, commits=False)
+            self._session.close()
+        finally:
+            self.detach()
+
+    @override
+    def abort(self) -> None:
+        with self._ending, suppress(*ERRORS):
+            if self._in_file is not None and is_in_transaction(self._in_file):
+                disable_writes(self._in_file)
+
+    @override
+    def _after_begin(self, transaction: SessionTransaction, connection: Connection) -> None:
+        if transaction.nested or connection in self._writes:
+            return
+        self._writes[connection] = Writes(connection)
+        event.listen(connection, "commit", self._before_commit)
+        if self._session.twophase:
+            event.listen(connection, "prepare_twophase", self._before_commit)
+        is_sqlite = connection.dialect.name == "sqlite"
+        if is_sqlite:  # with the driver's defaults, the end of a first savepoint would commit
+            event.listen(connection, "savepoint", lambda it, _name: begin_if_needed(it))
+        if not self._reaches_queue(connection):
+            return
+        if is_sqlite:
+            self._in_file = connection
+            event.listen(connection, "rollback", self._leave_file)
+            if self._locks_first and not self._delivery.is_abandoned:
+                with translating_errors(connection.engine):
+                    take_write_lock(connection)
+        if will_autocommit(connection) if is_sqlite else uses_autocommit(connection):
+            raise InvalidInput("session", NO_TRANSACTIONS)
+        if not is_sqlite:
+            expect_writes(connection)
+            if has_snapshot(connection):
+                self._lease.hold_until_timeout(self._delivery)
+
+    def _leave_file(self, connection: Connection) -> None:
+        """The connection goes back to the pool next, where `abort` must not reach it."""
+        with self._ending:
+            if connection is self._in_file:
+                self._in_file = None
+
+    def _before_commit(self, connection: Connection, _xid: object = None) -> None:
+        try:
+            if connection not in self._checked:
+                self._check()
+                self._checked = set(self._writes)
+            self._checked.discard(connection)
+        except BaseException as error:
+            self._is_lost = self._is_lost or isinstance(error, LeaseLost)
+            self._roll_back_drivers()
+            raise
+        finally:
+            self._leave_file(connection)
+
+    def _check(self) -> None:
+        """Renew the lease or ack, before the first connection of a transaction commits."""
+        if self._is_lost or self._delivery.is_abandoned:
+            raise LeaseLost(self._delivery)
+        written = [connection for connection, writes in self._writes.items() if writes.exist()]
+        if not written:
+            return
+        self._is_writing = True
+        own = next(filter(self._reaches_queue, (*written, *self._writes)), None)
+        if not self._has_returned or own is None or own not in written:
+            self._lease.renew(self._delivery, own)
+            return
+        self._lease.ack(self._delivery, own)
+        for other in written:  # the ack commits last. Otherwise, an error could lose the changes in another database
+            if other is not own:
+                other.connection.commit()
+        self._is_acking = True
+
+    @override
+    def _after_commit(self) -> None:
+        if self._is_writing:
+            self._delivery.has_committed = True
+        if self._is_acking:
+            self._delivery.succeed()
+
+    @override
+    def _after_end(self, transaction: SessionTransaction) -> None:
+        if transaction.parent is None:
+            self._writes, self._checked, self._is_writing = {}, set(), False
+
+    def _roll_back_drivers(self) -> None:
+        """After a failed commit, SQLAlchemy takes the transaction for ended, and the pool may not roll it back."""
+        for connection in self._writes:
+            if not (connection.closed or connection.invalidated):
+                with suppress(connection.dialect.loaded_dbapi.Error):
+                    connection.connection.rollback()

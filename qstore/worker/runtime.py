@@ -111,11 +111,9 @@ class Runtime(ABC):
         """Handle a message with context variables of its own."""
         context.run(handle, delivery)
 
-    def enter(self, manager: Any) -> Callable[..., Any]:
-        """Enter a context manager, and return the function that leaves it. Pass its result to `finish`."""
-        manager.__enter__()
-        leave: Callable[..., Any] = manager.__exit__
-        return leave
+    def enter(self, manager: Any) -> tuple[object, Callable[..., Any]]:
+        """Enter a context manager. Returns its value, and the function that leaves it: pass its result to `finish`."""
+        return manager.__enter__(), manager.__exit__
 
     @abstractmethod
     def pause(self, duration: float) -> None:
@@ -222,12 +220,10 @@ class Greenlets(Runtime):
             delivery.interrupt = None
 
     @override
-    def enter(self, manager: Any) -> Callable[..., Any]:
+    def enter(self, manager: Any) -> tuple[object, Callable[..., Any]]:
         if not hasattr(manager, "__aenter__"):
             return super().enter(manager)
-        await_only(manager.__aenter__())
-        leave: Callable[..., Any] = manager.__aexit__
-        return leave
+        return await_only(manager.__aenter__()), manager.__aexit__
 
     @override
     def pause(self, duration: float) -> None:

@@ -2,135 +2,194 @@
 
 from __future__ import annotations
 
-from functools import partial
+import logging
+import math
+import time
 from typing import Any
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.orm import Session
 
-from qstore.backends.zope import transaction_manager
+from qstore.backends.zope import current_transaction, transaction_manager
+from qstore.errors import QstoreError
 from qstore.repository import engine_behind
-from qstore.worker.atomic_session import AtomicSession, LeaseLost
-from qstore.worker.consumer import STALE, Consumer
-from qstore.worker.delivery import Delivery
-from qstore.worker.journal import Journal
-from qstore.worker.leases import Leases
-from qstore.worker.ordinary_session import commit_for_listeners
+from qstore.worker.atomic_session import AtomicSession
+from qstore.worker.current import NO_SESSION
+from qstore.worker.delivery import Delivery, State
+from qstore.worker.handler_session import HandlerSession, sync_session
+from qstore.worker.ordinary_session import OrdinarySession
+from qstore.worker.outcomes import Retry, is_conflict
+from qstore.worker.private_parts import check_private_parts
+from qstore.worker.reports import log
 from qstore.worker.runtime import Runtime
+from qstore.worker.session_lease import SessionLease
 from qstore.worker.settings import Settings
 from qstore.worker.write_turns import WriteTurns
 
 COMMIT_EVENTS = ("before_commit", "after_commit", "after_transaction_create", "after_transaction_end")
 """The events of a commit without changes."""
 
+LONGEST_LOCK = 1.0
+"""Seconds for which an atomic handler can hold SQLite's write lock without getting advice."""
+
+ADVICE_INTERVAL = 60.0
+
+POOL_DELAY = 1.0
+"""Seconds for which a message waits if its handler has got no connection."""
+
+BLOCKED_BY_ITSELF = (
+    "the handler waited for SQLite's write lock, which the handler's own session holds. Use this session for all"
+    " changes: repository.within(session)"
+)
+
 
 class Sessions:
     """What the sessions of one queue's handlers share."""
 
-    def __init__(
-        self,
-        settings: Settings,
-        runtime: Runtime,
-        consumer: Consumer,
-        turns: WriteTurns,
-        leases: Leases,
-        journal: Journal,
-    ) -> None:
-        self.runtime, self.turns, self.leases = runtime, turns, leases
-        self._consumer, self._journal = consumer, journal
-        self.factory = settings.session
+    def __init__(self, settings: Settings, runtime: Runtime, turns: WriteTurns, lease: SessionLease) -> None:
+        if settings.handler.can_be_atomic(by_default=settings.atomic or settings.options_for is not None):
+            check_private_parts()
+        self.runtime, self._turns, self._lease = runtime, turns, lease
+        self._queue, self.name_of, self.factory = settings.queue, settings.handler.name_of, settings.session
         self.is_scoped = hasattr(self.factory, "remove")
-        self._sample = None if self.is_scoped else _sync_session(self.factory())
+        self._sample = None if self.is_scoped else sync_session(self.factory())
         """A session that is never used. It also has the listeners that are added to its class later."""
+        self._advised_at: dict[str, float] = {}
 
     @property
     def is_always_needed(self) -> bool:
         """Whether an attempt needs a session although its handler has not asked for one."""
         return self._sample is None or _watches_commits(self._sample)
 
-    def engine_of(self, session: Any) -> Engine:
-        """Return the session's engine for the queue. InvalidInput if that is on another database."""
-        return engine_behind(self._consumer.queue.repository.within(session))
+    def follow(self, session: Any, delivery: Delivery, *, atomic: bool) -> HandlerSession:
+        """Make a session that of a handler. InvalidInput if it is on another database than the queue."""
+        engine = engine_behind(self._queue.within(session))
+        if atomic:
+            return AtomicSession(session, engine, delivery, self._lease, self._turns)
+        locks_first = delivery.had_conflict or delivery.rules.atomic
+        return OrdinarySession(session, engine, delivery, self._lease, locks_first=locks_first)
 
-    def ack(self, delivery: Delivery, connection: Connection) -> None:
-        """Ack a message in the transaction of its handler, and record its success there."""
-        if not delivery.decide():
-            raise LeaseLost
-        try:
-            self._journal.ack_in_session(self._consumer, delivery, connection)
-        except STALE as error:
-            raise LeaseLost from error
+    def advise(self, delivery: Delivery, text: str, *values: object) -> None:
+        """Log a warning about a task or handler, at most once a minute."""
+        name = self.name_of(delivery.message)
+        if time.monotonic() >= self._advised_at.get(name, -math.inf) + ADVICE_INTERVAL:
+            self._advised_at[name] = time.monotonic()
+            log(logging.WARNING, f"%s {text}", name, *values)
 
 
 class AttemptSession:
-    """The session of one run of a handler."""
+    """The session of one run of a handler. It is created at its first use, which can need the context of `around`."""
 
     def __init__(self, sessions: Sessions, delivery: Delivery) -> None:
         self._sessions, self._delivery = sessions, delivery
         self._session: Any = None
-        self._atomic: AtomicSession | None = None
+        self._followed: HandlerSession | None = None
         self._cancel = delivery.interrupt
+        self._reopened: Any = None
+        self._has_begun = self._is_closed = self._has_ended = False
 
-    @property
-    def holds_write_lock(self) -> bool:
-        """Whether the session has SQLite's write lock."""
-        return self._atomic is not None and self._atomic.holds_write_lock
+    def get(self) -> Any:
+        """Return the session. This runs no statement."""
+        if self._has_ended:
+            raise QstoreError(NO_SESSION)
+        if self._session is None:
+            self._session = self._sessions.factory()
+            if not self._is_closed:
+                self._follow(atomic=self._delivery.rules.atomic)
+        return self._session
 
     def begin(self) -> None:
         """Prepare for the handler. It can use a scoped session without asking for it."""
-        if self._sessions.is_scoped:
-            self.get()
+        if self._session is not None or self._sessions.is_scoped:
+            self.for_handler()
 
-    def get(self) -> Any:
-        """Return the session."""
-        if self._session is None:
-            sessions, delivery = self._sessions, self._delivery
-            session = self._session = sessions.factory()
-            before_snapshot = partial(sessions.leases.hold_until_timeout, delivery)
-            self._atomic = AtomicSession(
-                session, sessions.engine_of(session), delivery, sessions.turns, before_snapshot
-            )
-            delivery.interrupt = self._cancel or self._atomic.abort  # Python cannot stop a thread
-            self._atomic.begin()
-        return self._session
+    def for_handler(self) -> Any:
+        """Return the session for a parameter of the handler."""
+        session = self.get()
+        if not self._has_begun and self._followed is not None:
+            self._has_begun = True
+            self._followed.begin()
+        return session
 
     def commit(self) -> None:
         """After the handler, commit. If this includes the ack, the delivery has succeeded."""
-        sessions, atomic = self._sessions, self._atomic
-        if atomic is not None and atomic.is_used:
-            connection = atomic.flush()  # it can wait for locks, so `timeout` and `grace` still apply
-            sessions.ack(self._delivery, connection)
-            atomic.commit()
-        elif self._session is not None or sessions.is_always_needed:
-            self._commit_unused()
+        if self._session is None:
+            if not self._sessions.is_always_needed:
+                return
+            self._session = self._sessions.factory()
+        followed, session = self._followed, sync_session(self._session)
+        is_used = followed.is_used if isinstance(followed, AtomicSession) else session.in_transaction()
+        if not is_used and not _watches_commits(session):
+            return
+        if followed is None or (isinstance(followed, AtomicSession) and not is_used):
+            if followed is not None:
+                followed.detach()
+            followed = self._follow(atomic=False)  # only listeners are left to write
+        followed.commit()
+
+    def explain(self, error: BaseException) -> None:
+        """Raise another exception in place of that of the handler or its commit, or add advice to it."""
+        followed, delivery = self._followed, self._delivery
+        if isinstance(followed, AtomicSession):
+            if followed.holds_write_lock and is_conflict(error) and not followed.has_returned:
+                raise QstoreError(BLOCKED_BY_ITSELF) from error
+            if followed.has_lost_server:
+                error.add_note(
+                    "If PostgreSQL has ended the transaction because it was idle (idle_in_transaction_session_timeout):"
+                    f" give {self._sessions.name_of(delivery.message)} atomic=False, and commit before slow work"
+                )
+        # A handler that needs more connections than the pool has would wait for ever.
+        is_blameless = not (followed is not None and followed.is_connected) and not delivery.has_committed
+        is_pool_empty = isinstance(error, PoolTimeout) or isinstance(error.__cause__, PoolTimeout)
+        if is_pool_empty and is_blameless and delivery.rules.max_attempts != 1:
+            self._sessions.advise(delivery, "has got no connection, and waits. Raise pool_size, or lower concurrency")
+            raise Retry(POOL_DELAY, count=False) from error
 
     def close(self) -> None:
         """Roll back what is not committed, and return the connection."""
+        self._is_closed = True
+        try:
+            self._close_followed()
+        finally:
+            if self._session is not None and self._sessions.is_scoped:
+                self._sessions.runtime.finish(self._sessions.factory.remove())
+
+    def end(self) -> None:
+        """After `around`, drop what it has left in the session."""
+        self._has_ended = True
         if self._session is None:
+            return
+        self._close_followed()
+        if self._reopened is not None and current_transaction(self._reopened) is not None:
+            self._reopened.abort()
+        if (session := sync_session(self._session)).in_transaction():
+            session.close()
+
+    def _follow(self, *, atomic: bool) -> HandlerSession:
+        self._followed = None
+        followed = self._followed = self._sessions.follow(self._session, self._delivery, atomic=atomic)
+        self._delivery.interrupt = self._cancel or followed.abort  # Python cannot stop a thread
+        return followed
+
+    def _close_followed(self) -> None:
+        followed, self._followed = self._followed, None
+        if followed is None:
             return
         self._delivery.interrupt = self._cancel
         try:
-            _sync_session(self._session).close() if self._atomic is None else self._atomic.close()
+            followed.close()
         finally:
-            if self._sessions.is_scoped:
-                self._sessions.runtime.finish(self._sessions.factory.remove())
+            self._reopened = followed.reopened
+        if isinstance(followed, AtomicSession):
+            self._advise(followed)
 
-    def _commit_unused(self) -> None:
-        sessions, delivery = self._sessions, self._delivery
-        atomic, self._atomic = self._atomic, None
-        if atomic is None:
-            self._session = sessions.factory()
-        else:
-            atomic.detach()
-        if _watches_commits(session := _sync_session(self._session)):
-            if delivery.is_abandoned:
-                raise LeaseLost
-            commit_for_listeners(session, sessions.engine_of(self._session), delivery, partial(sessions.ack, delivery))
-
-
-def _sync_session(session: Any) -> Session:
-    found: Session = getattr(session, "sync_session", session)
-    return found
+    def _advise(self, atomic: AtomicSession) -> None:
+        advise, delivery = self._sessions.advise, self._delivery
+        if atomic.locked_for > LONGEST_LOCK:
+            text = "has held SQLite's write lock for %.1f s, while other writers had to wait. Give it atomic=False"
+            advise(delivery, text, atomic.locked_for)
+        elif atomic.has_committed_write and delivery.state is not State.SUCCEEDED:
+            advise(delivery, "has failed after a commit, which was undone. To keep commits, give it atomic=False")
 
 
 def _watches_commits(session: Session) -> bool:

@@ -20,8 +20,8 @@ from qstore.worker.arguments import (
     check_session,
     new_worker_id,
 )
-from qstore.worker.atomic_session import listen_to_sessions
 from qstore.worker.handler import FunctionHandler, Handler, PeriodicFunction
+from qstore.worker.handler_session import listen_to_sessions
 from qstore.worker.outcomes import exponential
 from qstore.worker.queue import AnyRepository
 from qstore.worker.quota import Quota

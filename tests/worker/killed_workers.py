@@ -18,7 +18,7 @@ from typing import Any
 
 from sqlalchemy import URL, MetaData, create_engine
 from sqlalchemy.ext.asyncio import async_sessionmaker
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from qstore import AsyncWorker, Tasks, Worker, WorkerEvent
 from tests.concurrency.processes import Child, Ready
@@ -50,6 +50,20 @@ KINDS = (
 
 KILLERS = ("killer",)
 """Messages that kill their process at each attempt."""
+
+
+class Own(DeclarativeBase):
+    pass
+
+
+class Step(Own):
+    """A commit of a handler with `atomic=False`."""
+
+    __tablename__ = "steps"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    message: Mapped[int]
+    attempt: Mapped[int]
 
 
 def handle(session: Session, lease: Any) -> None:
@@ -87,6 +101,32 @@ def work(ready: Ready, *place: Any) -> None:
     """Handle messages of all kinds."""
     limits = {"timeout": 0.7, "max_attempts": MAX_ATTEMPTS, "grace": 0.5}
     _run(ready, place, handle, handle_async, concurrency=3, history=3600, **limits)
+
+
+def handle_with_real_commits(session: Session, lease: Any) -> None:
+    """Commit rows that name the attempt, and write the effect last. Their ids show the order of the commits."""
+    for _ in range(3):
+        session.add(Step(message=id_of(lease), attempt=lease.attempt))
+        session.commit()
+        time.sleep(random.uniform(0, 0.03))
+    if lease.attempt == 1 and lease.event.kind == "commit and fail":
+        raise ConnectionError
+    session.add(Effect(message=id_of(lease)))
+
+
+async def handle_with_real_commits_async(session: Any, lease: Any) -> None:
+    for _ in range(3):
+        session.add(Step(message=id_of(lease), attempt=lease.attempt))
+        await session.commit()
+        await asyncio.sleep(random.uniform(0, 0.03))
+    if lease.attempt == 1 and lease.event.kind == "commit and fail":
+        raise ConnectionError
+    session.add(Effect(message=id_of(lease)))
+
+
+def work_with_real_commits(ready: Ready, *place: Any) -> None:
+    handlers = handle_with_real_commits, handle_with_real_commits_async
+    _run(ready, place, *handlers, concurrency=3, atomic=False, max_attempts=None, grace=0.05, history=3600)
 
 
 def work_until_deployment(log: Path, ready: Ready, *place: Any) -> None:

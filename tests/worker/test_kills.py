@@ -17,6 +17,7 @@ from tests.worker.killed_workers import (
     KILLERS,
     KINDS,
     SIGNALS,
+    Step,
     check,
     check_attempts,
     check_deliveries,
@@ -25,6 +26,7 @@ from tests.worker.killed_workers import (
     wait_until_empty,
     work_beside,
     work_until_deployment,
+    work_with_real_commits,
     work_without_session,
 )
 from tests.worker.shop import Shop, shop_on
@@ -65,6 +67,22 @@ def disturb(shop: Shop, signals: list[signal.Signals], at_most: float = 60) -> N
 
 def test_each_message_takes_effect_once_although_workers_are_killed(killed_shop: Shop) -> None:
     disturb(killed_shop, list(SIGNALS))
+
+
+def test_with_real_commits_no_worker_commits_after_it_has_lost_its_message(killed_shop: Shop) -> None:
+    """And the last transaction takes effect once."""
+    killed_shop.add_activity()
+    Step.metadata.create_all(killed_shop.engine)
+    kinds: dict[int, str] = {}
+    with managed(killed_shop, 2, work_with_real_commits) as manager:
+        for number in (signal.SIGSTOP, *SIGNALS):
+            kinds |= publish(killed_shop, ("quick", "quick", "commit and fail") * 8)
+            manager.disturb(number)
+        wait_until_empty(killed_shop, manager, 60)
+    check(killed_shop, kinds)
+    check_attempts(killed_shop)
+    steps = killed_shop.rows("SELECT message, attempt FROM steps ORDER BY message, id")
+    assert steps == sorted(steps)
 
 
 def test_no_task_without_a_session_is_lost_although_workers_are_killed(killed_shop: Shop, tmp_path: Path) -> None:

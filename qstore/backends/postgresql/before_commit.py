@@ -24,7 +24,12 @@ def run_before_commit(connection: Connection, write: Write) -> None:
         _attempt(connection, write)
     elif (transaction := connection.get_transaction()) is not None:
         _pending.setdefault(transaction, []).append(write)
-        event.listen(connection, "commit", _run_pending)  # SQLAlchemy adds the same function only once
+        expect_writes(connection)
+
+
+def expect_writes(connection: Connection) -> None:
+    """Listen to the commit. Call this beforehand if an earlier listener of the commit uses a store."""
+    event.listen(connection, "commit", _run_pending)  # SQLAlchemy adds the same function only once
 
 
 def _run_pending(connection: Connection) -> None:

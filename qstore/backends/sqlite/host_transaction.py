@@ -191,6 +191,16 @@ def is_in_transaction(connection: Connection) -> bool:
         ) from error
 
 
+def will_autocommit(connection: Connection) -> bool:
+    """Whether the next statement commits by itself."""
+    return not is_in_transaction(connection) and _is_autocommit(connection)
+
+
+def total_changes(connection: Connection) -> int | None:
+    """Return how many rows the connection has ever changed. None if the driver does not tell."""
+    return getattr(_driver(connection), "total_changes", None)
+
+
 _waiting: WeakKeyDictionary[Engine, list[Connection]] = WeakKeyDictionary()
 """The async connections of each engine that wait for the write lock, in the order in which they began to wait."""
 
@@ -307,8 +317,9 @@ def _refuses_backup(connection: Connection) -> bool:
 
 
 def _can_roll_back(connection: Connection) -> bool:
-    """Whether there is still a transaction. SQLAlchemy discards a connection that Ctrl-C interrupted."""
-    return not connection.closed and not connection.invalidated and is_in_transaction(connection)
+    """Whether SQLite still has a transaction. SQLAlchemy discards a connection that Ctrl-C interrupted."""
+    is_open = not connection.closed and not connection.invalidated
+    return is_open and connection.dialect.name == "sqlite" and is_in_transaction(connection)
 
 
 def _is_autocommit(connection: Connection) -> bool:

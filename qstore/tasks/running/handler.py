@@ -65,6 +65,14 @@ class TaskHandler(Handler):
         )
 
     @override
+    def name_of(self, message: Message) -> str:
+        return f"the task {message.kind}"
+
+    @override
+    def can_be_atomic(self, *, by_default: bool) -> bool:
+        return any(task.message_options.get("atomic", by_default) for task in self._tasks.registered.copy().values())
+
+    @override
     def rules_for(self, message: Message, rules: Rules) -> Rules:
         fields = fields_of(message.payload)
         task = None if fields is None else self._tasks.lookup(fields["kind"])

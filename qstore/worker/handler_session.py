@@ -1,0 +1,167 @@
+"""What both kinds of session share: the worker follows the session of each running handler through its events."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from contextlib import suppress
+from functools import cache
+from typing import Any, Protocol
+
+from sqlalchemy import Connection, Engine, event
+from sqlalchemy.orm import Session, SessionTransaction
+
+from qstore.backends.database.errors import ERRORS
+from qstore.backends.zope import current_transaction
+from qstore.errors import QstoreError
+from qstore.worker.delivery import Delivery
+
+NO_TRANSACTIONS = (
+    "expected sessions with transactions, found AUTOCOMMIT, which commits the changes of a handler also if it fails"
+)
+
+
+class LeaseLost(QstoreError):
+    """The worker no longer has the message, so the changes of the handler are not committed."""
+
+    def __init__(self, delivery: Delivery) -> None:
+        super().__init__(
+            f"the worker no longer has {delivery}, for example after its timeout. The transaction was rolled back, and"
+            " this session commits nothing more"
+        )
+
+
+class LeaseOfSession(Protocol):
+    """What a session does with the lease of its message. Each method can raise LeaseLost."""
+
+    def ack(self, delivery: Delivery, connection: Connection) -> None:
+        """Ack the message in a transaction."""
+
+    def renew(self, delivery: Delivery, connection: Connection | None) -> None:
+        """Renew the lease in a transaction, or with None on the worker's own connection."""
+
+    def hold_until_timeout(self, delivery: Delivery) -> None:
+        """Renew the lease for the last time, before a transaction with snapshot isolation."""
+
+
+class HandlerSession(ABC):
+    """The session of one run of a handler. `session`: a Session or an AsyncSession. `engine`: its engine for the queue.
+
+    Creating it runs no statement, so async code can do this without an await.
+    """
+
+    holds_write_lock = False
+
+    def __init__(self, session: Any, engine: Engine, delivery: Delivery, lease: LeaseOfSession) -> None:
+        self._given, self._engine, self._delivery, self._lease = session, engine, delivery, lease
+        self._session = sync_session(session)
+        self.reopened: Any = None
+        """An explicit transaction manager of zope, for which the worker has begun another transaction."""
+        _open[self._session] = self
+
+    @property
+    @abstractmethod
+    def is_connected(self) -> bool:
+        """Whether the session has a connection of the pool."""
+
+    def begin(self) -> None:
+        """Prepare for the handler."""
+        if self._engine.name == "postgresql" and has_snapshot(self._engine):  # a listener can run the first statement
+            self._lease.hold_until_timeout(self._delivery)
+
+    @abstractmethod
+    def commit(self) -> None:
+        """Commit after the handler. If this includes the ack, the delivery has succeeded."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Roll back what is not committed, and return the connections."""
+
+    @abstractmethod
+    def abort(self) -> None:
+        """From another thread, free SQLite's write lock, and make the later writes of the abandoned handler fail."""
+
+    def detach(self) -> None:
+        """Follow the session no longer."""
+        del _open[self._session]
+
+    @abstractmethod
+    def _after_begin(self, transaction: SessionTransaction, connection: Connection) -> None: ...
+
+    def _after_commit(self) -> None:  # noqa: B027  for one subclass
+        """Called before the application's listeners, which can raise an exception."""
+
+    @abstractmethod
+    def _after_end(self, transaction: SessionTransaction) -> None: ...
+
+    def _reaches_queue(self, connection: Connection) -> bool:
+        """Whether the ack can use a connection. On PostgreSQL, its engine may be that for the schema of a tenant."""
+        own, other = self._engine, connection.engine
+        return other is own or (
+            own.name == "postgresql" and other.pool is own.pool and _options(other) == _options(own)
+        )
+
+    def _end_with(self, manager: Any, *, commits: bool) -> None:
+        """End the transaction of zope's manager. An explicit one gets another, for a `with manager:` in `around`."""
+        if current_transaction(manager) is None or (manager is self.reopened and not commits):
+            return
+        manager.commit() if commits else manager.abort()
+        if manager.explicit:
+            manager.begin()
+            self.reopened = manager
+
+
+def sync_session(session: Any) -> Session:
+    """Return a Session, or the one inside an AsyncSession."""
+    found: Session = getattr(session, "sync_session", session)
+    return found
+
+
+def has_snapshot(bind: Engine | Connection) -> bool:
+    """Whether transactions on PostgreSQL have snapshot isolation, as far as SQLAlchemy knows."""
+    default = getattr(bind.dialect, "default_isolation_level", None)  # it is known after the first connection
+    level = bind.get_execution_options().get("isolation_level") or default
+    return str(level).upper().replace("_", " ") in ("REPEATABLE READ", "SERIALIZABLE")
+
+
+def disable_writes(connection: Connection) -> None:
+    """From another thread, roll back on SQLite, and make later writes fail.
+
+    They would take the lock again or, with some engines, be committed at once. Do not close the connection: if the
+    handler's thread is using it, the process crashes. That thread closes it, because the pool no longer has it.
+    """
+    with suppress(*ERRORS):
+        connection.detach()
+        driver = connection.connection
+        driver.cursor().execute("PRAGMA query_only = ON")
+        driver.rollback()
+
+
+def _options(engine: Engine) -> dict[str, Any]:
+    return {**engine.get_execution_options(), "schema_translate_map": None}
+
+
+_open: dict[Session, HandlerSession] = {}
+"""The sessions of running handlers. Listeners on each of them would add a tenth to the time of a quick handler."""
+
+
+@cache
+def listen_to_sessions() -> None:
+    """Let each `HandlerSession` follow its session. Not at import: a process without a worker needs no listeners."""
+    event.listen(Session, "after_begin", _after_begin)
+    event.listen(Session, "after_commit", _after_commit, insert=True)
+    event.listen(Session, "after_transaction_end", _after_end)
+
+
+def _after_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    if session in _open:
+        _open[session]._after_begin(transaction, connection)
+
+
+def _after_commit(session: Session) -> None:
+    if session in _open:
+        _open[session]._after_commit()
+
+
+def _after_end(session: Session, transaction: SessionTransaction) -> None:
+    if session in _open:
+        _open[session]._after_end(transaction)

@@ -1,0 +1,113 @@
+"""The private parts of SQLAlchemy that the atomic session needs, and a check that they behave as expected.
+
+`SessionTransaction._connections` maps a connection and its engine to the connection, its transaction, whether the
+session commits it, and whether the session closes the connection.
+
+The public way to control the commit is to bind the session to a connection. But that takes a connection of the pool
+before the handler needs one, runs the listeners of `after_commit` before the real commit, and is ignored by `binds=`
+and Flask-SQLAlchemy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+import sqlalchemy
+from sqlalchemy import Connection, Engine
+from sqlalchemy.orm import Session, SessionTransaction
+
+from qstore.errors import BackendUnsupported
+
+
+def connections_of(transaction: SessionTransaction) -> list[Connection]:
+    """Return the connections that a transaction of a session uses."""
+    return list({entry[0]: None for entry in transaction._connections.values()})
+
+
+def own_transaction(transaction: SessionTransaction, connection: Connection) -> Any:
+    """Return the transaction that the session has begun on a connection. None if it is bound to the connection."""
+    _, root, _, closes = transaction._connections[connection]
+    return root if closes else None
+
+
+def join(transaction: SessionTransaction, connection: Connection, inner: Any, *, commits: bool) -> None:
+    """Let a session use a connection without closing it. A rollback ends `inner`. With `commits`, so does a commit."""
+    entries = transaction._connections
+    entries[connection] = entries[connection.engine] = connection, inner, commits, False
+
+
+def join_at_first_use(transaction: SessionTransaction, before_connect: Callable[[Engine], None]) -> None:
+    """Call a function before a new transaction connects to an engine. It can `join` a connection instead."""
+    transaction._connections = _AskingFirst(before_connect)
+
+
+class _AskingFirst(dict[Any, Any]):
+    """The connections of a session's transaction. Before it connects to an engine, the session looks it up here."""
+
+    def __init__(self, before_connect: Callable[[Any], None]) -> None:
+        self._before_connect = before_connect
+
+    def __contains__(self, bind: object) -> bool:
+        if not super().__contains__(bind):
+            self._before_connect(bind)
+        return super().__contains__(bind)
+
+
+@cache
+def check_private_parts() -> None:
+    """Raise BackendUnsupported unless the functions above work with this version of SQLAlchemy."""
+    try:
+        problem = None if (calls := _trial()) == EXPECTED else f"the calls {', '.join(calls)}"
+    except Exception as error:  # noqa: BLE001  it is named below
+        problem = repr(error)
+    if problem is not None:
+        raise BackendUnsupported(
+            f"atomic tasks and handlers do not work with SQLAlchemy {sqlalchemy.__version__}, whose sessions have"
+            f" changed: a check has found {problem}. Install a newer qstore or an older SQLAlchemy, or use atomic=False"
+        )
+
+
+EXPECTED = ["engine.connect", "first.commit", "second.rollback"]
+
+
+def _trial() -> list[str]:
+    """Use a session as the atomic session does. It has no database, and the application's listeners do not see it."""
+    calls: list[str] = []
+
+    def stand_in(name: str, *methods: str, **attributes: Any) -> Any:
+        noting = {each: staticmethod(partial(calls.append, f"{name}.{each}")) for each in methods}
+        return type(name, (), noting | attributes)()
+
+    def connect(_engine: object) -> Any:
+        calls.append("engine.connect")
+        return connection
+
+    def go_on(inner: object, _engine: object) -> None:
+        join(session.get_transaction(), connection, inner, commits=True)
+
+    ends = "commit", "rollback", "close"
+    root, first, second = (stand_in(it, *ends, is_active=False) for it in ("root", "first", "second"))
+    engine = stand_in("engine", connect=connect)
+    connection = stand_in("connection", "close", engine=engine, in_transaction=lambda _: False, begin=lambda _: root)
+    session: Any = Session(engine)
+    session.dispatch = stand_in("dispatch", __getattr__=lambda *_: _NoListeners())
+    session.connection()
+    transaction = session.get_transaction()
+    if (connections_of(transaction), own_transaction(transaction, connection)) != ([connection], root):
+        calls.append("other entries")
+    join(transaction, connection, root, commits=False)
+    session.commit()
+    for inner, end in ((first, session.commit), (second, session.rollback)):
+        join_at_first_use(session.begin(), partial(go_on, inner))
+        session.connection()
+        end()
+    return calls
+
+
+class _NoListeners(tuple[Any, ...]):
+    __slots__ = ()
+
+    def __call__(self, *_: object) -> None:
+        pass

@@ -1,0 +1,75 @@
+"""Acks and renews a lease in the transaction of its handler, whatever the handler has changed on its connection."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import cached_property
+
+from sqlalchemy import Connection
+
+from qstore.backends.postgresql.engine import connected
+from qstore.backends.postgresql.identity import Identity, acting_as, identity_of
+from qstore.worker.consumer import STALE, Consumer
+from qstore.worker.delivery import Delivery
+from qstore.worker.handler_session import LeaseLost
+from qstore.worker.journal import MOST_KINDS, Journal
+from qstore.worker.leases import Leases
+
+SCHEMAS = "schema_translate_map"
+
+
+class SessionLease:
+    """The `LeaseOfSession` of one queue."""
+
+    def __init__(self, consumer: Consumer, leases: Leases, journal: Journal) -> None:
+        self._consumer, self._journal = consumer, journal
+        self.hold_until_timeout = leases.hold_until_timeout
+        self._engine = consumer.queue.engine
+        self._changes_identity: dict[str | None, bool] = {}
+        """For each kind of message on PostgreSQL: whether a handler has set another role or `search_path`."""
+
+    def ack(self, delivery: Delivery, connection: Connection) -> None:
+        """Ack the message in a transaction, and record its success there."""
+        if not delivery.decide():
+            raise LeaseLost(delivery)
+        self._run(delivery, connection, lambda: self._journal.ack_in_session(self._consumer, delivery, connection))
+
+    def renew(self, delivery: Delivery, connection: Connection | None) -> None:
+        """Renew the lease in a transaction, or with None on the worker's own connection."""
+        consumer = self._consumer
+        queue = consumer.own if connection is None else consumer.queue.on(connection)
+        is_held_until_timeout = delivery.renew_at == math.inf
+        seconds = consumer.visibility + (max(0, delivery.ends_at - time.monotonic()) if is_held_until_timeout else 0)
+        self._run(delivery, connection, lambda: consumer.call_with_lease(queue.renew, delivery, seconds))
+
+    def _run(self, delivery: Delivery, connection: Connection | None, operation: Callable[[], None]) -> None:
+        try:
+            if connection is None or connection.dialect.name != "postgresql":
+                operation()
+                return
+            with ExitStack() as stack:
+                self._prepare(stack, delivery, connection)
+                operation()
+        except STALE as error:
+            raise LeaseLost(delivery) from error
+
+    def _prepare(self, stack: ExitStack, delivery: Delivery, connection: Connection) -> None:
+        """Give the connection the schemas, the role and the `search_path` with which the message was claimed."""
+        wanted, found = (each.get_execution_options().get(SCHEMAS) for each in (self._engine, connection))
+        if found != wanted:
+            connection.execution_options(schema_translate_map=wanted)
+            stack.callback(connection.execution_options, schema_translate_map=found)
+        # Reading the settings takes a round trip. If an ack fails for lack of it, the handler runs again.
+        kind, known = delivery.message.kind, self._changes_identity
+        if known.get(kind, True) or not delivery.rules.atomic or not delivery.can_be_repeated:
+            differs = stack.enter_context(acting_as(connection, self._identity))
+            if len(known) < MOST_KINDS:
+                known[kind] = differs or known.get(kind, False)
+
+    @cached_property
+    def _identity(self) -> Identity:
+        with connected(self._consumer.own.engine) as connection:
+            return identity_of(connection)

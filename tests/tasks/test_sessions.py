@@ -1,0 +1,34 @@
+"""The kind of session is an option of a task, and a task can ask for its session."""
+
+import pytest
+
+import qstore
+from tests.tasks.application import BOTH_KINDS, Note
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+@pytest.mark.parametrize("atomic", [True, False])
+def test_a_task_that_uses_current_session_is_like_one_with_the_parameter(each_app, queue, atomic):
+    def add(text):
+        qstore.current_session().add(Note(text=text))
+        return qstore.current_session().commit()
+
+    def write(text: str) -> None:
+        add(text)
+        assert text != "fails"
+
+    async def write_async(text: str) -> None:
+        await add(text)
+        assert text != "fails"
+
+    task = each_app.task(queue=queue, atomic=atomic, max_attempts=1)(write_async if each_app.is_async else write)
+    task.send_many(each_app.engine, [{"text": "fails"}, {"text": "works"}])
+    assert (each_app.drain(), len(each_app.reasons(queue))) == (2, 1)
+    assert each_app.notes() == (["works"] if atomic else ["fails", "works"])
+
+
+def test_a_sync_task_of_an_async_worker_has_no_session(app):
+    app.is_async = True
+    app.task(name="ask", max_attempts=1)(lambda: qstore.current_session()).send(app.engine)
+    app.drain()
+    assert "Make the task async" in app.reasons()[0]

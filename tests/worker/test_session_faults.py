@@ -1,0 +1,181 @@
+"""Handlers whose sessions meet roles, tenants, an empty pool or a refused commit, and the advice that they get."""
+
+from contextlib import suppress
+from uuid import uuid4
+
+import pytest
+from sqlalchemy import MetaData, create_engine, event, text
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.orm import SessionTransaction, sessionmaker
+
+import qstore
+from qstore import Worker
+from qstore.worker.private_parts import check_private_parts
+from tests.tasks.application import wait_until
+from tests.worker.shop import STORES, Effect, id_of
+from tests.worker.test_real_commits import add, drain, server_shop, sync_shop
+
+__all__ = ["server_shop", "sync_shop"]
+
+both_kinds = pytest.mark.parametrize("atomic", [True, False])
+
+
+def execute(shop, statements):
+    with shop.engine.begin() as connection:
+        for statement in statements.split(";"):
+            connection.exec_driver_sql(statement)
+
+
+@both_kinds
+@pytest.mark.parametrize("history", [None, 60])
+def test_the_ack_and_the_check_work_with_the_role_and_search_path_of_a_tenant(server_shop, atomic, history):
+    role, after_commit = f"tenant_{uuid4().hex}", []
+    server_shop.add_activity()
+    execute(server_shop, f"CREATE ROLE {role}; GRANT ALL ON effects, effects_id_seq TO {role}")
+
+    def handle(session, message):
+        for _ in range(2):
+            session.commit()
+            after_commit.append(session.scalar(text("SELECT current_user")))
+            if id_of(message) != ids[0]:  # the worker has learnt that this kind keeps its role
+                session.execute(text(f"SET LOCAL ROLE {role}"))
+            add(session, id_of(message))
+            session.flush()
+            session.execute(text("SELECT set_config('search_path', :path, true)"), {"path": "public, other"})
+
+    ids = server_shop.send("a", "a", "a")
+    assert server_shop.worker(handle, atomic=atomic, history=history, retry_delay=0).drain() == 3
+    assert (server_shop.effects(), server_shop.dead_letters()) == (sorted(ids * 2), [])
+    assert (role in after_commit) == atomic
+    execute(server_shop, f"DROP OWNED BY {role}; DROP ROLE {role}")
+
+
+def test_a_handler_that_changes_its_role_only_sometimes_takes_effect_once(server_shop):
+    def handle(session, message):
+        add(session, id_of(message))
+        session.flush()
+        if id_of(message) != ids[0]:
+            session.execute(text("SET LOCAL ROLE pg_monitor"))
+
+    ids = server_shop.send("a", "a", "a")
+    assert server_shop.worker(handle, retry_delay=0).drain() == 3
+    assert (server_shop.effects(), server_shop.dead_letters()) == (ids, [])
+
+
+@both_kinds
+@pytest.mark.parametrize("uses_both", [False, True])
+@pytest.mark.parametrize("sync_shop", ["postgresql"], indirect=True)
+def test_the_engine_for_a_tenants_schema_is_the_same_database(sync_shop, atomic, uses_both):
+    execute(sync_shop, "CREATE SCHEMA ada; CREATE TABLE ada.effects (id serial, message int)")
+    tenant = sync_shop.engine.execution_options(schema_translate_map={None: "ada"})
+
+    def handle(session, message):
+        for number in (1, 2):
+            session.commit()
+            add(session, 10 * message.attempt + number)
+            if uses_both:
+                session.execute(text("INSERT INTO effects (message) VALUES (0)"))
+        if message.attempt == 1:
+            raise ConnectionError
+
+    sync_shop.send("a")
+    sessions = sessionmaker(sync_shop.engine, binds={Effect: tenant})
+    assert Worker(sync_shop.queue, handle, session=sessions, atomic=atomic, retry_delay=0).drain() == 1
+    expected = [21, 22] if atomic else [11, 21, 22]
+    assert [number for (number,) in sync_shop.rows("SELECT message FROM ada.effects ORDER BY 1")] == expected
+    assert (len(sync_shop.effects()), sync_shop.dead_letters()) == (len(expected) * uses_both, [])
+
+
+@both_kinds
+def test_the_error_of_a_refused_commit_comes_through(server_shop, atomic):
+    execute(server_shop, "ALTER TABLE effects ADD UNIQUE (message) DEFERRABLE INITIALLY DEFERRED")
+    drain(server_shop, lambda session, _: [add(session, 1) for _ in "ab"], atomic=atomic, max_attempts=1)
+    assert "IntegrityError" in server_shop.dead_letters()[0][1]
+    with pytest.raises(IntegrityError), qstore.write_session(server_shop.engine) as session:
+        session.add_all([Effect(message=1), Effect(message=1)])
+
+
+def test_rollbacks_of_an_atomic_handler_leave_no_savepoints(shop):
+    statements = []
+
+    def handle(session, _message):
+        event.listen(session.connection(), "before_cursor_execute", lambda *it: statements.append(it[2].split()[0]))
+        for id in [1] * 20 + [2]:
+            with suppress(IntegrityError):
+                session.execute(text("INSERT INTO effects VALUES (:id, :id)"), {"id": id})
+                session.commit()
+            session.rollback()
+
+    assert (drain(shop, handle, atomic=True), shop.effects()) == (["succeeded"], [1, 2])
+    assert statements.count("SAVEPOINT") == statements.count("RELEASE") >= 20
+
+
+@both_kinds
+def test_waiting_for_a_connection_is_no_attempt(sync_shop, atomic, monkeypatch, caplog):
+    monkeypatch.setattr("qstore.worker.sessions.POOL_DELAY", 0)
+    engine = create_engine(sync_shop.engine.url, pool_size=1, max_overflow=0, pool_timeout=0.01)
+    attempts, taken = [], []
+
+    def handle(session, message):
+        attempts.append(message.attempt)
+        if len(attempts) < 4:
+            with engine.connect():
+                taken.append(session.connection())
+        add(session, 1)
+
+    sync_shop.send("a")
+    worker = Worker(STORES.localqueue(engine), handle, session=sessionmaker(engine), atomic=atomic, max_attempts=2)
+    assert (worker.drain(), attempts, taken, sync_shop.effects()) == (1, [1] * 4, [], [1])
+    assert caplog.text.count("pool_size") == 1
+    engine.dispose()
+
+
+@pytest.mark.parametrize("has_written", [False, True])
+def test_an_atomic_handler_that_fails_after_its_commit_gets_advice_once(shop, has_written, caplog):
+    def record_and_fail(session, _message):
+        session.execute(text("INSERT INTO effects (message) VALUES (1)" if has_written else "SELECT 1"))
+        session.commit()
+        add(session, 2)
+        session.flush()
+        raise ConnectionError
+
+    drain(shop, record_and_fail, atomic=True, max_attempts=3)
+    assert caplog.text.count("give it atomic=False") == has_written
+
+
+@pytest.mark.parametrize("limit", [0, 3600])
+def test_an_atomic_task_that_holds_the_write_lock_for_long_gets_advice(tmp_path, limit, monkeypatch, caplog):
+    monkeypatch.setattr("qstore.worker.sessions.LONGEST_LOCK", limit)
+    tasks, engine = qstore.Tasks(metadata := MetaData()), create_engine(f"sqlite:///{tmp_path}/app.sqlite")
+    metadata.create_all(engine)
+    tasks.task(name="ship")(lambda session: session.execute(text("SELECT 1"))).send_many(engine, [{}, {}])
+    assert tasks.worker(sessionmaker(engine)).drain() == 2
+    engine.dispose()
+    assert [("the task ship" in it, "atomic=False" in it) for it in caplog.messages] == [(True, True)] * (not limit)
+
+
+def test_the_error_after_an_idle_transaction_has_advice(server_shop):
+    def handle(session, _message):
+        session.execute(text("SET LOCAL idle_in_transaction_session_timeout = '50ms'"))
+        pid = session.scalar(text("SELECT pg_backend_pid()"))
+        session.commit()
+        wait_until(lambda: not server_shop.rows(f"SELECT 1 FROM pg_stat_activity WHERE pid = {pid}"))
+
+    drain(server_shop, handle, atomic=True, max_attempts=1)
+    assert "atomic=False" in server_shop.dead_letters()[0][1]
+
+
+def test_a_worker_refuses_atomic_sessions_if_sqlalchemy_has_changed(file_shop, monkeypatch):
+    close = SessionTransaction.close
+
+    def close_all(transaction, *arguments, **named):
+        for connection, *_ in transaction._connections.values():
+            connection.close()
+        close(transaction, *arguments, **named)
+
+    monkeypatch.setattr(SessionTransaction, "close", close_all)
+    check_private_parts.cache_clear()
+    with pytest.raises(qstore.BackendUnsupported, match=r"SQLAlchemy .* atomic=False"):
+        drain(file_shop, lambda *_: None, atomic=True)
+    assert file_shop.worker(lambda session, _: add(session, 1), atomic=False).drain() == 1
+    assert file_shop.effects() == [1]
