@@ -48,6 +48,7 @@ nav:
       - sqlalchemy.md
       - tasks.md
       - sending.md
+      - sessions.md
       - schedules.md
       - testing.md
       - alembic.md

@@ -42,6 +42,10 @@ class Handler:
         """Return the kinds and the schedules that the handler has. None if it takes any message."""
         return None
 
+    def warnings(self) -> list[str]:
+        """Return what the worker logs when it starts."""
+        return []
+
     def name_of(self, message: Message) -> str:  # noqa: ARG002  for subclasses
         """Return what advice calls the code for a message."""
         return f"the handler {self.label}"

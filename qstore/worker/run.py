@@ -45,6 +45,8 @@ class Run:
         claims = Claims(is_draining=mode == "drain")
         for settings in all_settings:
             self.lanes.append(Lane(settings, runtime, claims, self.lanes, self._on_error))
+        for text in dict.fromkeys(text for each in all_settings for text in each.handler.warnings()):
+            log(logging.WARNING, "%s", text)
         self._bookkeeper = Bookkeeper(runtime, self.lanes)
         self.services: dict[str, LeaseKeeper | Periodic | Bookkeeper] = {
             "leases": LeaseKeeper(runtime, self.lanes),

@@ -1,5 +1,7 @@
 """The kind of session is an option of a task, and a task can ask for its session."""
 
+from contextlib import nullcontext
+
 import pytest
 
 import qstore
@@ -29,6 +31,20 @@ def test_a_task_that_uses_current_session_is_like_one_with_the_parameter(each_ap
 
 def test_a_sync_task_of_an_async_worker_has_no_session(app):
     app.is_async = True
-    app.task(name="ask", max_attempts=1)(lambda: qstore.current_session()).send(app.engine)
+    app.task(max_attempts=1)(qstore.current_session).send(app.engine)
     app.drain()
     assert "Make the task async" in app.reasons()[0]
+
+
+def test_a_worker_passes_the_value_of_around_as_the_context(each_app):
+    def note(request, value: int) -> None:
+        each_app.calls.append((request, value))
+
+    each_app.task(context=True)(note).send(each_app.engine, 7)
+    assert (each_app.drain(around=lambda _: nullcontext("request")), each_app.calls) == (1, [("request", 7)])
+
+
+def test_a_call_with_a_context_waits_for_a_worker_that_has_around(app):
+    task = app.task(name="note", context=True, queue="reports")(lambda request: app.calls.append([request]))
+    task.options(queue="default").send(app.engine)
+    assert (app.drain(queues=["default"]), app.calls, [each.attempts for each in app.waiting()]) == (0, [], [0])

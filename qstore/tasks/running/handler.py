@@ -49,10 +49,17 @@ class TaskHandler(Handler):
     can_report_later = True
 
     def __init__(
-        self, tasks: Tasks, queue: str, localkv: Any, periodic: Sequence[PeriodicFunction], *, is_async: bool
+        self,
+        tasks: Tasks,
+        queue: str,
+        localkv: Any,
+        periodic: Sequence[PeriodicFunction],
+        *,
+        is_async: bool,
+        has_around: bool,
     ) -> None:
         self._tasks, self._queue, self._localkv, self._is_async = tasks, queue, localkv, is_async
-        self.shared_periodic = periodic
+        self.shared_periodic, self._has_around = periodic, has_around
 
     @override
     def known(self) -> Known:
@@ -63,6 +70,10 @@ class TaskHandler(Handler):
             [name for task in fit for name in (task.name, *task.former_names)],
             [name for name, each in schedules.items() if each.task.queue == self._queue],
         )
+
+    @override
+    def warnings(self) -> list[str]:
+        return [f"a task cannot be sent: {problem}" for problem in self._tasks.problems()]
 
     @override
     def name_of(self, message: Message) -> str:
@@ -92,9 +103,10 @@ class TaskHandler(Handler):
     @override
     def call(self, delivery: Delivery, get_session: GetSession | None, context: object) -> Any:
         call = current_call.get()
+        first = context if call.task.parameters.takes_context else None
         if self._is_async and not call.task.is_async:
-            return asyncio.wrap_future(_run_in_thread(call))
-        return call.run(get_session() if get_session and call.task.parameters.takes_session else None)
+            return asyncio.wrap_future(_run_in_thread(call, first))
+        return call.run(get_session() if get_session and call.task.parameters.takes_session else first)
 
     def _prepare(self, delivery: Delivery) -> Call:
         """Read the call, and free its unique key. Raises Retry or Reject if the task must not run."""
@@ -112,6 +124,8 @@ class TaskHandler(Handler):
                 max_attempts=delivery.rules.max_attempts,
                 is_async=self._is_async,
             )
+            if call.task.parameters.takes_context and not self._has_around:
+                raise call.task.without_context()
         except InvalidInput as error:
             self._postpone(message, fields["kind"], error)
         if isinstance(key := fields.get("unique"), str) and key.startswith("qstore:unique:"):
@@ -153,7 +167,7 @@ class TaskHandler(Handler):
         return f"qstore:postponed:{self._queue}:{message.id}"
 
 
-def _run_in_thread(call: Call) -> Future[Any]:
+def _run_in_thread(call: Call, first: object) -> Future[Any]:
     """Start a sync task. An executor would limit the concurrency, and a task that hangs would block the exit."""
     result: Future[Any] = Future()
     result.set_running_or_notify_cancel()
@@ -163,7 +177,7 @@ def _run_in_thread(call: Call) -> Future[Any]:
     def run() -> None:
         loop_of_thread.set(loop)
         try:
-            result.set_result(call.run(None))
+            result.set_result(call.run(first))
         except BaseException as error:  # noqa: BLE001  the handler raises it
             result.set_exception(error)
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from qstore.backends.aio.binds import is_async
@@ -12,8 +10,7 @@ from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks.running.handler import TaskHandler
 from qstore.validation import check_list
 from qstore.worker import AsyncWorker, Worker
-from qstore.worker.arguments import check_callbacks, check_lifespan, check_periodic, new_worker_id
-from qstore.worker.reports import log
+from qstore.worker.arguments import check_callbacks, check_periodic, new_worker_id
 
 if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks
@@ -27,26 +24,6 @@ NO_ENGINE = (
 )
 
 
-class _Lifespan:
-    """Logs the tasks that cannot be sent, before the application's lifespan. By then, all types are defined."""
-
-    def __init__(self, tasks: Tasks, own: Callable[[], Any] | None) -> None:
-        check_lifespan(own)
-        self._tasks, self._own = tasks, own
-
-    def __call__(self) -> Any:
-        for problem in self._tasks.problems():
-            log(logging.WARNING, "a task cannot be sent: %s", problem)
-        return nullcontext() if self._own is None else self._own()
-
-    def __eq__(self, other: object) -> bool:
-        """Combined workers enter equal lifespans once."""
-        return bool((self._own or self._tasks) == other)
-
-    def __hash__(self) -> int:
-        return hash(self._own or self._tasks)
-
-
 def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, options: dict[str, Any]) -> Any:
     """Check the arguments of `Tasks.worker`, and return the worker."""
     makes_sessions = callable(sessions) and (hasattr(sessions, "class_") or hasattr(sessions, "session_factory"))
@@ -54,7 +31,7 @@ def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, op
         raise InvalidType.of("sessions", sessions, "a sessionmaker, an async_sessionmaker or a scoped session")
     if "session" in options:
         raise InvalidType("session", "a worker of tasks has no such argument. It uses its first argument, `sessions`")
-    awaited = is_async(sessions)
+    awaited, has_around = is_async(sessions), options.get("around") is not None
     check_callbacks(options, awaited=awaited)
     given = tasks.all_queues if queues is None else check_list("queues", queues, "names of queues")
     if not (names := list(dict.fromkeys(tasks.check_queue(name, "queues") for name in given))):
@@ -66,9 +43,9 @@ def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, op
     for task in tasks.registered.values():
         if task.queue in names and (reason := task.why_unfit(is_async=awaited)):
             raise InvalidInput("sessions", f"{reason}, or leave its queue {task.queue!r} to another worker (queues=)")
-        if task.queue in names and task.parameters.takes_context and options.get("around") is None:
+        if task.queue in names and task.parameters.takes_context and not has_around:
             raise task.without_context()
-    shared = {"history": HISTORY, **options, "lifespan": _Lifespan(tasks, options.get("lifespan"))}
+    shared = {"history": HISTORY, **options}
     if shared.get("worker_id") is None:
         shared["worker_id"] = new_worker_id()
     periodic = list(check_periodic(shared.pop("periodic", ())))
@@ -81,6 +58,6 @@ def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, op
         except RuntimeError as error:  # as Flask-SQLAlchemy raises
             raise InvalidInput("sessions", NO_ENGINE) from error
         own = {"concurrency": concurrency.get(name, 1), "periodic": tasks.schedules.periodic(name)}
-        handler = TaskHandler(tasks, name, localkv, periodic, is_async=awaited)
+        handler = TaskHandler(tasks, name, localkv, periodic, is_async=awaited, has_around=has_around)
         workers.append(kind(queue, handler, session=sessions, **shared | own))
     return kind.combine(workers)
