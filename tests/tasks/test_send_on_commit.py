@@ -235,3 +235,54 @@ def test_calls_that_were_written_early_survive_the_rollback_of_a_later_savepoint
             commit_writes.write_pending(session)
             getattr(savepoint, end)()
     assert values(app) == ["once"]
+
+
+def test_in_an_atomic_task_the_calls_share_the_fate_of_its_rows(each_app: Application) -> None:
+    app = each_app
+    send = app.recorder(queue="orders").send_on_commit
+
+    @app.task(max_attempts=1)
+    def work(session: Session, fails: bool) -> None:
+        for value, end in (("committed", session.commit), ("dropped", session.rollback), ("left", session.flush)):
+            session.add(Note(text=value))
+            send(session, value)
+            end()
+        app.calls.append(app.tasks.repository(session, "orders").peek())
+        if fails:
+            raise ConnectionError
+
+    work.send_many(app.engine, [{"fails": True}, {"fails": False}])
+    app.drain(queues=["default"])
+    assert values(app, "orders") == app.notes() == ["committed", "left"]
+    assert app.calls == [[], []]
+
+
+def test_a_task_that_only_sends_is_committed(each_app: Application) -> None:
+    app = each_app
+    record = app.recorder()
+
+    @app.task()
+    def work(session: Session) -> None:
+        record.send_on_commit(session, "sent")
+
+    work.send(app.engine)
+    app.drain()
+    assert app.calls == ["sent"]
+
+
+def test_sent_and_drain_see_the_calls_without_a_commit(each_database: Application) -> None:
+    app = each_database
+    record = app.recorder()
+
+    @app.task()
+    def work(session: Session) -> None:
+        record.send_on_commit(session, "dropped")
+        session.rollback()
+        record.send_on_commit(session, "sent")
+
+    with app.sessions() as session:
+        work.send_on_commit(session)
+        assert [each.name for each in app.tasks.sent(session)] == ["work"]
+        work.send_on_commit(session)
+        assert app.tasks.drain(session) == 4
+    assert (app.calls, app.waiting()) == (["sent"] * 2, [])
