@@ -3,6 +3,7 @@
 from contextlib import nullcontext
 
 import pytest
+from sqlalchemy.orm import Session
 
 import qstore
 from tests.tasks.application import BOTH_KINDS, Note
@@ -37,7 +38,7 @@ def test_a_sync_task_of_an_async_worker_has_no_session(app):
 
 
 def test_a_worker_passes_the_value_of_around_as_the_context(each_app):
-    def note(request, value: int) -> None:
+    def note(request: str, value: int) -> None:
         each_app.calls.append((request, value))
 
     each_app.task(context=True)(note).send(each_app.engine, 7)
@@ -48,3 +49,18 @@ def test_a_call_with_a_context_waits_for_a_worker_that_has_around(app):
     task = app.task(name="note", context=True, queue="reports")(lambda request: app.calls.append([request]))
     task.options(queue="default").send(app.engine)
     assert (app.drain(queues=["default"]), app.calls, [each.attempts for each in app.waiting()]) == (0, [], [0])
+
+
+def test_each_real_commit_sends_the_calls_that_wait_for_it(each_app):
+    record, seen = each_app.recorder(queue="reports"), []
+
+    @each_app.task(atomic=False)
+    def send_twice(session: Session) -> None:
+        for number in (1, 2):
+            record.send_on_commit(session, number)
+            seen.append(len(each_app.waiting("reports")))
+            if number == 1:
+                session.commit()
+
+    send_twice.send(each_app.engine)
+    assert (each_app.drain(queues=["default"]), seen, len(each_app.waiting("reports"))) == (1, [0, 1], 2)
