@@ -11,7 +11,7 @@ from newsletter.models import Subscriber, db, stores
 
 def send_mail(session: Session, message: qstore.ReceivedMessage) -> None:
     """Send a welcome mail, and then note that it was sent."""
-    click.echo(f"Welcome, {message.payload['to']}!")  # slow work comes first
+    click.echo(f"Welcome, {message.payload['to']}!")
     subscriber = db.session.get(Subscriber, message.payload["welcome"])
     if subscriber is not None:
         subscriber.welcomed = True
