@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Never
 
 from pydantic import TypeAdapter
+from sqlalchemy import event
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session, scoped_session
 from sqlalchemy.util import await_only
 
+from qstore.backends.zope import current_transaction
 from qstore.commit_writes import has_pending, write_pending
 from qstore.errors import InvalidInput, InvalidType, QstoreError, UndecodablePayload
 from qstore.localqueue import ReceivedMessage
@@ -28,6 +31,16 @@ if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks
 
 LONGEST_CHAIN = 100
+
+ZOPE_EVENTS = (
+    "after_begin",
+    "after_attach",
+    "after_flush",
+    "after_bulk_update",
+    "after_bulk_delete",
+    "before_commit",
+    "do_orm_execute",
+)
 
 Around = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
 
@@ -126,18 +139,86 @@ def _run(tasks: Tasks, session: Session, given: Any, around: Around | None, queu
     if not repository.peek([message.id]):
         return False
     savepoints = Savepoints(session, atomic=atomic)
-    with savepoints.in_place_of_commits(), call.as_current(), using(lambda: given):
+    with (
+        savepoints.in_place_of_commits(),
+        _in_each_app_context(session),
+        _in_place_of_zope(session, savepoints) as follow_zope,
+        call.as_current(),
+        using(lambda: given),
+    ):
         if isinstance(key := fields.get("unique"), str):
             tasks.localkv(session).delete(key, if_value=b"%d" % message.id)
         if atomic:
             repository.delete(message.id)
         savepoints.commit()
         with _entered(around, message, is_async=given is not session) as context:
+            follow_zope()
             _call(call, given, context, is_async=given is not session)
             if not atomic:
                 repository.delete(message.id)
             savepoints.commit()
     return True
+
+
+@contextmanager
+def _in_each_app_context(session: Session) -> Iterator[None]:
+    """Let `db.session` of Flask-SQLAlchemy be the test's session, also in an application context of `around`."""
+    scoped = getattr(getattr(session, "_db", None), "session", None)
+    with ExitStack() as stack:
+        if isinstance(scoped, scoped_session):
+            stack.callback(setattr, scoped.registry, "createfunc", scoped.registry.createfunc)
+            scoped.registry.createfunc = lambda: session
+        yield
+
+
+@contextmanager
+def _in_place_of_zope(session: Session, savepoints: Savepoints) -> Iterator[Callable[[], None]]:
+    """Let the transaction managers of zope.sqlalchemy end savepoints, and not the test's transaction.
+
+    Yields a function that looks for new ones. If `around` or the task registers the session, this lasts for one call.
+    """
+    of_test, followed = _registrations(session), set()
+
+    def follow(*_: object) -> None:
+        for registration in _registrations(session) - followed:
+            followed.add(registration)
+            manager = registration.transaction_manager
+            manager = getattr(manager, "manager", manager)  # the default one has another for each thread
+            if registration not in of_test:
+                stack.callback(_unregister, session, registration)
+            if "commit" not in vars(manager):
+                stack.enter_context(_ending_savepoints(manager, savepoints))
+
+    with ExitStack() as stack:
+        for name in ("after_attach", "do_orm_execute") if "zope.sqlalchemy" in sys.modules else ():
+            event.listen(session, name, follow)
+            stack.callback(event.remove, session, name, follow)
+        follow()
+        yield follow
+
+
+def _registrations(session: Session) -> set[Any]:
+    owners = (getattr(listener, "__self__", None) for listener in session.dispatch.after_flush)
+    return {owner for owner in owners if type(owner).__name__ == "ZopeTransactionEvents"}
+
+
+def _unregister(session: Session, registration: Any) -> None:
+    for name in ZOPE_EVENTS:
+        if event.contains(session, name, listener := getattr(registration, name)):
+            event.remove(session, name, listener)
+    if current_transaction(registration.transaction_manager) is not None:
+        registration.transaction_manager.abort()  # until then, zope.sqlalchemy takes the session for joined
+
+
+@contextmanager
+def _ending_savepoints(manager: Any, savepoints: Savepoints) -> Iterator[None]:
+    begin = manager.begin
+    manager.begin = lambda: current_transaction(manager) or begin()
+    manager.commit, manager.abort = savepoints.commit, savepoints.rollback
+    try:
+        yield
+    finally:
+        del manager.begin, manager.commit, manager.abort
 
 
 def _call(call: Call, session: Any, context: object, *, is_async: bool) -> None:

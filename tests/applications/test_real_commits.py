@@ -1,0 +1,209 @@
+"""Tasks with `atomic=False` on the sessions of Flask-SQLAlchemy and zope.sqlalchemy."""
+
+from contextlib import contextmanager, nullcontext
+from types import SimpleNamespace
+
+import pytest
+from sqlalchemy import create_engine, select
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
+
+import qstore
+from qstore.worker.session_lease import SessionLease
+from tests.applications.project import Database
+
+flask = pytest.importorskip("flask", reason="needs the extra `applications`")
+flask_sqlalchemy = pytest.importorskip("flask_sqlalchemy", reason="needs the extra `applications`")
+zope = pytest.importorskip("zope.sqlalchemy", reason="needs the extra `applications`")
+transaction = pytest.importorskip("transaction", reason="needs the extra `applications`")
+
+KINDS = ["flask", "sessionmaker", "manager in around", "manager in task"]
+
+
+@pytest.fixture(params=["sqlite", "postgresql"])
+def site(request, tmp_path):
+    class Base(DeclarativeBase):
+        pass
+
+    class Note(Base):
+        __tablename__ = "notes"
+        id: Mapped[int] = mapped_column(primary_key=True)
+
+    def notes():
+        with Session(engine) as session:
+            return sorted(session.scalars(select(Note.id)))
+
+    tasks = qstore.Tasks(Base, defaults={"atomic": False, "retry_delay": 0, "max_attempts": 2})
+    database = Database(request.param, tmp_path / "site.sqlite")
+    engine = create_engine(database.url)
+    Base.metadata.create_all(engine)
+    app, db = flask.Flask(__name__), flask_sqlalchemy.SQLAlchemy(metadata=Base.metadata)
+    app.config["SQLALCHEMY_DATABASE_URI"] = database.url
+    db.init_app(app)
+    with app.app_context():
+        yield SimpleNamespace(tasks=tasks, engine=engine, Note=Note, notes=notes, app=app, db=db)
+        db.session.remove()
+        db.engine.dispose()
+    engine.dispose()
+    database.drop()
+
+
+def register(session):
+    manager = session.info["manager"] = transaction.TransactionManager(explicit=True)
+    zope.register(session, transaction_manager=manager)
+    return manager
+
+
+@contextmanager
+def with_manager(message):
+    with register(qstore.current_session()):
+        yield
+
+
+def framework(kind, site):
+    """Return the settings of a worker, and a function that gives a task its session and its way to commit."""
+    sessions = sessionmaker(site.engine)
+    if kind == "flask":
+        settings = {"sessions": site.db.session, "around": lambda message: site.app.app_context()}
+        return settings, lambda: (site.db.session, site.db.session.commit)
+    if kind == "sessionmaker":
+        zope.register(sessions)
+        return {"sessions": sessions}, lambda: (qstore.current_session(), transaction.commit)
+
+    def begin():
+        session = qstore.current_session()
+        if kind == "manager in task":
+            register(session).begin()
+        return session, lambda: (session.info["manager"].commit(), session.info["manager"].begin())
+
+    return {"sessions": sessions, "around": with_manager if kind == "manager in around" else None}, begin
+
+
+def run(site, settings):
+    return site.tasks.worker(settings["sessions"], around=settings.get("around")).drain()
+
+
+@pytest.fixture
+def acks_in_sessions(monkeypatch):
+    acks, ack = [], SessionLease.ack
+    monkeypatch.setattr(SessionLease, "ack", lambda *arguments: (acks.append(1), ack(*arguments)))
+    return acks
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_commits_stay_and_the_rest_commits_with_the_ack(site, kind, acks_in_sessions, caplog):
+    (settings, begin), seen = framework(kind, site), []
+
+    @site.tasks.task
+    def write():
+        (session, commit), attempt = begin(), qstore.current_message().attempt
+        session.add(site.Note(id=attempt))
+        commit()
+        seen.append(site.notes())
+        session.add(site.Note(id=10 + attempt))
+        session.flush()
+        if attempt == 1:
+            raise ConnectionError
+
+    write.send(site.engine)
+    assert run(site, settings) == 1
+    assert (seen, site.notes(), acks_in_sessions) == ([[1], [1, 2]], [1, 2, 12], [1])
+    assert [record.message for record in caplog.records if record.levelname == "ERROR"] == []
+
+
+@pytest.mark.parametrize("commits", [True, False])
+@pytest.mark.parametrize("kind", KINDS)
+def test_worker_that_has_lost_the_message_commits_nothing(site, kind, commits):
+    (settings, begin), errors = framework(kind, site), []
+
+    @site.tasks.task
+    def write():
+        session, commit = begin()
+        session.add(site.Note(id=1))
+        commit()
+        site.tasks.repository(site.engine, "default").delete(qstore.current_message().id)
+        session.add(site.Note(id=2))
+        if commits:
+            try:
+                commit()
+            except qstore.QstoreError as error:
+                errors.append(error)
+
+    write.send(site.engine)
+    run(site, settings)
+    assert (site.notes(), len(errors)) == ([1], commits)
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+@pytest.mark.parametrize("kind", KINDS)
+def test_task_that_touches_no_session_is_acked_in_a_batch(site, kind, atomic, acks_in_sessions):
+    site.tasks.task(name="idle", atomic=atomic)(lambda: None).send(site.engine)
+    assert run(site, framework(kind, site)[0]) == 1
+    assert (acks_in_sessions, site.tasks.sent(site.engine)) == ([], [])
+    assert site.tasks.repository(site.engine, "default").delete_dead_letters() == 0
+
+
+@pytest.mark.parametrize("commits", [True, False])
+@pytest.mark.parametrize("kind", ["manager in around", "manager in task"])
+def test_atomic_task_with_a_manager_of_its_own_works_or_names_the_option(site, kind, commits, caplog):
+    settings, begin = framework(kind, site)
+
+    @site.tasks.task(atomic=True)
+    def write():
+        session, commit = begin()
+        session.add(site.Note(id=1))
+        if commits:
+            commit()
+
+    write.send(site.engine)
+    run(site, settings)
+    works = kind == "manager in around"
+    assert (site.notes(), "Use atomic=False" in caplog.text) == ([1] if works else [], not works)
+
+
+@pytest.mark.parametrize("pushes_context", [True, False])
+@pytest.mark.parametrize("atomic", [True, False])
+def test_drain_with_flask_stays_in_the_transaction_of_the_test(site, atomic, pushes_context):
+    db, failures = site.db, [ConnectionError()]
+    around = (lambda message: site.app.app_context()) if pushes_context else nullcontext
+
+    @site.tasks.task(atomic=atomic)
+    def write():
+        assert db.session() is qstore.current_session()
+        db.session.add(site.Note(id=len(failures)))
+        db.session.commit()
+        if failures:
+            raise failures.pop()
+
+    write.send_on_commit(db.session)
+    with pytest.raises(ConnectionError):
+        site.tasks.drain(db.session, around=around)
+    assert site.tasks.drain(db.session, around=around) == 1
+    assert sorted(db.session.scalars(select(site.Note.id))) == ([0] if atomic else [0, 1])
+    db.session.rollback()
+    assert site.notes() == []
+    own = db.session()
+    with site.app.app_context():
+        assert db.session() is not own
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+@pytest.mark.parametrize("kind", KINDS[1:])
+def test_drain_with_zope_stays_in_the_transaction_of_the_test(site, kind, atomic):
+    settings, begin = framework(kind, site)
+
+    @site.tasks.task(atomic=atomic)
+    def write(number: int):
+        session, commit = begin()
+        session.add(site.Note(id=number))
+        commit()
+        session.add(site.Note(id=10 + number))
+        session.info.get("manager", transaction).abort()
+
+    with settings["sessions"]() as session:
+        write.send(session, 1)
+        write.send(session, 2)
+        assert site.tasks.drain(session, around=settings.get("around")) == 2
+        assert sorted(session.scalars(select(site.Note.id))) == [1, 2]
+        assert site.notes() == []
+        transaction.commit() if kind == "sessionmaker" else session.commit()
+    assert site.notes() == [1, 2]
