@@ -1,0 +1,26 @@
+from contextlib import asynccontextmanager
+
+import qstore
+
+from .models import Base, SessionLocal, session_in_use
+
+tasks = qstore.Tasks(Base, defaults={"atomic": False})
+
+
+def actor(actor_name, max_retries=20, min_backoff=15_000):
+    return tasks.task(name=actor_name, max_attempts=max_retries + 1, retry_delay=min_backoff / 1000)
+
+
+def enqueue(name, *args, **kwargs):
+    tasks[name].send_on_commit(session_in_use.get(), *args, **kwargs)
+
+
+@asynccontextmanager
+async def sessions():
+    async with qstore.current_session() if qstore.current_message() else SessionLocal() as session:
+        token = session_in_use.set(session)
+        try:
+            yield session
+            await session.commit()
+        finally:
+            session_in_use.reset(token)
