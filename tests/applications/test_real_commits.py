@@ -47,6 +47,12 @@ def site(request, tmp_path):
     database.drop()
 
 
+def message():
+    current = qstore.current_message()
+    assert current is not None
+    return current
+
+
 def register(session):
     manager = session.info["manager"] = transaction.TransactionManager(explicit=True)
     zope.register(session, transaction_manager=manager)
@@ -85,7 +91,12 @@ def run(site, settings):
 @pytest.fixture
 def acks_in_sessions(monkeypatch):
     acks, ack = [], SessionLease.ack
-    monkeypatch.setattr(SessionLease, "ack", lambda *arguments: (acks.append(1), ack(*arguments)))
+
+    def counted(*arguments):
+        acks.append(1)
+        ack(*arguments)
+
+    monkeypatch.setattr(SessionLease, "ack", counted)
     return acks
 
 
@@ -95,7 +106,7 @@ def test_commits_stay_and_the_rest_commits_with_the_ack(site, kind, acks_in_sess
 
     @site.tasks.task
     def write():
-        (session, commit), attempt = begin(), qstore.current_message().attempt
+        (session, commit), attempt = begin(), message().attempt
         session.add(site.Note(id=attempt))
         commit()
         seen.append(site.notes())
@@ -120,7 +131,7 @@ def test_worker_that_has_lost_the_message_commits_nothing(site, kind, commits):
         session, commit = begin()
         session.add(site.Note(id=1))
         commit()
-        site.tasks.repository(site.engine, "default").delete(qstore.current_message().id)
+        site.tasks.repository(site.engine, "default").delete(message().id)
         session.add(site.Note(id=2))
         if commits:
             try:
@@ -192,7 +203,7 @@ def test_drain_with_zope_stays_in_the_transaction_of_the_test(site, kind, atomic
     settings, begin = framework(kind, site)
 
     @site.tasks.task(atomic=atomic)
-    def write(number: int):
+    def write(number: int) -> None:
         session, commit = begin()
         session.add(site.Note(id=number))
         commit()

@@ -177,7 +177,7 @@ def _in_place_of_zope(session: Session, savepoints: Savepoints) -> Iterator[Call
 
     Yields a function that looks for new ones. If `around` or the task registers the session, this lasts for one call.
     """
-    of_test, followed = _registrations(session), set()
+    of_test, followed = _registrations(session), set[Any]()
 
     def follow(*_: object) -> None:
         for registration in _registrations(session) - followed:

@@ -8,8 +8,10 @@ tasks = qstore.Tasks(Base, defaults={"context": True, "atomic": False})
 
 
 def task(autoretry_for=(), max_retries=3, default_retry_delay=180):
-    attempts = max_retries + 1 if autoretry_for else 1
-    return tasks.task(retry_on=autoretry_for or Exception, max_attempts=attempts, retry_delay=default_retry_delay)
+    if not autoretry_for:
+        return tasks.task(max_attempts=1)
+    attempts, pause = max_retries + 1, default_retry_delay
+    return tasks.task(retry_on=autoretry_for, max_attempts=attempts, retry_delay=pause)
 
 
 def delay(request, function, *args, **kwargs):

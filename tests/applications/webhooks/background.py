@@ -8,7 +8,8 @@ tasks = qstore.Tasks(Base, defaults={"atomic": False})
 
 
 def actor(actor_name, max_retries=20, min_backoff=15_000):
-    return tasks.task(name=actor_name, max_attempts=max_retries + 1, retry_delay=min_backoff / 1000)
+    delay = min_backoff / 1000
+    return tasks.task(name=actor_name, max_attempts=max_retries + 1, retry_delay=delay)
 
 
 def enqueue(name, *args, **kwargs):
@@ -17,7 +18,8 @@ def enqueue(name, *args, **kwargs):
 
 @asynccontextmanager
 async def sessions():
-    async with qstore.current_session() if qstore.current_message() else SessionLocal() as session:
+    get_session = qstore.current_session if qstore.current_message() else SessionLocal
+    async with get_session() as session:
         token = session_in_use.set(session)
         try:
             yield session
