@@ -1,6 +1,7 @@
 """The applications that were written for dramatiq and Celery, with a worker and with `tasks.drain`."""
 
 import asyncio
+from importlib.util import find_spec
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -8,15 +9,15 @@ import pytest
 from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-pytest.importorskip("zope.sqlalchemy", reason="needs the extra `applications`")
-
-from tests.applications.packages import background as celery
-from tests.applications.packages import models as package_models
-from tests.applications.packages import releases
 from tests.applications.project import Database
 from tests.applications.webhooks import background as dramatiq
 from tests.applications.webhooks import hooks
 from tests.applications.webhooks import models as hook_models
+
+if HAS_ZOPE := find_spec("transaction") is not None:
+    from tests.applications.packages import background as celery
+    from tests.applications.packages import models as package_models
+    from tests.applications.packages import releases
 
 ASYNC_DRIVERS = {"sqlite": "sqlite+aiosqlite", "postgresql": "postgresql+asyncpg"}
 
@@ -39,6 +40,8 @@ def webhooks(engine):
 
 @pytest.fixture
 def web_request(engine):
+    if not HAS_ZOPE:
+        pytest.skip("needs the extra `applications`")
     package_models.Base.metadata.create_all(engine)
     package_models.SessionLocal.configure(bind=engine)
     with package_models.SessionLocal() as session:

@@ -1,6 +1,7 @@
 """Tasks with `atomic=False` on the sessions of Flask-SQLAlchemy and zope.sqlalchemy."""
 
 from contextlib import contextmanager, nullcontext
+from importlib import import_module
 from types import SimpleNamespace
 
 import pytest
@@ -11,10 +12,12 @@ import qstore
 from qstore.worker.session_lease import SessionLease
 from tests.applications.project import Database
 
-flask = pytest.importorskip("flask", reason="needs the extra `applications`")
-flask_sqlalchemy = pytest.importorskip("flask_sqlalchemy", reason="needs the extra `applications`")
-zope = pytest.importorskip("zope.sqlalchemy", reason="needs the extra `applications`")
-transaction = pytest.importorskip("transaction", reason="needs the extra `applications`")
+try:
+    flask, flask_sqlalchemy, zope, transaction = map(
+        import_module, ["flask", "flask_sqlalchemy", "zope.sqlalchemy", "transaction"]
+    )
+except ImportError:
+    pytestmark = pytest.mark.skip(reason="needs the extra `applications`")
 
 KINDS = ["flask", "sessionmaker", "manager in around", "manager in task"]
 
