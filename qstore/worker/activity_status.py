@@ -40,6 +40,8 @@ class ActivityStatus:
         self.looked_at = -math.inf
         """When the store has last answered a look."""
         self.next_look = self.outdated_at = -math.inf
+        self.progress_at = time.monotonic()
+        """When the database has last answered the bookkeeper, also with an error."""
         self._is_confirmed = False
         """Whether the store has existed at the last look, and no call has failed since."""
         self._looking = runtime.new_lock()

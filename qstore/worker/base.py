@@ -63,7 +63,7 @@ class BaseWorker(ABC):
 
     @property
     def is_healthy(self) -> bool:
-        """Whether the worker runs, and has reached each of its queues within the last 30 seconds."""
+        """Whether the worker runs, and none of its work with the stores has been stuck for 30 seconds."""
         return (run := self._run) is not None and run.is_healthy
 
     @abstractmethod

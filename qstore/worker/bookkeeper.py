@@ -15,9 +15,7 @@ from typing import Any
 from qstore.activity.pruning import BATCH
 from qstore.activity.records import Total
 from qstore.errors import StoreBusy
-from qstore.repository import end_silent_calls
 from qstore.worker.activity_status import ActivityStatus, is_unavailable
-from qstore.worker.consumer import LONGEST_SILENCE, LONGEST_SILENCE_AFTER_GRACE
 from qstore.worker.lane import Lane
 from qstore.worker.presence import presence_of
 from qstore.worker.runtime import Runtime
@@ -93,12 +91,6 @@ class Bookkeeper:
         self._has_ended = True
         self._ended.set()
 
-    def end_silent_calls(self, lane: Lane) -> None:
-        """Let calls fail whose connections no longer answer. This does not wait."""
-        limit = LONGEST_SILENCE_AFTER_GRACE if self._has_ended else LONGEST_SILENCE
-        for repository in (lane.side.repository, lane.journal.activity.side, lane.journal.repository):
-            end_silent_calls(repository, limit)
-
     def _until_next_round(self) -> float:
         if any(book.has_old_rows and self._is_usable(book.lane) for book in self._books):
             return REST
@@ -109,8 +101,11 @@ class Bookkeeper:
 
     def _look(self) -> None:
         for activity, lanes in self._stores.items():
-            if time.monotonic() >= activity.next_look and not activity.look(activity.side):
-                self._unavailable.add(activity)
+            if time.monotonic() >= activity.next_look:
+                if activity.look(activity.side):
+                    activity.progress_at = time.monotonic()
+                else:
+                    self._unavailable.add(activity)
             for lane in lanes if activity.paused else ():
                 if lane.journal.queue in activity.paused:
                     lane.consumer.end_wait()

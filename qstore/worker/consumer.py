@@ -12,7 +12,6 @@ from typing import TypeVar, TypeVarTuple
 from qstore.backends.database.errors import ERRORS, in_one_line
 from qstore.backends.database.watcher import EndableWait
 from qstore.errors import BackendUnsupported, StaleLease, StaleReceipt, StoreBusy, StoreFull
-from qstore.repository import end_silent_calls
 from qstore.worker.delivery import Delivery
 from qstore.worker.message import Message
 from qstore.worker.queue import Queue
@@ -34,9 +33,6 @@ RETRY_PAUSE = 0.1
 
 MOST_RENEWALS = 20
 """How often a call can find that the lease keeper or a commit of the handler has just renewed the lease."""
-
-LONGEST_SILENCE, LONGEST_SILENCE_AFTER_GRACE = 30.0, 2.0
-"""Seconds for which a call waits for the server's answer."""
 
 LONGEST_UNWATCHED = 3.0
 """Seconds after which the worker claims again if the watcher has not confirmed that the queue is empty."""
@@ -74,6 +70,11 @@ class Consumer:
         """When the store has last answered a call, or the watcher of a waiting claim."""
         call = self._wait.call
         return self.reached_at if call is None else max(self.reached_at, call.empty_at)
+
+    @property
+    def progress_at(self) -> float:
+        """When the store has last answered. If a message waits for its ack or nack since before that: since then."""
+        return min([self.answered_at, *(each.decided_at for each in tuple(self.held))])
 
     def stop(self, ends: float) -> None:
         """Claim no more messages. `ends`: the end of the grace period. A signal handler can call this."""
@@ -159,12 +160,8 @@ class Consumer:
             return False
         return True
 
-    def end_silent_calls(self) -> None:
-        """Let calls fail whose connections no longer answer. This does not wait."""
-        # If the watcher's connection is silent, the next claim finds the messages, or that its own is silent too.
+    def end_unwatched_wait(self) -> None:
+        """If the watcher's connection is silent, claim again. This finds the messages, or that the server is silent."""
         wait = self._wait
         if wait.call is not None and not wait.is_ended and time.monotonic() - wait.call.empty_at > LONGEST_UNWATCHED:
             wait.end()
-        limit = LONGEST_SILENCE_AFTER_GRACE if time.monotonic() >= self.stops_at else LONGEST_SILENCE
-        if end_silent_calls(self.queue.repository, limit) + end_silent_calls(self.own.repository, limit):
-            log(logging.WARNING, "the server has not answered for %g s. The worker has closed the connection", limit)

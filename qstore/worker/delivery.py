@@ -52,6 +52,8 @@ class Delivery:
         self.state = State.WAITING
         self.started: float | None = None
         """When the handler was started."""
+        self.decided_at = math.inf
+        """Since when only the store has to be told what happens to the message."""
         self.ends_at = math.inf
         """When the worker takes the message from its thread: it has waited too long, or its handler has."""
         self.interrupt: Callable[[], object] | None = None
@@ -126,6 +128,7 @@ class Delivery:
             if self.state not in allowed:
                 return False
             self.state = new
+            self.decided_at = math.inf if new is State.RUNNING else min(self.decided_at, time.monotonic())
             return True
 
     def __str__(self) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextvars import copy_context
 
 from qstore.backends.database.errors import in_one_line
+from qstore.backends.postgresql.checkouts import Use, use_of_connections
 from qstore.errors import QstoreError
 from qstore.worker.acks import Acks
 from qstore.worker.consumer import Consumer
@@ -90,6 +91,7 @@ class Handling:
 
     def _handle(self, delivery: Delivery) -> None:
         rules, message, consumer = delivery.rules, delivery.message, self._consumer
+        use_of_connections.set(Use.APPLICATION)
         if self.journal.is_paused():
             if delivery.decide():
                 consumer.give_back(consumer.queue, message)

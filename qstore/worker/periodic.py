@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from qstore.backends.database.engine_watcher import with_new_pool
+from qstore.backends.postgresql.checkouts import Use, used_for
 from qstore.errors import InvalidType
 from qstore.worker.handler import PeriodicFunction
 from qstore.worker.lane import Lane
@@ -30,6 +31,13 @@ class _Call:
     due_at: float = -math.inf
     pause: float = 0
     """After the last call, if it has failed."""
+    stuck_since: float = math.inf
+    """When the first call has begun that is still running or has failed."""
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the function belongs to qstore, as that of the schedules does. Its statements are never slow."""
+        return type(self.function).__module__.startswith("qstore.")
 
 
 class Periodic:
@@ -42,6 +50,11 @@ class Periodic:
         self._calls += [_Call(function, lane) for lane in sharing for function in lane.settings.handler.shared_periodic]
         self._engines = {each: with_new_pool(each) for each in {it.lane.engine for it in self._calls}}
         self._ended = runtime.new_event()
+
+    @property
+    def progress_at(self) -> float:
+        """Since when the schedules have not reached the store."""
+        return min((each.stuck_since for each in self._calls if each.is_own), default=math.inf)
 
     def run(self) -> None:
         """Call the functions until the worker is stopped."""
@@ -64,15 +77,17 @@ class Periodic:
     def _call(self, call: _Call) -> float:
         """Returns the seconds until the next call."""
         engine = self._engines[call.lane.engine]
+        call.stuck_since = min(call.stuck_since, time.monotonic())
         try:
-            result = self._runtime.call_with_engine(call.function, engine)
+            with used_for(Use.QSTORE if call.is_own else Use.APPLICATION):
+                result = self._runtime.call_with_engine(call.function, engine)
             wait = _seconds_until(result)
         except (Exception, SystemExit) as error:  # noqa: BLE001  it is logged
             wait = call.pause = min(2 * call.pause or SHORTEST_PAUSE, LONGEST_PAUSE)
             name = getattr(call.function, "__qualname__", None) or repr(call.function)
             log(logging.ERROR, "the periodic function %s failed, next call in %g s: %r", name, wait, error, error=error)
         else:
-            call.pause = 0
+            call.pause, call.stuck_since = 0, math.inf
         if engine.name == "sqlite":  # a process that a handler forks must not inherit an open connection
             engine.pool.dispose()
         return wait

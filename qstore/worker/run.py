@@ -23,12 +23,13 @@ from qstore.worker.quota import Quota
 from qstore.worker.reports import log
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
+from qstore.worker.silence_watch import SilenceWatch
 
 Mode = Literal["run", "drain", "background"]
 """`drain` raises each error. `run` raises those before the first claim. In the background, the worker only logs."""
 
 HEALTHY_FOR = 30.0
-"""Seconds after its last call of the store for which a worker counts as healthy."""
+"""Seconds without progress for which a worker counts as healthy."""
 
 LONGEST_ENDING = 5.0
 """Seconds after the grace period in which the worker returns its messages. Then their leases expire instead."""
@@ -42,19 +43,21 @@ class Run:
     def __init__(self, all_settings: Sequence[Settings], runtime: Runtime, mode: Mode) -> None:
         self._runtime, self._mode = runtime, mode
         self.lanes: list[Lane] = []
+        self._watch = SilenceWatch(runtime, all_settings)
         claims = Claims(is_draining=mode == "drain")
         for settings in all_settings:
             self.lanes.append(Lane(settings, runtime, claims, self.lanes, self._on_error))
         for text in dict.fromkeys(text for each in all_settings for text in each.handler.warnings()):
             log(logging.WARNING, "%s", text)
-        self._bookkeeper = Bookkeeper(runtime, self.lanes)
-        self.services: dict[str, LeaseKeeper | Periodic | Bookkeeper] = {
+        self.services: dict[str, LeaseKeeper | Periodic | Bookkeeper | SilenceWatch] = {
             "leases": LeaseKeeper(runtime, self.lanes),
-            "activity": self._bookkeeper,
+            "activity": Bookkeeper(runtime, self.lanes),
         }
         """What runs beside the handlers, each in a thread or task of its own."""
         if mode != "drain" and any(each.periodic or each.handler.shared_periodic for each in all_settings):
             self.services["periodic"] = Periodic(runtime, self.lanes)
+        if self._watch.servers:
+            self.services["silence"] = self._watch
         self._error: BaseException | None = None
         self._supervised_at = time.monotonic()
         self._longest_stall = max(min(each.visibility for each in all_settings) * 2 / 3, SHORTEST_STALL)
@@ -62,8 +65,11 @@ class Run:
 
     @property
     def is_healthy(self) -> bool:
-        """Whether the run has reached each of its queues recently."""
-        return all(time.monotonic() - lane.consumer.answered_at <= HEALTHY_FOR for lane in self.lanes)
+        """Whether the claims, the acks, the schedules and the activity store have all made progress recently."""
+        times = [it for lane in self.lanes for it in (lane.consumer.progress_at, lane.journal.activity.progress_at)]
+        if isinstance(periodic := self.services.get("periodic"), Periodic):
+            times.append(periodic.progress_at)
+        return time.monotonic() - min(times) <= HEALTHY_FOR
 
     @property
     def is_stopped(self) -> bool:
@@ -126,8 +132,7 @@ class Run:
             log(logging.WARNING, text, self._runtime.stalled, stalled)
         # Before a stop, one queue at a time is often enough. So idle queues cost nothing here.
         for lane in self.lanes if self.is_stopped else (next(self._in_turn),):
-            lane.consumer.end_silent_calls()
-            self._bookkeeper.end_silent_calls(lane)
+            self._watch.end_silent_calls(lane)
             # A task that was cancelled gets a second to end by itself.
             if lane.settings.ends_after_timeout and any(now >= it.ends_at + 1 for it in tuple(lane.consumer.abandoned)):
                 self._stop_after_handlers()

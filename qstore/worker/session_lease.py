@@ -10,6 +10,7 @@ from functools import cached_property
 
 from sqlalchemy import Connection
 
+from qstore.backends.postgresql.checkouts import Use, borrowed, used_for
 from qstore.backends.postgresql.engine import connected
 from qstore.backends.postgresql.identity import Identity, acting_as, identity_of
 from qstore.worker.consumer import STALE, Consumer
@@ -50,7 +51,7 @@ class SessionLease:
             if connection is None or connection.dialect.name != "postgresql":
                 operation()
                 return
-            with ExitStack() as stack:
+            with borrowed(connection), ExitStack() as stack:
                 self._prepare(stack, delivery, connection)
                 operation()
         except STALE as error:
@@ -71,5 +72,5 @@ class SessionLease:
 
     @cached_property
     def _identity(self) -> Identity:
-        with connected(self._consumer.own.engine) as connection:
+        with used_for(Use.QSTORE), connected(self._consumer.own.engine) as connection:
             return identity_of(connection)

@@ -18,6 +18,7 @@ from sqlalchemy.util import await_only
 
 from qstore.backends.database.errors import display_name, encoding_error, in_one_line, sqlstate, translate
 from qstore.backends.database.fork import Sockets, renew_pool_after_fork, socket_fd
+from qstore.backends.postgresql.connecting import limit_connecting
 from qstore.backends.postgresql.event_loop import renew_in_other_loops, use_running_loop
 from qstore.backends.postgresql.parameters import for_asyncpg, for_psycopg, given_options
 from qstore.backends.postgresql.pooler import is_pooled, load_array_types, pooled_engine_arguments, without_parameter
@@ -51,6 +52,7 @@ def create(url: URL, *, read_only: bool, for_store: bool = False) -> Engine:
     with driver_extra(url):
         engine = create_sync_engine(**arguments)
     engine.update_execution_options(qstore_opened=for_store)
+    limit_connecting(engine)
     refuse_hidden_stores(engine, url)
     renew_pool_after_fork(engine, forget=Sockets(engine.pool).close_in_child)
     return engine
@@ -71,6 +73,7 @@ def create_async(url: URL, *, read_only: bool, for_store: bool = False) -> Async
                 engine = create_async_engine(**_engine_arguments(url, read_only=read_only, for_store=for_store))
             except ImportError:
                 raise missing from None
+    limit_connecting(engine.sync_engine)
     refuse_hidden_stores(engine.sync_engine, url)
     if is_pooled(url) and url.get_driver_name() == "asyncpg":
         event.listen(engine.sync_engine, "connect", load_array_types)

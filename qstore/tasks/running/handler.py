@@ -16,6 +16,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.util import await_only
 from typing_extensions import override
 
+from qstore.backends.postgresql.checkouts import Use, used_for
 from qstore.errors import InvalidInput, QstoreError, StoreBusy, short_repr
 from qstore.tasks.running.calls import Call, current_call, fields_of, read_call
 from qstore.worker import MessageOptions, Reject, Retry
@@ -92,7 +93,8 @@ class TaskHandler(Handler):
     @override
     @contextmanager
     def surround(self, delivery: Delivery) -> Iterator[None]:
-        call = self._prepare(delivery)
+        with used_for(Use.QSTORE):
+            call = self._prepare(delivery)
         try:
             with call.as_current():
                 yield
@@ -159,7 +161,7 @@ class TaskHandler(Handler):
 
     def _forget_postponement(self, message: Message) -> None:
         """After a failure: if the message becomes a dead letter, its redrive begins a new hour."""
-        with suppress(*STORE_ERRORS):
+        with suppress(*STORE_ERRORS), used_for(Use.QSTORE):
             if _result(self._localkv.exists(key := self._postponement_key(message))):
                 _result(self._localkv.delete(key))
 

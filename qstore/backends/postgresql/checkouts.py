@@ -1,0 +1,127 @@
+"""Follows the connections of an application's engine, to break those on which no answer will ever come.
+
+qstore's own statements have a time limit. The application's statements can be slow, so their connection is broken only
+if the server that a new connection reaches does not have its session.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from enum import Enum, auto
+from time import monotonic
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, Dialect, Engine, event
+from sqlalchemy.exc import DisconnectionError
+from sqlalchemy.pool import ConnectionPoolEntry
+
+from qstore.backends.postgresql.silence import shut_down
+
+SESSIONS = "SELECT pg_backend_pid(), ARRAY(SELECT pid FROM pg_stat_activity)"
+
+
+class Use(Enum):
+    """What a connection is used for. It is the key of the time at which the use has begun, in the pool's `info`."""
+
+    APPLICATION = auto()
+    QSTORE = auto()
+
+
+IS_BROKEN = "qstore_is_broken"
+
+use_of_connections: ContextVar[Use | None] = ContextVar("qstore_use", default=None)
+"""The use of the connections that this context takes from a pool. None: they are not watched."""
+
+
+@contextmanager
+def used_for(use: Use) -> Iterator[None]:
+    """Set the use of the connections that are taken in a block."""
+    token = use_of_connections.set(use)
+    try:
+        yield
+    finally:
+        use_of_connections.reset(token)
+
+
+@contextmanager
+def borrowed(connection: Connection) -> Iterator[None]:
+    """Give qstore's statements their time limit on a connection of the application."""
+    info = connection.info
+    info[Use.QSTORE] = monotonic()
+    try:
+        yield
+    finally:
+        info.pop(Use.QSTORE, None)
+
+
+class Checkouts:
+    """The connections in the pool of an engine, and in the pools that are later made from it."""
+
+    _of_dialects: WeakKeyDictionary[Dialect, Checkouts] = WeakKeyDictionary()  # noqa: RUF012  shared on purpose
+
+    def __init__(self) -> None:
+        self._entries: WeakKeyDictionary[ConnectionPoolEntry, None] = WeakKeyDictionary()
+
+    @classmethod
+    def of(cls, engine: Engine) -> Checkouts:
+        """Return those of an engine. The first call begins to follow them."""
+        if (found := cls._of_dialects.get(engine.dialect)) is None:
+            found = cls._of_dialects[engine.dialect] = cls()
+            event.listen(engine.pool, "checkout", found._check_out)
+            event.listen(engine.pool, "checkin", _check_in)
+        return found
+
+    def has_use_since(self, time: float) -> bool:
+        """Whether a connection has been in use since a monotonic time."""
+        return any(each.info.get(use, time + 1) <= time for each in self._open() for use in Use)
+
+    def end_silent(self, used_since: float) -> int:
+        """Break the connections that qstore has used since a time. Returns their number. This does not block."""
+        silent = [each for each in self._open() if each.info.get(Use.QSTORE, used_since + 1) <= used_since]
+        for entry in silent:
+            _break(entry)
+        return len(silent)
+
+    def end_orphans(self, engine: Engine) -> int:
+        """Connect, and break the connections whose sessions this server does not have. Returns their number."""
+        known = [(entry, driver) for entry in self._open() if (driver := entry.driver_connection) is not None]
+        with used_for(Use.QSTORE), engine.connect() as connection:
+            own, sessions = connection.exec_driver_sql(SESSIONS).one()
+            if own != _session_of(connection.connection.driver_connection):  # a pooler makes up the ids of sessions
+                return 0
+        alive = {None, *sessions}
+        orphans = [it for it, driver in known if it.driver_connection is driver and _session_of(driver) not in alive]
+        for entry in orphans:
+            _break(entry)
+        return len(orphans)
+
+    def _open(self) -> list[ConnectionPoolEntry]:
+        entries = (reference() for reference in self._entries.keyrefs())  # other threads add to it
+        return [each for each in entries if each is not None and IS_BROKEN not in each.info]
+
+    def _check_out(self, _connection: object, entry: ConnectionPoolEntry, _proxy: object) -> None:
+        if IS_BROKEN in entry.info:
+            raise DisconnectionError  # the pool connects again, which empties `info`
+        self._entries[entry] = None
+        if (use := use_of_connections.get()) is not None:
+            entry.info[use] = monotonic()
+
+
+def _check_in(_connection: object, entry: ConnectionPoolEntry) -> None:
+    for use in Use:
+        entry.info.pop(use, None)
+
+
+def _break(entry: ConnectionPoolEntry) -> None:
+    entry.info[IS_BROKEN] = True
+    shut_down(entry.driver_connection)
+
+
+def _session_of(driver: Any) -> int | None:
+    """Return the id that the server has told the driver. None if the connection is closed."""
+    if hasattr(driver, "get_server_pid"):  # asyncpg
+        return None if driver.is_closed() else int(driver.get_server_pid())
+    return None if driver.closed else int(driver.info.backend_pid)

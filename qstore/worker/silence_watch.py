@@ -1,0 +1,88 @@
+"""Breaks the connections of a run on which PostgreSQL no longer answers, as after a failover.
+
+Their calls then fail, and the worker goes on with new connections.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Sequence
+
+from sqlalchemy import Engine
+
+from qstore.backends.database.engine_watcher import with_new_pool
+from qstore.backends.database.errors import in_one_line
+from qstore.backends.postgresql.checkouts import Checkouts
+from qstore.backends.postgresql.connecting import limit_connecting
+from qstore.repository import end_silent_calls, engine_behind
+from qstore.worker.lane import Lane
+from qstore.worker.reports import log
+from qstore.worker.runtime import Runtime
+from qstore.worker.settings import Settings
+
+LONGEST_SILENCE, LONGEST_SILENCE_AFTER_GRACE = 30.0, 2.0
+"""Seconds for which a statement of the worker waits for the server's answer."""
+
+PATIENCE = 10.0
+"""Seconds for which a handler can use a connection before the worker looks whether the server still has its session."""
+
+INTERVAL = 1.0
+
+
+class SilenceWatch:
+    """Create it before the pools of the lanes, which inherit its listeners."""
+
+    def __init__(self, runtime: Runtime, all_settings: Sequence[Settings]) -> None:
+        engines = (engine_behind(each.queue) for each in all_settings)
+        self.servers: dict[Engine, Checkouts] = {it: Checkouts.of(it) for it in engines if it.name == "postgresql"}
+        for engine in self.servers:
+            limit_connecting(engine)
+        self._looked_at = dict.fromkeys(self.servers, -math.inf)
+        self._suspects: set[Engine] = set()
+        self._ended, self._has_ended = runtime.new_event(), False
+
+    def end_silent_calls(self, lane: Lane) -> None:
+        """Let the worker's own statements fail if they have had no answer. This does not block."""
+        consumer, now = lane.consumer, time.monotonic()
+        consumer.end_unwatched_wait()
+        if (checkouts := self.servers.get(lane.engine)) is None:
+            return
+        limit = LONGEST_SILENCE_AFTER_GRACE if self._has_ended or now >= consumer.stops_at else LONGEST_SILENCE
+        queues = consumer.queue.repository, consumer.own.repository, lane.side.repository
+        ended = sum(
+            end_silent_calls(it, limit) for it in (*queues, lane.journal.activity.side, lane.journal.repository)
+        )
+        if ended + checkouts.end_silent(now - limit):
+            self._suspects.add(lane.engine)
+            log(logging.WARNING, "the server has not answered for %g s. The worker has closed the connection", limit)
+
+    def run(self) -> None:
+        """Until `end` is called, look for connections to a server that has been replaced."""
+        while not self._ended.wait(INTERVAL):
+            for engine, checkouts in self.servers.items():
+                since = time.monotonic() - min(PATIENCE, LONGEST_SILENCE)
+                if self._looked_at[engine] <= since and (engine in self._suspects or checkouts.has_use_since(since)):
+                    self._look(engine, checkouts)
+
+    def end(self) -> None:
+        """Begin no other look."""
+        self._has_ended = True
+        self._ended.set()
+
+    def _look(self, engine: Engine, checkouts: Checkouts) -> None:
+        fresh = with_new_pool(engine)
+        try:
+            if count := checkouts.end_orphans(fresh):
+                log(
+                    logging.WARNING,
+                    "the server no longer has %d sessions. The worker has closed their connections",
+                    count,
+                )
+            self._suspects.discard(engine)
+        except Exception as error:  # noqa: BLE001  the calls that fail report the cause
+            log(logging.INFO, "cannot look for sessions that the server has lost: %s", in_one_line(error))
+        finally:
+            fresh.pool.dispose()
+            self._looked_at[engine] = time.monotonic()

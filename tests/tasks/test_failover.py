@@ -1,0 +1,182 @@
+"""Workers whose server is replaced, or whose connections stop answering."""
+
+import asyncio
+import sys
+import threading
+import time
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import pytest
+from sqlalchemy import Column, Integer, MetaData, Table, Text, create_engine, insert, text
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, sessionmaker
+
+import qstore
+from qstore.tasks.schedules import Ticker
+from qstore.worker.activity_status import ActivityStatus
+from qstore.worker.queue import Queue
+from tests.plans.proxy import start_proxy
+from tests.replicas import replicas
+from tests.tasks.application import Application, Note, wait_until
+
+pytestmark = pytest.mark.slow
+
+
+@contextmanager
+def running(tasks, url, **options):
+    """Run a worker in a thread: an async one if the URL names asyncpg."""
+    is_async = url.get_driver_name() == "asyncpg"
+    engine: Any = create_async_engine(url) if is_async else create_engine(url)
+    worker = tasks.worker((async_sessionmaker if is_async else sessionmaker)(engine), grace=1, **options)
+
+    async def run():
+        await worker.run()
+        await engine.dispose()
+
+    thread = threading.Thread(target=(lambda: asyncio.run(run())) if is_async else worker.run, daemon=True)
+    thread.start()
+    try:
+        yield worker
+    finally:
+        worker.stop()
+        thread.join()
+        if not is_async:
+            engine.dispose()
+
+
+def application(metadata, effects, name):
+    """Return tasks in a queue, an ordered queue and a schedule. `name`: "sync" or "async"."""
+    tasks = qstore.Tasks(metadata, queues=[name], ordered_queues=[f"{name}_ordered"])
+    pause = text("SELECT pg_sleep(0.02)")
+
+    def write(session: Session, kind: str, number: int) -> None:
+        session.execute(insert(effects).values(kind=kind, number=number))
+        session.execute(pause)
+
+    async def write_async(session: AsyncSession, kind: str, number: int) -> None:
+        await session.run_sync(write, kind, number)
+
+    function = write if name == "sync" else write_async
+    kinds: Any = {"plain": {}, "ordered": {"queue": f"{name}_ordered"}, "slow": {"atomic": False}}
+    for kind, options in kinds.items():
+        tasks.task(name=kind, retry_delay=0.1, **options)(function)
+    tasks.schedule(tasks["plain"], name=name, every=0.5, arguments={"kind": f"{name} tick", "number": 0})
+    return tasks
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it finds the processes of the server in /proc")
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize("fault", ["crash", "freeze"])
+def test_queues_and_schedules_go_on_after_a_failover(fault):
+    """With the default limits."""
+    metadata, count = MetaData(), 60
+    effects = Table(
+        "effects", metadata, Column("id", Integer, primary_key=True), Column("kind", Text), Column("number", Integer)
+    )
+    applications = {name: application(metadata, effects, name) for name in ("sync", "async")}
+    kinds = [f"{name} {task}" for name in applications for task in ("plain", "ordered", "slow")]
+
+    def send(numbers):
+        engine = qstore.open_engine(url)
+        metadata.create_all(engine)
+        for number in numbers:
+            with Session(engine) as session, session.begin():
+                for kind in kinds:
+                    applications[kind.split()[0]][kind.split()[1]].send_on_commit(session, kind, number)
+        engine.dispose()
+
+    def numbers(kind):
+        return [it for (it,) in standby.rows(f"SELECT number FROM effects WHERE kind = '{kind}' ORDER BY id")]
+
+    def ticks():
+        return [len(numbers(f"{name} tick")) for name in applications]
+
+    with replicas() as (primary, standby, url), ExitStack() as workers:
+        send(range(count))
+        for tasks, driver in zip(applications.values(), ("psycopg", "asyncpg"), strict=True):
+            workers.enter_context(running(tasks, url.set(drivername=f"postgresql+{driver}"), concurrency=2))
+        wait_until(lambda: all(map(numbers, kinds)))
+        getattr(primary, fault)()
+        ends = time.monotonic() + 90
+        standby.rows("SELECT pg_promote()")
+        before = ticks()
+        send(range(count, count + 3))
+        while not (all(len(numbers(it)) >= count + 3 for it in kinds) and all(map(int.__gt__, ticks(), before))):
+            assert time.monotonic() < ends, ({kind: len(numbers(kind)) for kind in kinds}, before, ticks())
+            time.sleep(0.5)
+        workers.close()
+        for kind in kinds:
+            assert (numbers(kind) if "ordered" in kind else sorted(numbers(kind))) == list(range(count + 3)), kind
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    for name, value in {"LONGEST_SILENCE": 1.5, "PATIENCE": 0.05, "INTERVAL": 0.05}.items():
+        monkeypatch.setattr(f"qstore.worker.silence_watch.{name}", value)
+
+
+@pytest.mark.usefixtures("impatient")
+def test_the_slow_statement_of_a_task_has_no_limit(on_server):
+    @on_server.task(max_attempts=1)
+    def slow(session: Session) -> None:
+        session.execute(text("SELECT pg_sleep(2)"))
+
+    slow.send(on_server.engine)
+    assert (on_server.drain(), on_server.reasons()) == (1, [])
+
+
+@pytest.mark.usefixtures("impatient")
+def test_an_ack_in_a_session_and_a_schedule_end_their_silent_connections(on_server):
+    """The server still has the sessions, as when a firewall drops them."""
+    attempts = []
+
+    def has_ticked():
+        app.clock.advance(0.05)
+        return len(app.calls) > 2
+
+    with start_proxy(on_server.engine.url) as proxy:
+        app = Application(create_engine(proxy.url), on_server.clock, is_async=on_server.is_async)
+
+        @app.task(retry_delay=0)
+        def write(session: Session) -> None:
+            session.execute(text("SELECT 1"))
+            attempts.append(None)
+            if len(attempts) == 1:
+                proxy.silence()
+            else:
+                session.add(Note(text="written"))
+
+        app.recorder(every=0.05, queue="reports")
+        write.send(on_server.engine)
+        with app.running(visibility=5):
+            wait_until(on_server.notes)
+            app.calls.clear()
+            wait_until(has_ticked)
+        app.engine.dispose()
+    assert len(attempts) == 2
+
+
+@pytest.mark.parametrize(("owner", "method"), [(Queue, "ack"), (Ticker, "__call__"), (ActivityStatus, "look")])
+def test_a_worker_is_not_healthy_while_a_part_of_it_is_stuck(app, monkeypatch, owner, method):
+    is_stuck, goes_on, original = threading.Event(), threading.Event(), getattr(owner, method)
+
+    def hang(*arguments):
+        if owner is not ActivityStatus or threading.current_thread().name == "qstore-activity":
+            is_stuck.set()
+            goes_on.wait()
+        return original(*arguments)
+
+    monkeypatch.setattr(owner, method, hang)
+    monkeypatch.setattr("qstore.worker.run.HEALTHY_FOR", 2)
+    monkeypatch.setattr("qstore.worker.lease_keeper.CHECK_INTERVAL", 0)
+    app.recorder().send(app.engine)
+    with running(app.tasks, app.engine.url, concurrency=2, queues=["default"]) as worker:
+        try:
+            assert is_stuck.wait(60)
+            wait_until(
+                lambda: not worker.is_healthy and time.monotonic() - worker._run.lanes[0].consumer.answered_at < 2
+            )
+        finally:
+            goes_on.set()
+        wait_until(lambda: worker.is_healthy)
