@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
+import pytest
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from qstore import AsyncLocalQueueRepository, migrate
+from qstore import AsyncLocalQueueRepository, async_write_session, migrate
 from tests.backends import MOUNTED
 
 
@@ -31,3 +34,27 @@ def test_session_with_the_write_lock_can_write_again_while_another_one_waits(tmp
         return [sent]
 
     assert asyncio.run(main()) == [3]
+
+
+def test_a_cancellation_during_any_statement_stays_a_cancellation(tmp_path: Path) -> None:
+    async def main() -> None:
+        engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path / 'shop.sqlite'}")
+
+        async def wait() -> None:
+            async with async_write_session(engine):
+                pass
+
+        for steps in range(1, 40):
+            async with engine.connect():  # the cancellation is not meant for connecting
+                pass
+            waiting = asyncio.ensure_future(wait())
+            for _ in range(steps):
+                await asyncio.sleep(0.00001)
+            waiting.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await waiting
+        await engine.dispose()
+
+    with closing(sqlite3.connect(tmp_path / "shop.sqlite", isolation_level=None)) as writer:
+        writer.execute("BEGIN IMMEDIATE")
+        asyncio.run(main())

@@ -165,19 +165,23 @@ def busy_timeout(connection: Connection, milliseconds: int) -> Iterator[tuple[An
     """Change how long SQLite waits for a lock on this connection. Gives a cursor, and the normal timeout in seconds."""
     # On the driver's connection: SQLAlchemy would begin a transaction first.
     cursor: Any = connection.connection.cursor()
-    with closing(cursor):
+    try:
         cursor.execute("PRAGMA busy_timeout")
         [timeout] = cursor.fetchone()
-        cursor.execute(f"PRAGMA busy_timeout = {milliseconds}")
         try:
+            cursor.execute(f"PRAGMA busy_timeout = {milliseconds}")
             yield cursor, timeout / 1000
         finally:
             if not connection.invalidated:
                 try:
-                    cursor.execute(f"PRAGMA busy_timeout = {timeout}")
+                    with closing(connection.connection.cursor()) as other:  # a cancellation closes the first cursor
+                        other.execute(f"PRAGMA busy_timeout = {timeout}")
                 except BaseException:  # the next user of the connection would not wait for locks
                     connection.invalidate()
                     raise
+    finally:
+        if not connection.invalidated:  # otherwise the driver's error would replace a cancellation
+            cursor.close()
 
 
 def is_in_transaction(connection: Connection) -> bool:
