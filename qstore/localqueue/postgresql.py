@@ -127,7 +127,7 @@ def extend_strictly(tx: Transaction, receipt: Receipt, visibility_timeout: int) 
 def dead_letter(tx: Transaction, receipt: Receipt, reason: str) -> None:
     """Move a message to the dead letters, if it still has this receipt."""
     id, uuid = receipt
-    if not tx.change(statements.DEAD_LETTER, id=id, receipt=uuid, reason=reason):
+    if not tx.change(statements.DEAD_LETTER, id=id, receipt=uuid, reason=tx.storable(reason)):
         _raise_if_stale(tx, id, "dead_letter")
 
 

@@ -185,6 +185,7 @@ def extend(tx: Transaction, lease: Lease[EventT], visibility: float) -> Lease[Ev
 
 def dead_letter(tx: Transaction, lease: Lease[EventT], reason: str) -> None:
     """Move a message to the dead letters. Its group continues with the next message."""
+    reason = tx.storable(reason)
     if tx.row(dead_letters.DEAD_LETTER, **_lease_binds(lease), attempts=lease.attempt, reason=reason) is None:
         check_message_is_gone(tx, lease, "dead_letter")
 

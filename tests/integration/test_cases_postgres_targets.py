@@ -3,9 +3,19 @@
 from __future__ import annotations
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, event
+from sqlalchemy import URL, Engine, MetaData, NullPool, create_engine, event
 
-from qstore import FormatError, InvalidInput, LocalKvRepository, Naming, QstoreError, TransportRepository, migrate
+from qstore import (
+    Event,
+    FormatError,
+    InvalidInput,
+    LocalKvRepository,
+    Naming,
+    QstoreError,
+    TransportRepository,
+    migrate,
+    mount,
+)
 from tests import postgres
 from tests.backends import MOUNTED
 
@@ -84,3 +94,23 @@ def test_other_connection_errors_are_not_reported_as_encoding_errors(url: URL) -
     with pytest.raises(TypeError, match="the host's own"):
         LocalKvRepository(engine, naming=MOUNTED).get("k")
     engine.dispose()
+
+
+@pytest.mark.parametrize(("encoding", "stored"), [("LATIN1", "\\u2026"), ("UTF8", "…")])
+def test_the_reason_of_a_dead_letter_fits_the_encoding_of_an_applications_database(encoding: str, stored: str) -> None:
+    url = postgres.empty_database()
+    with postgres.connect(postgres.server()) as connection:
+        connection.execute(f"DROP DATABASE {url.database}")
+        connection.execute(f"CREATE DATABASE {url.database} ENCODING '{encoding}' LOCALE 'C' TEMPLATE template0")
+    engine, metadata = create_engine(url, poolclass=NullPool), MetaData()
+    stores = mount(metadata)
+    metadata.create_all(engine)
+    queue, transport = stores.localqueue(engine), stores.transport(engine)
+    queue.send("order")
+    queue.dead_letter(queue.receive()[0], "…")
+    transport.publish("ada", Event(kind="placed"))
+    transport.dead_letter(transport.claim_many("worker", 1)[0], "…")
+    with engine.connect() as connection:
+        for store in ("localqueue", "transport"):
+            assert connection.exec_driver_sql(f"SELECT reason FROM qstore_{store}_dead_letters").scalar() == stored
+    postgres.drop(url)

@@ -151,6 +151,10 @@ class Transaction(ABC):
     def for_guest(self, context: StoreContext) -> Transaction:
         """Return this transaction for another store in the same database. On PostgreSQL, only inside `atomic`."""
 
+    def storable(self, text: str) -> str:
+        """Return a text for people in a form that the encoding of the database can store."""
+        return text
+
     def free_locks(self) -> None:  # noqa: B027  only PostgreSQL has locks of rows
         """Free the rows that `atomic` keeps locked, before waiting for others. Nothing may be changed yet."""
 

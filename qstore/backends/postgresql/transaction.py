@@ -60,6 +60,13 @@ class PostgreSQLTransaction(ConnectionTransaction):
         if self._is_atomic:
             self.execute("ROLLBACK AND CHAIN")
 
+    @override
+    def storable(self, text: str) -> str:
+        # `create_all` and an application's own revisions can create stores in a database that is not UTF8.
+        if text.isascii() or self.execute("SHOW server_encoding").fetchone()[0] == "UTF8":
+            return text
+        return text.encode("ascii", "backslashreplace").decode()
+
     def execute(self, sql: str, binds: Any = None) -> Any:
         """Run an SQL text of the driver. Returns its cursor, or a result with the same methods."""
         self.sent_at = monotonic()
