@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import fields, is_dataclass, replace
-from datetime import datetime
+from datetime import date, datetime, time
 from decimal import Decimal
-from typing import Any
+from typing import Any, Literal, TypeVar, get_args, get_origin
+from uuid import UUID
 
 from pydantic import BaseModel
+from typing_extensions import is_typeddict
 
 from qstore.serialization.losses import SECRETS, Loss
 
@@ -22,6 +24,7 @@ _CHANGED = Loss(
 _PRIVATE = Loss(f"{_EXPECTED} a private attribute that would be lost", "Make it a field, or send a copy without it")
 _KEYS = Loss(f"{_EXPECTED} keys that would change or be lost", "Declare the type of the keys, or use str keys")
 _ABSENT = object()
+_AS_TEXT = (UUID, date, time)
 
 
 def equal(sent: Any, arrived: Any) -> bool:
@@ -36,11 +39,13 @@ class Comparison:
     """Finds the first difference between two values.
 
     `untyped`: a model whose own fields and additional fields are not compared, because only their JSON must arrive.
+    With it, a UUID, date or time may also arrive as text, unless it is in a field whose type has no `Any`.
     """
 
     def __init__(self, untyped: type[BaseModel] | None) -> None:
         self._untyped = untyped
         self._seen: dict[tuple[int, int], object] = {}
+        self._accepts_text = untyped is not None
         self.has_skipped = False
 
     def difference(self, sent: Any, arrived: Any) -> Loss | None:
@@ -58,9 +63,11 @@ class Comparison:
         if is_dataclass(sent) and not isinstance(sent, type):
             if type(sent) is not type(arrived):
                 return _other_type(sent, arrived)
-            names = [each.name for each in fields(sent)]
-            return self._first((name, getattr(sent, name, None), getattr(arrived, name, None)) for name in names)
-        if equal(sent, arrived):
+            return self._of_fields(
+                (each.name, each.type, getattr(sent, each.name, None), getattr(arrived, each.name, None))
+                for each in fields(sent)
+            )
+        if equal(sent, arrived) or (self._accepts_text and isinstance(sent, _AS_TEXT) and isinstance(arrived, str)):
             return None
         if isinstance(sent, Mapping) and isinstance(arrived, Mapping):
             return self._of_mappings(sent, arrived)
@@ -104,13 +111,31 @@ class Comparison:
             self.has_skipped = True
             inherited = {name: each.annotation for name, each in self._untyped.model_fields.items()}
             names = [name for name in names if not _is_untyped(declared[name], inherited.get(name))]
-        elif loss := self._of_attributes(sent.model_extra or {}, arrived.model_extra or {}):
+        elif loss := self._of_extras(sent.model_extra or {}, arrived.model_extra or {}):
             return loss
-        if loss := self._first((name, vars(sent).get(name), vars(arrived).get(name)) for name in names):
+        if loss := self._of_fields(
+            (name, declared[name].annotation, vars(sent).get(name), vars(arrived).get(name)) for name in names
+        ):
             return loss
         if loss := self._of_attributes(sent.__pydantic_private__ or {}, arrived.__pydantic_private__ or {}):
             return replace(_PRIVATE, path=loss.path[:1])
         return None
+
+    def _of_extras(self, sent: dict[str, Any], arrived: dict[str, Any]) -> Loss | None:
+        return self._of_fields(
+            (name, Any, sent.get(name, _ABSENT), arrived.get(name, _ABSENT)) for name in sent | arrived
+        )
+
+    def _of_fields(self, children: Iterable[tuple[str, object, Any, Any]]) -> Loss | None:
+        outer = self._accepts_text
+        try:
+            for name, annotation, sent, arrived in children:
+                self._accepts_text = self._untyped is not None and _can_have_any(annotation)
+                if loss := self._first([(name, sent, arrived)]):
+                    return loss
+            return None
+        finally:
+            self._accepts_text = outer
 
     def _of_attributes(self, sent: dict[str, Any], arrived: dict[str, Any]) -> Loss | None:
         return self._first((name, sent.get(name, _ABSENT), arrived.get(name, _ABSENT)) for name in sent | arrived)
@@ -137,6 +162,14 @@ class Comparison:
             if sent is not arrived and (loss := self.difference(sent, arrived)):
                 return loss.under(key)
         return None
+
+
+def _can_have_any(annotation: object) -> bool:
+    """Whether a type leaves a part of its values open. A type that is only named here counts as open."""
+    if arguments := get_args(annotation):
+        return get_origin(annotation) is not Literal and any(map(_can_have_any, arguments))
+    is_named = isinstance(annotation, (str, TypeVar)) or is_typeddict(annotation) or hasattr(annotation, "__value__")
+    return is_named or (get_origin(annotation) or annotation) in (Any, object, dict, list, tuple, set, Mapping)
 
 
 def _is_untyped(field: Any, inherited: object) -> bool:

@@ -30,10 +30,23 @@ _TOO_DEEP = Loss(
 def dump_typed(field: str, value: T, adapter: TypeAdapter[T], *, untyped: type[BaseModel] | None = None) -> str:
     """Convert a value to JSON. InvalidInput, for the argument `field`, unless the adapter reads it back as equal.
 
-    `untyped`: a model whose additional fields and `dict[str, Any]` fields only have to arrive as their JSON.
+    `untyped`: a model whose additional fields and `dict[str, Any]` fields only have to arrive as their JSON. With
+    it, a UUID, date or time in any field of type `Any` may also arrive as text.
     """
+    try:
+        return _dump_checked(field, value, adapter, untyped, round_trip=False)
+    except InvalidInput:
+        # This omits computed fields, and writes `Json` fields as text. Other programs expect the usual form.
+        with suppress(InvalidInput):
+            return _dump_checked(field, value, adapter, untyped, round_trip=True)
+        raise
+
+
+def _dump_checked(
+    field: str, value: T, adapter: TypeAdapter[T], untyped: type[BaseModel] | None, *, round_trip: bool
+) -> str:
     is_plain_model = _is_plain_model(type(value))  # type: ignore[arg-type]  # classes are hashable
-    dumped = _to_json(field, value, adapter, is_plain_model)
+    dumped = _to_json(field, value, adapter, is_plain_model, round_trip=round_trip)
     if len(dumped) > LARGEST_JSON // 4:
         check_size(field, dumped, LARGEST_JSON)
     try:
@@ -64,15 +77,17 @@ def dump_model(field: str, model: BaseModel, *, at_most: int) -> str:
     return dumped
 
 
-def _to_json(field: str, value: Any, adapter: TypeAdapter[Any] | None, is_plain_model: bool) -> str:
+def _to_json(
+    field: str, value: Any, adapter: TypeAdapter[Any] | None, is_plain_model: bool, *, round_trip: bool = False
+) -> str:
     """For a model, do what `model_dump_json()` does, as the file formats require."""
     try:
         if is_plain_model:  # takes half the time of the method
-            dumped: bytes = value.__pydantic_serializer__.to_json(value, fallback=_unknown)
+            dumped: bytes = value.__pydantic_serializer__.to_json(value, fallback=_unknown, round_trip=round_trip)
         elif isinstance(value, BaseModel) or adapter is None:
-            return str(value.model_dump_json())
+            return str(value.model_dump_json(round_trip=True) if round_trip else value.model_dump_json())
         else:
-            dumped = adapter.dump_json(value, warnings="error", fallback=_unknown)
+            dumped = adapter.dump_json(value, warnings="error", fallback=_unknown, round_trip=round_trip)
     except (ValueError, TypeError) as error:
         if loss := _loss(value, adapter, ""):
             raise loss.error(field) from error

@@ -11,6 +11,7 @@ from math import nan
 from pathlib import Path
 from threading import Lock
 from typing import Annotated, Any, cast
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -19,6 +20,7 @@ from pydantic import (
     BaseModel,
     ConfigDict,
     Field,
+    Json,
     PlainSerializer,
     PrivateAttr,
     Secret,
@@ -49,6 +51,15 @@ class PaidLate(Paid):
 class Discounted(BaseModel):
     model_config = ConfigDict(serialize_by_alias=True)
     off: int = Field(default=0, serialization_alias="amountOff")
+
+
+class Taxed(BaseModel):
+    model_config = ConfigDict(extra="forbid")
+    price: int
+
+    @computed_field
+    def with_tax(self) -> int:
+        return self.price * 6 // 5
 
 
 class Noted(BaseModel):
@@ -133,6 +144,8 @@ KEPT: dict[str, tuple[Any, Any]] = {
     "revealed secret": holder(Revealed, SECRET),
     "asterisks": holder(str, "*" * 10),
     "computed field": (Totalled, Totalled(kind="k", prices=(1, 2))),
+    "computed field without extras": (Taxed, Taxed(price=10)),
+    "Json": holder(Json[list[int]], "[1]"),
     "set of models": holder(frozenset[Paid], {Paid(), Paid(order=1)}),
     "many types": holder(tuple[Decimal, bytes, timedelta, set[int]], ("1.10", b"a", timedelta(-1, 1, 1), {1})),
 }
@@ -168,6 +181,13 @@ def test_an_event_that_would_arrive_changed_is_refused(tmp_path: Path, name: str
 def test_an_event_that_arrives_equal_is_accepted(tmp_path: Path, name: str) -> None:
     event_type, event = KEPT[name]
     assert sent_through(tmp_path, event_type, event) == event
+
+
+@pytest.mark.parametrize("kind", [Any, dict, dict[str, Any], dict[str, Any] | None])
+def test_a_uuid_or_datetime_in_a_field_of_type_any_arrives_as_text(tmp_path: Path, kind: Any) -> None:
+    sent = {"id": UUID(int=17), "at": [datetime.fromisoformat("2026-01-02T03:04Z")]}
+    arrived = sent_through(tmp_path, *holder(kind, sent))
+    assert arrived.x == {"id": str(UUID(int=17)), "at": ["2026-01-02T03:04:00Z"]}
 
 
 def test_times_are_compared_in_utc(tmp_path: Path) -> None:
