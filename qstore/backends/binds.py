@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore.backends.database.errors import translating_errors
 from qstore.backends.postgresql.engine import connected
+from qstore.backends.postgresql.hosts import servers
 from qstore.errors import InvalidInput, InvalidType
 from qstore.naming import Naming
 
@@ -80,11 +81,16 @@ def reading(bind: Bind, naming: Naming | None = None) -> Iterator[Connection]:
 
 def same_database(one: Engine, other: Engine) -> bool:
     """Whether two engines use the same file, or the same database of a server."""
-    return one is other or _place(one) == _place(other)
+    if one is other:
+        return True
+    if one.name == other.name == "postgresql" and (these := servers(one.url)) and (those := servers(other.url)):
+        return set(these) == set(those) and one.url.database == other.url.database
+    return _place(one) == _place(other)
 
 
 def _place(engine: Engine) -> tuple[object, ...]:
     url = engine.url
     if url.get_backend_name() == "sqlite":
         return (os.path.realpath(url.database),) if url.database else (engine,)  # each engine has its own memory
-    return url.host, url.port or 5432, url.database
+    # A URL without a host can mean any socket of this machine.
+    return [host for host, _ in servers(url) if not host.startswith("/")], url.port or 5432, url.database

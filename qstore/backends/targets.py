@@ -7,10 +7,13 @@ import os
 import re
 from contextlib import suppress
 from functools import cache
+from glob import glob
+from pathlib import PurePath
 
 from sqlalchemy import URL, make_url
 from sqlalchemy.exc import ArgumentError
 
+from qstore.backends.postgresql.hosts import hosts_as_parameters
 from qstore.backends.sqlite.engine import refuse_memory
 from qstore.errors import InvalidInput, InvalidType
 from qstore.formats import FORMATS
@@ -64,7 +67,7 @@ def read_target(target: Target) -> str | URL:
     refuse_memory(path)
     if path.strip() in ("", "-") and not os.path.lexists(path):
         raise InvalidInput("target", f"{_EXPECTED}, found {path!r}")
-    return os.path.abspath(expand(path, "target")) + (os.sep if path.endswith(("/", os.sep)) else "")
+    return _absolute(expand(path, "target")) + (os.sep if path.endswith(("/", os.sep)) else "")
 
 
 def read_file_name(file: str | os.PathLike[str], field: str = "file") -> str:
@@ -96,25 +99,42 @@ def expand(path: str, field: str) -> str:
         if "/" in path and not _exists_up_to(path, 1):
             raise InvalidInput(field, f"found no home directory for {path.partition('/')[0]}. Pass an absolute path")
         return path
-    if not _has_data(literal) or os.path.realpath(literal) == os.path.realpath(at_home):
-        return at_home
-    if _has_data(at_home):
+    return _meant_or_earlier(field, path, at_home, literal)
+
+
+def _absolute(path: str) -> str:
+    """Return an absolute path without `..`. After a symbolic link, this is the parent of the link's target."""
+    parts, as_text = PurePath(path).parts, os.path.abspath(path)
+    if os.pardir not in parts:
+        return as_text
+    end = len(parts) - parts[::-1].index(os.pardir)
+    found = os.path.join(os.path.realpath(PurePath(*parts[:end])), *parts[end:])
+    if os.path.realpath(found) == os.path.realpath(as_text):
+        return as_text
+    return _meant_or_earlier("target", path, found, as_text)
+
+
+def _meant_or_earlier(field: str, path: str, meant: str, literal: str) -> str:
+    """Return what a path means, unless an earlier release has taken it for `literal` and stored data there."""
+    if not _has_data(literal) or os.path.realpath(literal) == os.path.realpath(meant):
+        return meant
+    if _has_data(meant):
         raise InvalidInput(
             field,
-            f"{path} means {at_home}, but an earlier release took it for {literal}, and both contain data. Pass one of"
+            f"{path} means {meant}, but an earlier release took it for {literal}, and both contain data. Pass one of"
             " these two paths, or move the second one away",
         )
-    _warn_of_tilde(literal, at_home)
+    _warn_of_earlier(literal, meant)
     return literal
 
 
 @cache  # a command reads its target several times
-def _warn_of_tilde(literal: str, at_home: str) -> None:
-    _log.warning("using %s, which an earlier release created. Stop its processes and move it to %s", literal, at_home)
+def _warn_of_earlier(literal: str, meant: str) -> None:
+    _log.warning("using %s, which an earlier release created. Stop its processes and move it to %s", literal, meant)
 
 
 def _has_data(path: str) -> bool:
-    return os.path.isfile(path) or any(os.path.isfile(os.path.join(path, f"{store}.sqlite")) for store in FORMATS)
+    return os.path.isfile(path) or any(glob(f"*{store}.sqlite", root_dir=path) for store in FORMATS)
 
 
 def _exists_up_to(path: str, position: int) -> bool:
@@ -151,8 +171,10 @@ def _earlier_store(path: str) -> str:
 def _parse(text: str) -> URL:
     url = None
     is_file = text.lower().startswith("sqlite")
+    if not is_file:
+        text = hosts_as_parameters(text.rstrip())  # a URL from a file ends with a line break
     with suppress(ArgumentError, ValueError):  # the port is not a number. The error can quote the password
-        url = make_url(text if is_file else text.rstrip())  # a URL from a file ends with a line break
+        url = make_url(text)
     if not is_file and _has_stray_at(text, url):
         # SQLAlchemy would take a part of the password for the host, and the error of the DNS lookup would show it.
         raise InvalidInput(

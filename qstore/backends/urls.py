@@ -7,6 +7,7 @@ from typing import Literal
 
 from sqlalchemy import URL
 
+from qstore.backends.postgresql.hosts import with_listed_hosts
 from qstore.backends.postgresql.pooler import pooled_url
 from qstore.backends.sqlite.engine import refuse_memory
 from qstore.backends.sqlite.probe import ASYNC_TURSO, TURSO
@@ -122,4 +123,4 @@ def _of_server(url: URL) -> URL:
     user, password = url.query.get("user", url.username), url.query.get("password")
     if isinstance(user, str) and isinstance(password, str):  # the repr of an engine shows the parameters
         url = url.set(username=user, password=password).difference_update_query(["user", "password"])
-    return url.set(drivername=f"postgresql+{_DRIVERS[driver]}")
+    return with_listed_hosts(url).set(drivername=f"postgresql+{_DRIVERS[driver]}")

@@ -20,7 +20,7 @@ from qstore.backends.database.errors import display_name, encoding_error, in_one
 from qstore.backends.database.fork import Sockets, renew_pool_after_fork, socket_fd
 from qstore.backends.postgresql.connecting import limit_connecting
 from qstore.backends.postgresql.event_loop import renew_in_other_loops, use_running_loop
-from qstore.backends.postgresql.parameters import for_asyncpg, for_psycopg, given_options
+from qstore.backends.postgresql.parameters import chooses_server_by_access, for_asyncpg, for_psycopg, given_options
 from qstore.backends.postgresql.pooler import is_pooled, load_array_types, pooled_engine_arguments, without_parameter
 from qstore.backends.postgresql.search_path import refuse_hidden_stores
 from qstore.backends.sql import SERVER_LOCK_TIMEOUT
@@ -54,6 +54,8 @@ def create(url: URL, *, read_only: bool, for_store: bool = False) -> Engine:
     engine.update_execution_options(qstore_opened=for_store)
     limit_connecting(engine)
     refuse_hidden_stores(engine, url)
+    if read_only:
+        _set_read_only_after_connecting(engine, url)
     renew_pool_after_fork(engine, forget=Sockets(engine.pool).close_in_child)
     return engine
 
@@ -75,6 +77,8 @@ def create_async(url: URL, *, read_only: bool, for_store: bool = False) -> Async
                 raise missing from None
     limit_connecting(engine.sync_engine)
     refuse_hidden_stores(engine.sync_engine, url)
+    if read_only:
+        _set_read_only_after_connecting(engine.sync_engine, url)
     if is_pooled(url) and url.get_driver_name() == "asyncpg":
         event.listen(engine.sync_engine, "connect", load_array_types)
     renew_pool_after_fork(engine.sync_engine, forget=Sockets(engine.sync_engine.pool).close_in_child)
@@ -95,13 +99,26 @@ def _engine_arguments(url: URL, *, read_only: bool, for_store: bool) -> dict[str
 def _connect_args(url: URL, *, read_only: bool, for_store: bool) -> dict[str, Any]:
     """Return the arguments that set the settings of a session when it starts."""
     settings = _SETTINGS | (_PLANNER_SETTINGS if for_store else {})
-    if read_only:
+    if read_only and not chooses_server_by_access(url):
         settings["default_transaction_read_only"] = "on"
     given = given_options(url)  # of several values for a setting, the server takes the last one
     options = " ".join([*(f"-c {name}={value}" for name, value in settings.items()), given]).rstrip()
     if url.get_driver_name() != "psycopg":
         return {"server_settings": {"options": options} if given else settings}
     return {"options": options} | ({"prepare_threshold": 1} if for_store else {})
+
+
+def _set_read_only_after_connecting(engine: Engine, url: URL) -> None:
+    """Let the driver choose its server first. With a read-only session, it would take a primary for a standby."""
+    if is_pooled(url) or not chooses_server_by_access(url):
+        return
+
+    @event.listens_for(engine, "connect")
+    def set_read_only(connection: Any, _record: object) -> None:
+        cursor = connection.cursor()
+        cursor.execute("SET default_transaction_read_only = on")
+        cursor.close()
+        connection.commit()
 
 
 @contextmanager

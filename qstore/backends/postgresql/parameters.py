@@ -70,6 +70,11 @@ def inherited_options(url: URL) -> str:
     return "" if "options" in url.query or is_pooled(url) else os.environ.get("PGOPTIONS", "")
 
 
+def chooses_server_by_access(url: URL) -> bool:
+    """Whether the driver accepts a server depending on whether a new session there is read-only."""
+    return url.query.get("target_session_attrs", os.environ.get("PGTARGETSESSIONATTRS")) in ("read-write", "read-only")
+
+
 def _last(url: URL, name: str) -> str:
     return url.normalized_query[name][-1]
 
