@@ -1,0 +1,105 @@
+"""The grants in "Privileges" of docs/postgresql.md are enough for roles that cannot create tables."""
+
+import re
+from html import unescape
+from pathlib import Path
+from urllib.parse import urljoin
+
+import pytest
+from sqlalchemy import MetaData, NullPool, create_engine
+from sqlalchemy.exc import ProgrammingError
+from sqlalchemy.orm import Session, sessionmaker
+from werkzeug.test import Client
+
+import qstore
+from qstore import dashboard
+from tests import postgres
+from tests.command import qstore as command
+
+PAGE = Path(__file__).parents[2] / "docs" / "postgresql.md"
+
+
+@pytest.fixture
+def shop():
+    """Tasks, and the URLs of the two roles."""
+    url, metadata = postgres.empty_database(), MetaData()
+    tasks = qstore.Tasks(metadata, queues=["default"], ordered_queues=["orders"])
+    metadata.create_all(create_engine(url, poolclass=NullPool))
+    roles = f"{url.database}_app", f"{url.database}_reader"
+    grants = re.findall(r"^GRANT .*", PAGE.read_text(encoding="utf-8").partition("## Privileges")[2], re.MULTILINE)
+    with postgres.connect(url) as connection:
+        connection.execute("REVOKE ALL ON SCHEMA public FROM PUBLIC")
+        connection.execute(f"REVOKE TEMP ON DATABASE {url.database} FROM PUBLIC")
+        for role in roles:
+            connection.execute(f"CREATE ROLE {role} LOGIN PASSWORD 'test'")
+        for grant in grants:
+            connection.execute(grant.replace("shop_", f"{url.database}_"))
+    yield tasks, *(url.set(username=role, password="test") for role in roles)
+    postgres.drop(url)
+    with postgres.connect(postgres.server()) as connection:
+        connection.execute(f"DROP ROLE {', '.join(roles)}")
+
+
+def work(tasks, url):
+    """Run a task of each queue, and leave a dead letter in each."""
+    done = []
+
+    @tasks.task(max_attempts=1)
+    def mail(n: int) -> None:
+        done.append(1 // n)
+
+    @tasks.task(queue="orders", group="customer", max_attempts=1)
+    def charge(session: Session, customer: str, n: int) -> None:
+        done.append(2 // n)
+
+    sessions = sessionmaker(create_engine(url, poolclass=NullPool))
+    with sessions.begin() as session:
+        for n in (1, 0):
+            mail.options(unique=str(n)).send(session, n=n)
+            charge.send(session, customer="ada", n=n)
+    tasks.worker(sessions).drain()
+    assert sorted(done) == [1, 2]
+
+
+def test_the_application_works_and_the_reader_only_reads(shop, caplog):
+    tasks, application, reader = shop
+    work(tasks, application)
+    assert "permission denied" not in caplog.text
+    site = dashboard.wsgi(reader, authorize=lambda _: "read")
+    client = Client(site)
+    overview = client.get("/")
+    assert overview.status_code == 200, overview.text
+    links = {urljoin("/", link) for link in re.findall(r'<a [^>]*href="(?!http)([^"#]+)"', unescape(overview.text))}
+    assert any("orders" in link for link in links), links
+    for link in links:
+        with client.get(link, follow_redirects=True) as page:
+            assert page.status_code == 200, link
+            assert "permission denied" not in page.get_data(as_text=True)
+    site.close()
+    for url in (application, reader):
+        with pytest.raises(ProgrammingError, match="permission denied"):
+            _create(url)
+
+
+def _create(url):
+    with create_engine(url, poolclass=NullPool).connect() as connection:
+        connection.exec_driver_sql("CREATE TABLE public.mine ()")
+
+
+@pytest.mark.slow
+def test_the_commands_work_with_these_roles(shop, tmp_path):
+    tasks, *urls = shop
+    work(tasks, urls[0])
+    application, reader = (url.render_as_string(hide_password=False) for url in urls)
+    for arguments in (
+        ("stats", reader),
+        ("doctor", reader),
+        ("history", reader),
+        ("dead-letters", reader),
+        ("export", reader, "backup.jsonl"),
+        ("pause", application, "--queue", "orders"),
+        ("dead-letters", application, "--queue", "orders", "--redrive"),
+    ):
+        done = command(*arguments, cwd=tmp_path)
+        assert "permission denied" not in done.stdout + done.stderr
+        assert done.returncode == 0 or (arguments[0] == "doctor" and "dead letter" in done.stdout), done
