@@ -5,16 +5,19 @@ Importing this module registers them. Generated revisions do so, before they cha
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from alembic.autogenerate import renderers
 from alembic.operations import MigrateOperation, Operations
 
+from qstore.backends.database.inspection import inspect_store
 from qstore.errors import InvalidInput
-from qstore.formats import ALL_FORMATS, revisions_by_id, revisions_up_to
+from qstore.formats import ALL_FORMATS, Revision, revisions_by_id, revisions_up_to
+from qstore.formats.format import DEAD_LETTERS
 from qstore.migrate.runner import script_of
-from qstore.migrate.steps import in_application
+from qstore.migrate.steps import Migration, in_application
 from qstore.naming import Naming
 from qstore.validation import check_choice
 
@@ -27,6 +30,9 @@ _REVERSE = {
     "downgrade_qstore": "upgrade_qstore",
 }
 
+_CONTENTS = {"messages": "message", DEAD_LETTERS: "dead letter", "kv": "key"}
+"""The tables with an application's data, and what a row of each is called."""
+
 
 @Operations.register_operation("create_qstore")
 @Operations.register_operation("drop_qstore")
@@ -35,8 +41,8 @@ _REVERSE = {
 class StoresOperation(MigrateOperation):
     """Create, drop, upgrade or downgrade stores in a revision of an application. `name`: the name of the operation."""
 
-    def __init__(self, name: str, revisions: Sequence[str], naming: Naming) -> None:
-        self.name, self.revisions, self.naming = name, revisions, naming
+    def __init__(self, name: str, revisions: Sequence[str], naming: Naming, *, strict: bool = False) -> None:
+        self.name, self.revisions, self.naming, self.strict = name, revisions, naming, strict
 
     @classmethod
     def create_qstore(
@@ -47,10 +53,19 @@ class StoresOperation(MigrateOperation):
 
     @classmethod
     def drop_qstore(
-        cls, operations: Operations, *revisions: str, prefix: str = "qstore_", schema: str | None = None
+        cls,
+        operations: Operations,
+        *revisions: str,
+        prefix: str = "qstore_",
+        schema: str | None = None,
+        strict: bool = False,
     ) -> None:
-        """Drop the stores of these revisions, with all rows, and with their rows in the activity store."""
-        operations.invoke(cls("drop_qstore", revisions, Naming(prefix, schema)))
+        """Drop the stores of these revisions, with all rows, and with their rows in the activity store.
+
+        It logs a warning if a store does not exist, or has messages, dead letters or keys. `strict`: InvalidInput
+        instead, and nothing is dropped. A script from `--sql` checks nothing.
+        """
+        operations.invoke(cls("drop_qstore", revisions, Naming(prefix, schema), strict=strict))
 
     @classmethod
     def upgrade_qstore(
@@ -94,8 +109,41 @@ def _run(operations: Operations, operation: StoresOperation) -> None:
         revisions = [revisions_up_to(revision)[0] for revision in revisions]  # it drops the tables of all revisions
     migration = in_application(operations.get_context(), operation.naming, drop_data=True)
     with migration.atomic():
+        if name == "drop_qstore":
+            _check_drop(migration, revisions, strict=operation.strict)
         for script in map(script_of, revisions):
             (script.upgrade if name in ("create_qstore", "upgrade_qstore") else script.downgrade)(migration)
+
+
+def _check_drop(migration: Migration, revisions: Sequence[Revision], *, strict: bool) -> None:
+    # The usual env.py calls `fileConfig`, which disables the loggers that exist by then.
+    log = logging.getLogger("qstore.alembic")
+    if strict and migration.connection is None:
+        log.warning("drop_qstore: an SQL script cannot check that a store exists and is empty. Check before you run it")
+    for found, advice in _doubts(migration, revisions):
+        if strict:
+            raise InvalidInput("strict", f"drop_qstore expected an empty store, but {found}. {advice}")
+        log.warning("drop_qstore goes on, although %s. With strict=True, it refuses", found)
+    if strict and (level := migration.snapshot_isolation()):
+        raise InvalidInput(
+            "strict",
+            f"a transaction with the isolation level {level} cannot tell whether a store is empty. Use the isolation"
+            " level READ COMMITTED",
+        )
+
+
+def _doubts(migration: Migration, revisions: Sequence[Revision]) -> Iterator[tuple[str, str]]:
+    """Yield what speaks against dropping stores, each with what to do about it."""
+    if migration.connection is None:
+        return
+    naming = migration.naming
+    place = f"the prefix {naming.prefix!r}" + (f" in the schema {naming.schema!r}" if naming.schema else "")
+    for store in (revision.store for revision in revisions):
+        if not inspect_store(migration.connection, naming, store).exists:
+            yield f"there is no {store} with {place}", "Use the revision and the prefix of its create_qstore"
+        elif rows := migration.count_rows(store, _CONTENTS):
+            counts = (f"{count:,} {_CONTENTS[table]}{'' if count == 1 else 's'}" for table, count in rows.items())
+            yield f"the {store} with {place} has {' and '.join(counts)}", "Empty it first, or remove strict=True"
 
 
 @renderers.dispatch_for(StoresOperation)

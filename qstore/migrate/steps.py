@@ -89,7 +89,7 @@ class Migration:
         if f"{fmt.marker}.1" in self.undone:
             return
         names, schema, old = self.naming.of(fmt.store), fmt.schemas[self.dialect], fmt.v1_1[self.dialect]
-        keep = {DEAD_LETTERS} if self.connection is None else self._count_rows(fmt.store, [DEAD_LETTERS])
+        keep = {DEAD_LETTERS} if self.connection is None else self.count_rows(fmt.store, [DEAD_LETTERS])
         self._execute(schema.give_way_to(old, names, keep=keep))
         self._execute([*old.create(names), *map(names.render, old.backfill)])
 
@@ -111,7 +111,7 @@ class Migration:
         revision = revisions_by_id()[id]
         if revision.format.marker not in self.undone:  # otherwise `drop_store` decides about all tables
             tables = later_tables([revision])
-            self._refuse_loss(id, self._count_rows(revision.store, tables))
+            self._refuse_loss(id, self.count_rows(revision.store, tables))
             self._drop(revision.store, tables)
 
     def drop_store(self, fmt: Format) -> None:
@@ -126,7 +126,7 @@ class Migration:
         later = later_tables(REVISIONS[fmt.store])
         dead_letters = {DEAD_LETTERS} & fmt.all_tables()  # those beside a native activity store belong to the queue
         # `groups` has no rows that matter without messages. A group can keep its row after its last message.
-        rows = self._count_rows(fmt.store, {*fmt.tables, *dead_letters, *later} - {"meta", "groups"})
+        rows = self.count_rows(fmt.store, {*fmt.tables, *dead_letters, *later} - {"meta", "groups"})
         if drops_rows:
             self._refuse_loss(fmt.marker, rows)
             self._delete_activity(fmt)
@@ -157,7 +157,7 @@ class Migration:
         for statement in statements:
             self.context.execute(statement)
 
-    def _count_rows(self, store: str, tables: Iterable[str]) -> dict[str, int]:
+    def count_rows(self, store: str, tables: Iterable[str]) -> dict[str, int]:
         """Count the rows of each table that exists and has any. An SQL script finds none."""
         if (connection := self.connection) is None:
             return {}
@@ -183,14 +183,19 @@ class Migration:
                 f"the downgrade of {revision} would delete {lost}. To delete them, pass drop_data=True"
                 " (alembic -x drop_data=yes)",
             )
-        if self.dialect == "postgresql":
-            level = self.connection.exec_driver_sql("SHOW transaction_isolation").scalar_one()
-            if level in ("repeatable read", "serializable"):  # it cannot see rows that were committed since it began
-                raise InvalidInput(
-                    "drop_data",
-                    f"a transaction with the isolation level {level} cannot tell whether the tables are empty. Use the"
-                    " isolation level READ COMMITTED, or pass drop_data=True to delete all rows",
-                )
+        if level := self.snapshot_isolation():
+            raise InvalidInput(
+                "drop_data",
+                f"a transaction with the isolation level {level} cannot tell whether the tables are empty. Use the"
+                " isolation level READ COMMITTED, or pass drop_data=True to delete all rows",
+            )
+
+    def snapshot_isolation(self) -> str | None:
+        """The isolation level, if the transaction cannot see rows that were committed since it began."""
+        if self.connection is None or self.dialect != "postgresql":
+            return None
+        level: str = self.connection.exec_driver_sql("SHOW transaction_isolation").scalar_one()
+        return level if level in ("repeatable read", "serializable") else None
 
 
 def step(function: Callable[[Migration], None]) -> Callable[..., None]:
