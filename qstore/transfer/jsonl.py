@@ -18,7 +18,7 @@ from qstore.transfer import first_layout
 from qstore.transfer.activity import ACTIVITY_TABLES
 from qstore.transfer.contents import Content, Contents, Line, Source, StoreName, Summary, Track, lines_in, prefixes_of
 from qstore.transfer.reading import TextFile
-from qstore.transfer.tables import Table, tables_of
+from qstore.transfer.tables import GIVEN_BACK, Table, tables_of
 from qstore.transfer.versions import check_version
 
 LAYOUT = 3
@@ -162,6 +162,8 @@ def _lines(
             )
         if isinstance(line, Line):
             check_version(line, number, name)
+            if line.row.get("attempt") == 0 and GIVEN_BACK.name in line.row:  # 0.2.0 wrote 1 for a postponed message
+                line.row[GIVEN_BACK.name] = 0
         yield line
 
 

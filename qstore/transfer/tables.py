@@ -85,7 +85,8 @@ GIVEN_BACK = SideValue(
     "given_back",
     place={"sqlite": "given_back", "postgresql": "messages.given_back"},
     read={
-        "sqlite": "(SELECT count(*) FROM {given_back} AS g WHERE g.id = t.id AND g.attempt = t.attempt)",
+        "sqlite": """(SELECT count(*) FROM {given_back} AS g
+          WHERE g.id = t.id AND g.attempt = t.attempt AND t.attempt > 0)""",
         "postgresql": "CASE WHEN t.attempt > 0 AND t.given_back = t.attempt THEN 1 ELSE 0 END",
     },
     write={
@@ -93,7 +94,7 @@ GIVEN_BACK = SideValue(
         "postgresql": "UPDATE {messages} SET given_back = attempt WHERE id = :id",
     },
 )
-"""Whether a message was given back after its last delivery."""
+"""Whether a message was given back after its last delivery that counts. 0 if there was none, or its lease expired."""
 
 TABLES: dict[str, tuple[Table, ...]] = {
     TRANSPORT.name: (

@@ -51,6 +51,19 @@ def test_queue_keeps_attempts_dead_letters_and_their_ids(
         assert [(each.id, each.attempt) for each in queue.receive(10)] == [(dead.id, 1), (dead.id + 1, 1)]
 
 
+def test_postponed_message_is_imported_as_0_2_0_exported_it(target: str, tmp_path: Path) -> None:
+    with LocalQueueRepository.open(tmp_path / "source") as queue:
+        queue.send("later")
+        queue.give_back(queue.receive()[0], 600)
+    export(tmp_path / "source", file := tmp_path / "export.jsonl")
+    before, after = file.read_text().split('"given_back": 0')
+    file.write_text(f'{before}"given_back": 1{after}')
+    import_(file, target)
+    with LocalQueueRepository.open(target) as queue:
+        assert [(each.payload, each.attempts, each.is_in_flight) for each in queue.peek()] == [("later", 0, False)]
+        assert queue.receive() == []
+
+
 def test_transport_keeps_attempts_dead_letters_and_their_seqs(
     source: str, target: str, transfer: Callable[[], object]
 ) -> None:
