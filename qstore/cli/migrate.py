@@ -16,8 +16,10 @@ from qstore.backends.database.inspection import inspect_store
 from qstore.backends.files import inspect_file
 from qstore.backends.postgresql.engine import connected
 from qstore.backends.sqlite.probe import on_turso
+from qstore.backends.urls import is_directory
 from qstore.cli.databases import Options, open_databases
 from qstore.cli.output import Json, Place, Prefix, Queue, Schema, naming_of, print_json, with_name
+from qstore.discovery import list_stores
 from qstore.errors import InvalidInput
 from qstore.formats import ALL_FORMATS, formats_of, revisions_by_id
 from qstore.naming import SERVER, Naming, default_naming
@@ -68,6 +70,8 @@ def upgrade(
     with --store activity. A store keeps its format, unless --to names a later one.
     """
     options = Options(place, _stores_for(to, store), queue, prefix, schema)
+    if to is not None and not store and queue is None:
+        _refuse_unnamed_queue(options, revisions_by_id()[to].store)
     for engine, naming, stores, _ in open_databases(options, make=True, add=to is None):
         is_default = prefix is None and naming == default_naming(engine.name)  # only then are old tables renamed
         with _reporting_format(engine, naming, to, json):
@@ -166,6 +170,17 @@ def _stores_for(to: str | None, stores: list[Store] | None) -> list[str] | None:
     if to is None or stores:
         return _store_names(stores)
     return [revisions_by_id()[check_choice("to", to, revisions_by_id())].store]
+
+
+def _refuse_unnamed_queue(options: Options, kind: str) -> None:
+    """InvalidInput if --to alone would add a queue without a name to named queues."""
+    given = None if is_directory(options.place) else naming_of(options.prefix, options.schema)
+    listed = list_stores(options.place, given) if kind in QUEUES else []
+    if any(each.queue for each in listed) and all(each.store != kind for each in listed):
+        found = ", ".join(each.name for each in listed)
+        raise InvalidInput(
+            "--to", f"expected a {kind} to upgrade, found only {found}. To add one without a name, pass --store {kind}"
+        )
 
 
 @contextmanager

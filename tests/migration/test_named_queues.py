@@ -11,6 +11,7 @@ from sqlalchemy import Engine, MetaData, inspect
 
 from qstore import InvalidInput, MountedStores, Naming, migrate, mount, open_engine
 from qstore.activity.records import Attempt, Total
+from tests.command import qstore, refused
 from tests.integration.situations import disposed
 from tests.migration.host_revisions import Revisions, run_script
 from tests.migration.reference_files import NEWEST
@@ -74,6 +75,15 @@ def test_to_means_all_queues_of_a_kind_and_stores_means_none(empty_engine: Engin
     assert migrate.current(empty_engine, naming=stores.naming) == ("localkv.v1",)
     assert migrate.current(empty_engine, naming=stores.queue("mails").naming) == ("localqueue.v1.2",)
     assert migrate.current(empty_engine, naming=stores.queue("orders").naming) == ()
+
+
+@pytest.mark.slow
+def test_the_command_adds_no_queue_without_a_name(empty_engine: Engine, tmp_path: Path) -> None:
+    migrate.upgrade(empty_engine, naming=Naming("qstore_").for_queue("mails"), stores=["localqueue"])
+    before, place = tables(empty_engine), empty_engine.url.render_as_string(hide_password=False)
+    assert qstore("migrate", "upgrade", place, cwd=tmp_path).returncode == 0
+    assert "found only mails" in refused("migrate", "upgrade", place, "--to", NEWEST["transport"], cwd=tmp_path)
+    assert tables(empty_engine) == before
 
 
 def test_the_script_creates_all_queues_in_one_transaction(empty_engine: Engine, stores: MountedStores) -> None:
