@@ -39,6 +39,7 @@ SAMPLED = (
 
 NOT_SAMPLED = (
     *("concurrency/test_kill.py", "concurrency/test_sequences.py", "transfer/test_layouts.py"),
+    "transfer/test_histories.py",
     *("integration/test_alienplatform.py", "integration/test_harel.py"),
 )
 """Files in these folders whose cases all run."""
