@@ -34,7 +34,10 @@ class Retry(Exception):
 
 
 class Reject(Exception):
-    """Raised by a handler: do not try the message again. It becomes a dead letter with this reason."""
+    """Raised by a handler: do not try the message again. It becomes a dead letter with this reason.
+
+    Without a reason, the dead letter gets that of the error from which it was raised.
+    """
 
     def __init__(self, reason: str = "") -> None:
         if not isinstance(reason, str):
@@ -101,7 +104,7 @@ def is_retried(error: BaseException, retry_on: type[BaseException] | tuple[type[
 
 def describe(error: BaseException) -> str:
     """Return the reason that a dead letter stores: that of a Reject, or the type, message and cause of each error."""
-    if isinstance(error, Reject) and hasattr(error, "reason"):
+    if isinstance(error, Reject) and hasattr(error, "reason") and error.reason:
         return storable(str(error.reason))
     text = storable("; ".join(dict.fromkeys(map(_describe_one, _leaves(error)))))
     return text if len(text) <= LONGEST_REASON else f"{text[: LONGEST_REASON - 1]}…"
@@ -109,7 +112,8 @@ def describe(error: BaseException) -> str:
 
 def _describe_one(error: BaseException) -> str:
     if isinstance(error, Reject) and hasattr(error, "reason"):
-        return str(error.reason)
+        cause = error.__cause__ if error.__suppress_context__ else error.__context__
+        return str(error.reason) if error.reason or cause is None else describe(cause)
     if isinstance(error, Retry):  # it often follows from an error that says more
         error = error.__cause__ or error.__context__ or error
     text = _line(error)

@@ -107,7 +107,7 @@ class TaskHandler(Handler):
         call = current_call.get()
         first = context if call.task.parameters.takes_context else None
         if self._is_async and not call.task.is_async:
-            return asyncio.wrap_future(_run_in_thread(call, first))
+            return _run_in_thread(call, first)
         return call.run(get_session() if get_session and call.task.parameters.takes_session else first)
 
     def _prepare(self, delivery: Delivery) -> Call:
@@ -169,22 +169,27 @@ class TaskHandler(Handler):
         return f"qstore:postponed:{self._queue}:{message.id}"
 
 
-def _run_in_thread(call: Call, first: object) -> Future[Any]:
-    """Start a sync task. An executor would limit the concurrency, and a task that hangs would block the exit."""
+async def _run_in_thread(call: Call, first: object) -> Any:
+    """Run a sync task. An executor would limit the concurrency, and a task that hangs would block the exit."""
     result: Future[Any] = Future()
     result.set_running_or_notify_cancel()
-
+    errors: list[BaseException] = []  # in the future, an error would form a cycle that keeps the task's variables
     loop = asyncio.get_running_loop()
 
     def run() -> None:
         loop_of_thread.set(loop)
+        value = None
         try:
-            result.set_result(call.run(first))
+            value = call.run(first)
         except BaseException as error:  # noqa: BLE001  the handler raises it
-            result.set_exception(error)
+            errors.append(error)
+        result.set_result(value)
 
     threading.Thread(target=copy_context().run, args=(run,), name="qstore-task", daemon=True).start()
-    return result
+    value = await asyncio.wrap_future(result)
+    if errors:
+        raise errors.pop()
+    return value
 
 
 def _result(value: Any) -> Any:

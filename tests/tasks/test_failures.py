@@ -1,0 +1,57 @@
+"""What remains of a task that has failed."""
+
+import asyncio
+import gc
+import logging
+import sqlite3
+import weakref
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy.ext.asyncio import async_sessionmaker
+
+import qstore
+from tests.tasks.application import Application
+
+
+def test_an_async_worker_frees_the_variables_of_a_failed_sync_task(
+    app: Application, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.CRITICAL, "qstore.worker")  # pytest keeps the records, with their errors
+    alive: weakref.WeakSet[object] = weakref.WeakSet()
+
+    class Picture:
+        pass
+
+    @app.task(max_attempts=1)
+    def resize() -> None:
+        app.calls.append(len(alive))
+        alive.add(picture := Picture())
+        raise ValueError(type(picture))
+
+    async def drain() -> None:
+        async with app.async_engine() as engine:
+            await resize.send_many(engine, [{}] * 6)
+            await app.tasks.worker(async_sessionmaker(engine)).drain()
+
+    gc.disable()
+    try:
+        asyncio.run(drain())
+    finally:
+        gc.enable()
+    assert len(app.calls) == 6
+    assert max(app.calls) <= 1
+
+
+def test_reject_without_a_reason_takes_that_of_its_cause(tmp_path: Path) -> None:
+    def handle(message: Any) -> None:
+        raise qstore.Reject(message.payload) from KeyError("customer")
+
+    with qstore.LocalQueueRepository.open(tmp_path) as queue:
+        queue.send_many(["", "no customer"])
+        qstore.Worker(queue, handle).drain()
+    with closing(sqlite3.connect(tmp_path / "localqueue.sqlite")) as connection:
+        reasons = {reason for (reason,) in connection.execute("SELECT reason FROM dead_letters")}
+    assert reasons == {"KeyError: 'customer'", "no customer"}
