@@ -1,7 +1,7 @@
 """The processes of `qstore work --processes`: a parent that keeps its children running.
 
-Each child is a new Python, and shares a pair of sockets with the parent. The child sends its `grace` when it has loaded
-the application. The parent sends the number of a signal. If the parent dies, the child reads the end of the stream.
+Each child is a new Python in a session of its own. So the programs that it starts are in its process group, and end
+with it. A mere group would be in the background of the terminal, where a debugger cannot read.
 """
 
 from __future__ import annotations
@@ -12,14 +12,11 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
-from qstore.worker import AsyncWorker, Worker
-from qstore.worker.quota import Quota
-from qstore.worker.signals import SIGNALS, ignore_further_signals, stop_on_signals
+from qstore.cli.child import STOP_TIME, Report
+from qstore.worker.signals import SIGNALS
 
 logger = logging.getLogger("qstore.worker")
 
@@ -32,49 +29,60 @@ SHORTEST_PAUSE, LONGEST_PAUSE = 0.5, 10
 STARTS = 3
 """How many replacements in a row may fail to start. A deployment may be changing the application's files."""
 
-STOP_TIME = 20
-"""Seconds beyond `grace` after which a child that should stop is ended by force."""
-
-CANNOT_START = b"!"
-"""What a child sends if its worker cannot run, although the application has been loaded."""
-
-QUOTA_USED = b"$"
-"""What a child sends if it ends because of `--max-messages`."""
+PROCESSES_OF_PLACE = 4
+"""How many processes a place can have, with those that only finish their handlers. This limits the memory."""
 
 
 class Child:
     """One process, as the parent sees it."""
 
     def __init__(self, arguments: list[str], number: int) -> None:
+        self.number = number
         self._socket, other = socket.socketpair()
         with other:
             command = [*_program(), *arguments, f"--child={number}:{other.fileno()}"]
-            self.process = subprocess.Popen(command, pass_fds=[other.fileno()])  # noqa: S603  this program itself
+            self.process = subprocess.Popen(command, pass_fds=[other.fileno()], start_new_session=True)  # noqa: S603  this program itself
         self._socket.setblocking(False)
-        self._received = b""
-        self.started_at = time.monotonic()
+        self._unread = b""
+        self._reports: dict[str, str] = {}
+        self._is_closed = False
+        self.started_at = self._heard_at = time.monotonic()
 
     def poll(self) -> int | None:
-        """Read what the child has sent. Returns its exit code, if it has ended."""
-        code = self.process.poll()
-        with suppress(OSError):  # it has sent nothing
-            self._received += self._socket.recv(100)
-        return code
+        """Read what the child has sent, and kill it if it is blocked. Returns its exit code, if it has ended."""
+        code, now = self.process.poll(), time.monotonic()
+        with suppress(OSError):  # it has sent nothing more
+            while received := self._socket.recv(4096):
+                *lines, self._unread = (self._unread + received).split(b"\n")
+                self._reports.update(line.decode().partition(" ")[::2] for line in lines)
+                self._heard_at = now
+        if code is None and now > self._heard_at + float(self._reports.get(Report.PATIENCE, "inf")):
+            logger.error("process %d is blocked beyond the timeout of a handler, and is killed", self.process.pid)
+            self._reports.setdefault(Report.RETIRING, "timeout")
+            self.close()
+        elif code is not None:
+            self.close()
+        return self.process.returncode
+
+    @property
+    def has_loaded(self) -> bool:
+        """Whether the child has loaded the application, and has not found that its worker cannot run."""
+        return Report.LOADED in self._reports and Report.CANNOT_START not in self._reports
 
     @property
     def has_started(self) -> bool:
-        """Whether the child has loaded the application, and has not found that its worker cannot run."""
-        return bool(self._received) and not self._received.endswith(CANNOT_START)
+        """Whether its worker has also entered its lifespans."""
+        return self.has_loaded and Report.STARTED in self._reports
 
     @property
-    def has_used_quota(self) -> bool:
-        """Whether the child ends because it has handled enough messages."""
-        return self._received.endswith(QUOTA_USED)
+    def retires_for(self) -> str | None:
+        """The reason, if the child only finishes its handlers."""
+        return self._reports.get(Report.RETIRING)
 
     @property
     def grace(self) -> float:
         """The `grace` of its worker."""
-        return float(self._received.removesuffix(QUOTA_USED)) if self.has_started else 0
+        return float(self._reports.get(Report.LOADED, 0))
 
     def stop(self, number: int) -> None:
         """Pass a signal on."""
@@ -82,47 +90,78 @@ class Child:
             self._socket.send(bytes([number]))
 
     def close(self) -> None:
-        """Kill the process, if it still runs."""
-        self.process.kill()
+        """Kill the process, if it still runs, and the programs that it has started."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        with suppress(ProcessLookupError, PermissionError):  # all have ended. macOS raises the latter for zombies
+            os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
+        with suppress(ChildProcessError):  # the first process of a container inherits the programs
+            while True:
+                os.waitpid(-self.process.pid, 0)
         self._socket.close()
 
 
 class Place:
-    """One of the N places for a child."""
+    """One of the `count` places for a child that claims messages."""
 
-    def __init__(self, arguments: list[str], number: int) -> None:
-        self._arguments, self._number = arguments, number
+    def __init__(self, arguments: list[str], number: int, count: int) -> None:
+        self._arguments = arguments
+        self._numbers = range(number, number + PROCESSES_OF_PLACE * count, count)
         self.child: Child | None = None
+        self._retired: list[Child] = []
         self._starts_at = 0.0
         self._pause = SHORTEST_PAUSE
-        self._starts_left = 1
+        self._starts_left: int | None = None
+        """None until a child has started."""
+
+    @property
+    def children(self) -> list[Child]:
+        """The child, and its predecessors that still finish their handlers."""
+        return self._retired if self.child is None else [*self._retired, self.child]
 
     def keep_filled(self) -> int | None:
         """Start a child if one is due. Returns an exit code for the command if children cannot start."""
-        child, now = self.child, time.monotonic()
-        if child is None:
-            if now >= self._starts_at:
-                self.child = Child(self._arguments, self._number)
-            return None
-        if (code := child.poll()) is None:
-            return None
-        child.close()
-        self.child = None
-        self._starts_left = STARTS if child.has_started else self._starts_left - 1
-        if self._starts_left == 0:
-            if code <= 0:  # otherwise, the child has printed its error
-                logger.error("process %d %s before its worker had started", child.process.pid, _ending(code))
-            return max(code, 1)
-        if code == 0 and child.has_used_quota:
-            logger.info("process %d has reached --max-messages; a new one starts", child.process.pid)
-            self.child, self._pause = Child(self._arguments, self._number), SHORTEST_PAUSE
-            return None
+        self._retired = [each for each in self._retired if each.poll() is None]
+        if (child := self.child) is not None:
+            code = child.poll()
+            if child.retires_for is not None:
+                self._retire(child)
+            elif code is not None and not self._replace_later(child, code):
+                if code <= 0:  # otherwise, the child has printed its error
+                    logger.error("process %d %s before its worker had started", child.process.pid, _ending(code))
+                return max(code, 1)
+        if self.child is None and time.monotonic() >= self._starts_at:
+            used = {each.number for each in self._retired}  # two workers must not have the same id
+            if free := [number for number in self._numbers if number not in used]:
+                self.child = Child(self._arguments, free[0])
+        return None
+
+    def _retire(self, child: Child) -> None:
+        self._retired.append(child)
+        self.child, self._pause, self._starts_left = None, SHORTEST_PAUSE, STARTS
+        when = "" if len(self._retired) < PROCESSES_OF_PLACE else " when an earlier one has finished its handlers"
+        if child.retires_for == "quota":
+            logger.info("process %d has reached --max-messages; a new one starts%s", child.process.pid, when)
+        else:
+            logger.warning("process %d has a handler beyond its timeout; a new one starts%s", child.process.pid, when)
+
+    def _replace_later(self, child: Child, code: int) -> bool:
+        """Plan the next start after a child has ended. Returns False if there is no point in it."""
+        self.child, now = None, time.monotonic()
+        # The lifespan of a replacement can fail for as long as another service is down.
+        if child.has_started or (child.has_loaded and self._starts_left is not None):
+            self._starts_left = STARTS
+        elif self._starts_left is None or self._starts_left == 1:
+            return False
+        else:
+            self._starts_left -= 1
         if now - child.started_at > LONGEST_PAUSE:
             self._pause = SHORTEST_PAUSE
         logger.warning("process %d %s; a new one starts in %g s", child.process.pid, _ending(code), self._pause)
         self._starts_at, self._pause = now + self._pause, min(2 * self._pause, LONGEST_PAUSE)
-        return None
+        return True
 
 
 class Parent:
@@ -148,14 +187,14 @@ class Parent:
         return code
 
     def _keep_running(self) -> int:
-        self._places = [Place(self._arguments, number) for number in range(1, self._count + 1)]
+        self._places = [Place(self._arguments, number, self._count) for number in range(1, self._count + 1)]
         first = self._places[0]
         places = [first]  # alone at first, so that an application that cannot be imported prints its error once
         while not self._is_interrupted():
             for place in places:
                 if (code := place.keep_filled()) is not None:
                     return 0 if self._signals else code
-            if first.child is not None and first.child.has_started:
+            if any(child.has_started for child in first.children):
                 places = self._places
             self._pause()
         return 0
@@ -167,7 +206,7 @@ class Parent:
         time.sleep(INTERVAL)
 
     def _stop(self) -> None:
-        children = [place.child for place in self._places if place.child is not None]
+        children = [child for place in self._places for child in place.children]
         self._places = []
         for child in children:
             child.stop(self._signals[0] if self._signals else signal.SIGTERM)
@@ -180,59 +219,6 @@ class Parent:
             time.sleep(INTERVAL)
         for child in children:
             child.close()
-
-
-class Link:
-    """The connection of a child to its parent. `option` is the value of `--child`."""
-
-    def __init__(self, option: str) -> None:
-        self._number, _, descriptor = option.partition(":")
-        self._socket = socket.socket(fileno=int(descriptor))
-        self._socket.set_inheritable(False)
-        self._worker: Worker | AsyncWorker | None = None
-        self._lock = threading.Lock()
-        threading.Thread(target=self._watch, name="qstore-parent", daemon=True).start()
-
-    @contextmanager
-    def running(self, worker: Worker | AsyncWorker, max_messages: int | None) -> Iterator[None]:
-        """Prepare the worker for being one of several. In the block, the parent can stop it."""
-        quota = Quota() if max_messages is None else Quota(max_messages)
-        for settings in worker.all_settings:
-            settings.worker_id += f"-{self._number}"
-            settings.ends_after_timeout = True
-            settings.quota = quota
-        ignore_further_signals()
-        with stop_on_signals(worker.stop):
-            with self._lock:
-                self._worker = worker
-            self._send(str(_grace(worker)).encode())
-            yield
-            if quota.is_used:
-                self._send(QUOTA_USED)
-
-    def cannot_start(self) -> None:
-        """Tell the parent that a new process would fail in the same way."""
-        self._send(CANNOT_START)
-
-    def _send(self, data: bytes) -> None:
-        with suppress(OSError):  # the parent has died, which `_watch` notices
-            self._socket.sendall(data)
-
-    def _watch(self) -> None:
-        received = b""
-        with suppress(ConnectionError):
-            received = self._socket.recv(1)
-        with self._lock:
-            if self._worker is None:  # the application is still loading, so the process has no message
-                os._exit(0)
-        os.kill(os.getpid(), received[0] if received else signal.SIGTERM)
-        self._worker.stop()  # the application may have replaced the signal handler
-        time.sleep(_grace(self._worker) + STOP_TIME)
-        os._exit(1)
-
-
-def _grace(worker: Worker | AsyncWorker) -> float:
-    return max(settings.grace for settings in worker.all_settings)
 
 
 def _program() -> list[str]:

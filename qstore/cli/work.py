@@ -6,17 +6,21 @@ import asyncio
 import inspect
 import logging
 import os
+import platform
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import closing, nullcontext
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 from typing import Annotated
 
 import typer
 
-from qstore.cli.processes import Link, Parent
+from qstore.cli.child import Link
+from qstore.cli.processes import Parent
 from qstore.cli.reload import ReloadingParent
 from qstore.errors import FormatError, QstoreError
 from qstore.validation import check_int
@@ -26,6 +30,9 @@ logger = logging.getLogger("qstore.worker")
 
 EXIT_TIME = 10
 """Seconds after which the process ends, although threads of the application are still running."""
+
+EXIT_TIME_AFTER_TIMEOUT = 2
+"""The same for a child that is replaced because of a timeout: the threads are probably those of that handler."""
 
 
 def add_to(app: typer.Typer) -> None:
@@ -88,7 +95,9 @@ def work(
 
 def _run(target: str, concurrency: int | None, queues: str | None, max_messages: int | None, link: Link | None) -> int:
     """Run the worker in this process. Returns the exit code."""
-    with closing(asyncio.Runner()) as runner:  # it creates an event loop only when one is needed
+    with closing(
+        asyncio.Runner(loop_factory=_loop_factory())
+    ) as runner:  # it creates an event loop only when one is needed
         worker = find_worker(target, runner)
         _set_up_logging()
         if queues is not None:
@@ -111,10 +120,16 @@ def _run(target: str, concurrency: int | None, queues: str | None, max_messages:
             logger.exception("the worker has failed")
             code = 1
         finally:
-            end = threading.Timer(EXIT_TIME, os._exit, [code])
+            has_timed_out = link is not None and link.has_timed_out
+            end = threading.Timer(EXIT_TIME_AFTER_TIMEOUT if has_timed_out else EXIT_TIME, os._exit, [code])
             end.daemon = True
             end.start()
     return code
+
+
+def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
+    """Psycopg refuses the default event loop of Windows. Others keep it, because only it can start programs."""
+    return asyncio.SelectorEventLoop if platform.system() == "Windows" and find_spec("psycopg") else None
 
 
 def _set_up_logging() -> None:

@@ -217,7 +217,7 @@ class AsyncWorker(BaseWorker):
             for lane, tasks in handlers.items():
                 if lane.is_stuck(len(tasks)) and not run.is_stopped and (text := lane.overrun(LONGEST_CLEANUP)):
                     advice = "Do not suppress asyncio.CancelledError, for example with `except:`"
-                    run.give_up(lane, QstoreError(f"{text}, and ignore their cancellation. {advice}"))
+                    run.give_up(QstoreError(f"{text}, and ignore their cancellation. {advice}"))
                     self._wake()
             if run.is_stopped and all(lane.is_stuck(len(tasks)) for lane, tasks in handlers.items()):
                 await asyncio.wait([task for tasks in handlers.values() for task in tasks], timeout=CANCELLATION_TIME)

@@ -47,7 +47,10 @@ class Leases:
         # The state first: a delivery that waits gets a new `ends_at` when its handler starts.
         running = [each for each in tuple(consumer.held) if each.state is State.RUNNING]
         late = [each for each in running if now >= min(each.ends_at, consumer.stops_at)]
-        self._taken += [(each, now < consumer.stops_at) for each in late if self._take_from_handler(each)]
+        for delivery in filter(self._take_from_handler, late):
+            self._taken.append((delivery, is_timeout := now < consumer.stops_at))
+            if is_timeout:
+                self._settings.process.has_timed_out = True
 
     def retry_late_messages(self) -> None:
         """Return the messages that were taken to the queue."""

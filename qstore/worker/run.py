@@ -15,11 +15,10 @@ from typing import Literal
 
 from qstore.worker.bookkeeper import Bookkeeper
 from qstore.worker.claiming import Claims
-from qstore.worker.delivery import Delivery
 from qstore.worker.lane import Lane
 from qstore.worker.lease_keeper import LeaseKeeper
 from qstore.worker.periodic import Periodic
-from qstore.worker.quota import Quota
+from qstore.worker.process import Reason
 from qstore.worker.reports import log
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
@@ -62,6 +61,9 @@ class Run:
         self._supervised_at = time.monotonic()
         self._longest_stall = max(min(each.visibility for each in all_settings) * 2 / 3, SHORTEST_STALL)
         self._in_turn = cycle(self.lanes)
+        self._process, self._quota = all_settings[0].process, all_settings[0].quota
+        self._has_ended = False
+        self._process.start()
 
     @property
     def is_healthy(self) -> bool:
@@ -86,12 +88,13 @@ class Run:
         for lane in self.lanes:
             lane.consumer.stop(time.monotonic() + (lane.settings.grace if grace is None else grace))
 
-    def give_up(self, lane: Lane, error: Exception) -> None:
-        """Stop with an error, because all handlers of a queue hang. Those of the other queues can finish."""
-        self._error = self._error or error
-        if lane.settings.ends_after_timeout:
-            self._stop_after_handlers()
+    def give_up(self, error: Exception) -> None:
+        """Stop because all handlers of a queue hang: with an error, unless the process is replaced."""
+        if self._process.is_replaceable:
+            self._process.has_timed_out = True
+            self._retire_after_timeout()
         else:
+            self._error = self._error or error
             self.stop()
 
     def end(self) -> None:
@@ -99,6 +102,8 @@ class Run:
         for service in self.services.values():
             service.end()
         self.stop()
+        self._has_ended = True
+        self._process.beat(0)
 
     def result(self) -> int:
         """Return how many messages were acked or became dead letters, or raise the error that has ended the run."""
@@ -112,8 +117,12 @@ class Run:
             try:
                 if not (deliveries := lane.claiming.next()):
                     return
+                self._process.expect(max(each.rules.timeout for each in deliveries))
                 lane.handling.handle(deliveries)
-                self._stop_if_used(lane.settings.quota, deliveries)
+                self._quota.left += sum(each.started is None for each in deliveries)
+                self._retire_after_timeout()
+                if self._quota.is_used:
+                    self._retire("quota")
             except Exception as error:  # noqa: BLE001  it is logged, or raised by the thread that started the run
                 self._on_error(lane, error)
                 if not lane.consumer.is_stopped:
@@ -133,19 +142,24 @@ class Run:
         # Before a stop, one queue at a time is often enough. So idle queues cost nothing here.
         for lane in self.lanes if self.is_stopped else (next(self._in_turn),):
             self._watch.end_silent_calls(lane)
-            # A task that was cancelled gets a second to end by itself.
-            if lane.settings.ends_after_timeout and any(now >= it.ends_at + 1 for it in tuple(lane.consumer.abandoned)):
-                self._stop_after_handlers()
+            # A handler that has lost its lease has a timeout too.
+            if any(now >= each.ends_at for each in tuple(lane.consumer.abandoned)):
+                self._process.has_timed_out = True
+        if self._process.is_replaceable:
+            self._retire_after_timeout()
+            self._process.beat(0 if self._has_ended else self._longest_timeout())
 
-    def _stop_if_used(self, quota: Quota, deliveries: list[Delivery]) -> None:
-        count_returned = sum(each.started is None for each in deliveries)
-        quota.left += count_returned
-        if quota.is_used:
-            self._stop_after_handlers()
+    def _retire_after_timeout(self) -> None:
+        if self._process.is_replaceable and self._process.has_timed_out:
+            self._retire("timeout")
 
-    def _stop_after_handlers(self) -> None:
-        running = [each.rules.timeout for lane in self.lanes for each in tuple(lane.consumer.held)]
-        self.stop(grace=max(running + [lane.settings.timeout for lane in self.lanes]))
+    def _retire(self, reason: Reason) -> None:
+        """Claim no more messages, and let the handlers finish, also beyond the grace period."""
+        self.stop(grace=max(self._longest_timeout(), *(lane.settings.timeout for lane in self.lanes)))
+        self._process.retire(reason)
+
+    def _longest_timeout(self) -> float:
+        return max((each.rules.timeout for lane in self.lanes for each in tuple(lane.consumer.held)), default=0)
 
     def _on_error(self, lane: Lane, error: Exception) -> None:
         if self._mode == "drain" or (self._mode == "run" and not lane.claiming.has_claimed):

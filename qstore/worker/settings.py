@@ -23,6 +23,7 @@ from qstore.worker.arguments import (
 from qstore.worker.handler import FunctionHandler, Handler, PeriodicFunction
 from qstore.worker.handler_session import listen_to_sessions
 from qstore.worker.outcomes import exponential
+from qstore.worker.process import Process
 from qstore.worker.queue import AnyRepository
 from qstore.worker.quota import Quota
 from qstore.worker.reports import WorkerEvent
@@ -82,8 +83,7 @@ class Settings:
     periodic: Sequence[PeriodicFunction] = ()
     history: float | None = None
     atomic: bool = True
-    ends_after_timeout: bool = False
-    """Whether the worker stops after a handler has run beyond its timeout, because a new process will replace it."""
+    process: Process = field(default_factory=Process)
     quota: Quota = field(default_factory=Quota)
 
     @classmethod

@@ -196,7 +196,7 @@ class Worker(BaseWorker):
             for lane, threads in handlers.items():
                 if lane.is_stuck(len(threads)) and not run.is_stopped and (text := lane.overrun(0)):
                     advice = "Python cannot stop threads: exit this process, and start a new one"
-                    run.give_up(lane, QstoreError(f"{text}. {advice}"))
+                    run.give_up(QstoreError(f"{text}. {advice}"))
             if run.is_stopped and all(lane.is_stuck(len(threads)) for lane, threads in handlers.items()):
                 return
             self._wait(run)

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 PATIENCE = 60
 
 SHOP = """
-import asyncio, os, signal, time
+import asyncio, os, signal, subprocess, time
 from pathlib import Path
 from sqlalchemy import MetaData, create_engine
 from qstore import AsyncLocalQueueRepository, AsyncWorker, LocalQueueRepository, Worker, mount
@@ -36,6 +36,8 @@ def handle(message):
     if message.payload == "hang" and not Path("has hung").exists():
         note("has hung")
         time.sleep(3600)
+    if message.payload == "convert":
+        subprocess.run(["sh", "-c", "echo $$ >> converters; exec sleep 100"])
     while message.payload == "wait" and not Path("go").exists():
         time.sleep(0.01)
     note("done", message.payload)
@@ -66,6 +68,23 @@ async def async_hasty():
 def impatient():
     return worker(timeout=1)
 
+def limits(message):
+    return {"timeout": 1, "max_attempts": 1} if message.payload == "convert" else {}
+
+def limited():
+    return worker(concurrency=2, options_for=limits)
+
+async def async_limited():
+    return await async_worker(concurrency=2, options_for=limits)
+
+async def blocking():
+    async def block(message):
+        handle(message)
+    return AsyncWorker(await AsyncLocalQueueRepository.open("data"), block, options_for=limits, **OPTIONS)
+
+def without_lifespan():
+    return worker(lifespan=broken)
+
 def without_tables():
     return Worker(mount(MetaData()).localqueue(create_engine("sqlite:///shop.db")), handle)
 
@@ -78,6 +97,16 @@ def crashing():
 def slow():
     time.sleep(3600)
 """
+
+
+def runs(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    with suppress(OSError):  # in a container, perhaps nobody collects a zombie
+        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
+    return True
 
 
 class Command:
@@ -158,9 +187,10 @@ def test_killed_child_is_replaced_and_sigterm_stops_all(command: Command) -> Non
 
 @pytest.mark.parametrize(("name", "number"), [("worker", signal.SIGINT), ("async_worker", signal.SIGTERM)])
 def test_signal_to_all_processes_counts_once(command: Command, name: str, number: int) -> None:
-    """A terminal does this at Ctrl-C, and systemd when it stops a service."""
+    """systemd does this when it stops a service."""
     command.occupy(name, 2)
-    os.killpg(command.process.pid, number)
+    for pid in (command.process.pid, *command.pids("imports")):
+        os.kill(pid, number)
     time.sleep(0.5)  # for the parent to pass the signal on, while the handlers run
     command.release()
     assert command.end() == 0
@@ -200,8 +230,7 @@ def test_process_whose_handler_never_returns_is_replaced(command: Command, proce
         command.queue.send(payload)
     command.start("impatient", processes, f"--concurrency={concurrency}")
     command.until(lambda: len(command.pids("imports")) > processes and len(command.pids("done")) == 3)
-    with pytest.raises(ProcessLookupError):
-        os.kill(command.pids("has hung")[0], 0)
+    command.until(lambda: not runs(command.pids("has hung")[0]))
     command.process.terminate()
     assert command.end() == 0
     command.assert_is_done(3)
@@ -212,6 +241,7 @@ def test_process_whose_handler_never_returns_is_replaced(command: Command, proce
     [
         ("wroker", 2, "shop has no worker 'wroker'"),
         ("broken", 1, "RuntimeError: no settings"),
+        ("without_lifespan", 1, "RuntimeError: no settings"),
         ("crashing", 1, "was ended by signal 9 before its worker had started"),
     ],
 )
@@ -221,6 +251,40 @@ def test_application_that_cannot_be_loaded_ends_the_command(
     command.start(name, 4)
     assert command.end() == code
     assert command.log.count(reason) == 1
+
+
+@pytest.mark.parametrize("name", ["limited", "async_limited"])
+def test_timeout_starts_the_replacement_at_once_and_ends_threads_and_programs(command: Command, name: str) -> None:
+    command.occupy(name, 1)
+    command.queue.send("convert")
+    command.until(lambda: "started worker shop-2:" in command.log)
+    command.queue.send("quick")
+    command.until(lambda: command.pids("done"))
+    command.release()
+    command.until(lambda: not runs(command.pids("began")[0]) and not runs(command.pids("converters")[0]))
+    command.process.terminate()
+    assert command.end() == 0
+    command.assert_is_done(2)
+    assert len(command.pids("attempt 1")) == len(command.pids("began")) == 3
+
+
+def test_handler_that_blocks_the_event_loop_ends_after_its_timeout(command: Command) -> None:
+    command.queue.send("convert")
+    command.start("blocking", 1)
+    command.until(lambda: len(command.pids("imports")) == 2)
+    command.until(lambda: not runs(command.pids("converters")[0]))
+    assert "is blocked beyond the timeout" in command.log
+
+
+def test_programs_end_if_parent_and_child_are_killed(command: Command) -> None:
+    command.queue.send("convert")
+    command.start("worker", 1)
+    command.until(lambda: command.pids("converters"))
+    command.process.kill()
+    command.process.wait()
+    os.kill(command.pids("began")[0], signal.SIGKILL)
+    command.until(lambda: not runs(command.pids("converters")[0]))
+    command.end()
 
 
 def test_missing_tables_end_the_command(command: Command) -> None:
@@ -265,9 +329,9 @@ def test_max_messages_lets_handlers_finish_beyond_grace(command: Command, name: 
     command.until(lambda: command.pids("began"))
     command.queue.send_many(["quick"] * 2)
     command.until(lambda: command.pids("done"))
-    time.sleep(0.5)  # time in which a wrong worker takes the message from its handler
+    command.until(lambda: command.log.count("has reached --max-messages") == 2)  # the replacement does not wait
     command.release()
-    command.until(lambda: command.log.count("has reached --max-messages") == 2)
+    command.until(lambda: len(command.pids("done")) == 3)
     command.process.terminate()
     assert command.end() == 0
     command.assert_is_done(3)

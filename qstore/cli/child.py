@@ -1,0 +1,148 @@
+"""A child of `qstore work --processes`, as it sees itself.
+
+It shares a pair of sockets with the parent, and sends a line for each `Report`. The parent sends the number of a
+signal. If the parent dies, the child reads the end of the stream.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from enum import StrEnum, auto
+
+from typing_extensions import override
+
+from qstore.worker import AsyncWorker, Worker
+from qstore.worker.process import Process, Reason
+from qstore.worker.quota import Quota
+from qstore.worker.signals import SIGNALS, ignore_further_signals, stop_on_signals
+
+STOP_TIME = 20
+"""Seconds beyond `grace` after which a child that should stop is ended by force."""
+
+BLOCKED_TIME = 5
+"""Seconds beyond the timeouts of its handlers after which a child whose worker is blocked is killed."""
+
+BEAT_INTERVAL = 1
+
+KEEPER = "import os, signal; os.read(0, 1); os.killpg({group}, signal.SIGKILL)"
+
+
+class Report(StrEnum):
+    """The first word of a line that a child sends. A value can follow."""
+
+    LOADED = auto()
+    """It has loaded the application. The value is the `grace` of its worker."""
+    STARTED = auto()
+    """Its worker has entered its lifespans."""
+    CANNOT_START = auto()
+    """Its worker cannot run, although the application has been loaded."""
+    PATIENCE = auto()
+    """The seconds of silence after which the parent kills it."""
+    RETIRING = auto()
+    """It claims no more messages. The value is the `Reason`."""
+
+
+class Link(Process):
+    """The connection of a child to its parent. `option` is the value of `--child`."""
+
+    is_replaceable = True
+
+    def __init__(self, option: str) -> None:
+        self._number, _, descriptor = option.partition(":")
+        self._socket = socket.socket(fileno=int(descriptor))
+        self._socket.set_inheritable(False)
+        self._worker: Worker | AsyncWorker | None = None
+        self._lock = threading.Lock()
+        self._timeout = self._beat_at = 0.0
+        self._reason: Reason | None = None
+        _start_keeper()
+        threading.Thread(target=self._watch, name="qstore-parent", daemon=True).start()
+
+    @contextmanager
+    def running(self, worker: Worker | AsyncWorker, max_messages: int | None) -> Iterator[None]:
+        """Prepare the worker for being one of several. In the block, the parent can stop it."""
+        quota = Quota() if max_messages is None else Quota(max_messages)
+        for settings in worker.all_settings:
+            settings.worker_id += f"-{self._number}"
+            settings.process, settings.quota = self, quota
+        ignore_further_signals()
+        with stop_on_signals(worker.stop):
+            with self._lock:
+                self._worker = worker
+            self._send(Report.LOADED, _grace(worker))
+            yield
+
+    def cannot_start(self) -> None:
+        """Tell the parent that a new process would fail in the same way."""
+        self._send(Report.CANNOT_START)
+
+    @override
+    def start(self) -> None:
+        self._send(Report.STARTED)
+
+    @override
+    def expect(self, timeout: float) -> None:
+        if timeout > self._timeout:
+            self._send_patience(timeout)
+
+    @override
+    def beat(self, timeout: float) -> None:
+        if timeout != self._timeout or time.monotonic() >= self._beat_at + BEAT_INTERVAL:
+            self._send_patience(timeout)
+
+    @override
+    def retire(self, reason: Reason) -> None:
+        if self._reason is None:
+            self._reason = reason
+            self._send_patience(self._timeout)
+
+    def _send_patience(self, timeout: float) -> None:
+        self._timeout, self._beat_at = timeout, time.monotonic()
+        idle = STOP_TIME if self.has_timed_out else "inf"  # the end of a lifespan can wait for the handler that hangs
+        self._send(Report.PATIENCE, timeout + BLOCKED_TIME if timeout else idle)
+        if self._reason is not None:  # each time, because a line can get lost
+            self._send(Report.RETIRING, self._reason)
+
+    def _send(self, report: Report, value: object = "") -> None:
+        with suppress(OSError):  # the parent is suspended, or has died, which `_watch` notices
+            self._socket.send(f"{report} {value}\n".encode(), socket.MSG_DONTWAIT)
+
+    def _watch(self) -> None:
+        received = b""
+        with suppress(ConnectionError):
+            received = self._socket.recv(1)
+        with self._lock:
+            if self._worker is None:  # the application is still loading, so the process has no message
+                os._exit(0)
+        os.kill(os.getpid(), received[0] if received else signal.SIGTERM)
+        self._worker.stop()  # the application may have replaced the signal handler
+        time.sleep(_grace(self._worker) + STOP_TIME)
+        os._exit(1)
+
+
+def _start_keeper() -> None:
+    """Start a small program that kills the group of this process when it has ended, also if the parent is dead."""
+    read, write = os.pipe()
+    command = [sys.executable, "-I", "-S", "-c", KEEPER.format(group=os.getpid())]
+    os.posix_spawn(
+        sys.executable, command, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, read, 0)], setsigmask=SIGNALS
+    )
+    os.close(read)
+    unclosed = [write]
+
+    def close_in_fork() -> None:  # otherwise, the keeper would wait for the fork too
+        if unclosed:
+            os.close(unclosed.pop())
+
+    os.register_at_fork(after_in_child=close_in_fork)
+
+
+def _grace(worker: Worker | AsyncWorker) -> float:
+    return max(settings.grace for settings in worker.all_settings)
