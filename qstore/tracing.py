@@ -18,12 +18,15 @@ if TYPE_CHECKING:
 
 __all__ = ["instrument"]
 
+DELAYED = "qstore-delayed"
+"""The header of a message that was sent with a delay."""
+
 
 def instrument(tasks: Tasks, *, tracer_provider: TracerProvider | None = None) -> None:
     """Create a span for each send and each delivery. By default, with the global provider.
 
-    The context travels in the headers of the message. The span of the sender is the parent at the first attempt, and a
-    link at later ones.
+    The context travels in the headers of the message. Each delivery has a link to the span of the sender. That span is
+    also the parent at the first attempt, unless the message was sent with a delay.
     """
     if not isinstance(tasks, Tasks):
         raise InvalidType.of("tasks", tasks, "a qstore.Tasks")
@@ -41,10 +44,13 @@ class _Spans(Tracer):
 
     @override
     @contextmanager
-    def sending(self, queue: str, kind: str, headers: dict[str, Any]) -> Iterator[list[Sent]]:
+    def sending(self, queue: str, kind: str, headers: dict[str, Any], *, is_delayed: bool) -> Iterator[list[Sent]]:
         sent: list[Sent] = []
         with self._span("send", queue, kind, kind=self._trace.SpanKind.PRODUCER) as span:
             self._propagate.inject(headers)
+            headers.pop(DELAYED, None)  # a task can pass its own headers on
+            if is_delayed:
+                headers[DELAYED] = True
             yield sent
             if len(sent) == 1:
                 span.set_attribute("messaging.message.id", str(sent[0].id))
@@ -56,10 +62,10 @@ class _Spans(Tracer):
     def processing(self, message: CurrentMessage) -> Iterator[None]:
         trace = self._trace
         carrier = {name: value for name, value in message.headers.items() if isinstance(value, str)}
-        context, links = self._propagate.extract(carrier), []
-        if message.attempt > 1:  # a retry can come hours later, and would stretch the sender's trace
-            sender = trace.get_current_span(context).get_span_context()
-            links = [trace.Link(sender)] if sender.is_valid else []
+        context = self._propagate.extract(carrier)
+        sender = trace.get_current_span(context).get_span_context()
+        links = [trace.Link(sender)] if sender.is_valid else []
+        if message.attempt > 1 or DELAYED in message.headers:  # hours later, it would stretch the sender's trace
             context = trace.set_span_in_context(trace.INVALID_SPAN, context)
         token = self._context.attach(context)  # with the baggage
         try:

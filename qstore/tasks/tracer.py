@@ -9,7 +9,14 @@ from typing import Any
 class Tracer:
     """Surrounds each send and each delivery. This class does nothing."""
 
-    def sending(self, queue: str, kind: str, headers: dict[str, Any]) -> AbstractContextManager[list[Any]]:  # noqa: ARG002  for subclasses
+    def sending(
+        self,
+        queue: str,  # noqa: ARG002  for subclasses
+        kind: str,  # noqa: ARG002  for subclasses
+        headers: dict[str, Any],  # noqa: ARG002  for subclasses
+        *,
+        is_delayed: bool,  # noqa: ARG002  for subclasses
+    ) -> AbstractContextManager[list[Any]]:
         """Surround a send. This can add headers. The sender adds each `Sent` to the list."""
         return nullcontext([])
 

@@ -1,6 +1,7 @@
 """Spans for OpenTelemetry."""
 
 import asyncio
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -64,6 +65,14 @@ def test_the_sender_is_the_parent_of_the_first_attempt_and_a_link_of_later_ones(
             ("messaging.operation.type", operation),
             ("messaging.message.id", str(sent.id)),
         }
+
+
+def test_a_delayed_call_begins_a_trace_of_its_own(app: Application) -> None:
+    spans, record = Spans(app), app.recorder()
+    record.options(at=datetime(2020, 1, 1, tzinfo=UTC)).send(app.engine)
+    app.drain()
+    (send,), (run,) = spans.named("send default"), spans.named("process default")
+    assert (run.parent, [link.context.span_id for link in run.links]) == (None, [send.context.span_id])
 
 
 def test_awaited_sends_and_batches_carry_the_context(app: Application) -> None:

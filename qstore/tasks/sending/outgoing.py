@@ -42,18 +42,22 @@ class Outgoing:
         if not isinstance(transaction, Connection):
             commit_writes.refuse_after_commit(sync_session(transaction))
         headers = dict(self.options.headers)
-        with self.tasks.tracer.sending(self.options.queue, self.name, headers) as sent:
+        with self.tasks.tracer.sending(self.options.queue, self.name, headers, is_delayed=self._is_delayed) as sent:
             sent.extend(write(transaction, self._messages(headers)))
         return sent
 
     def send_on_commit(self, session: Session) -> None:
         """Let the next commit of a session send the calls."""
         headers = dict(self.options.headers)
-        with self.tasks.tracer.sending(self.options.queue, self.name, headers):
+        with self.tasks.tracer.sending(self.options.queue, self.name, headers, is_delayed=self._is_delayed):
             for message in self._messages(headers):
                 message.check()
                 message.fields = deepcopy(message.fields)  # the caller can change its objects before the commit
                 commit_writes.add(session, write, message)
+
+    @property
+    def _is_delayed(self) -> bool:
+        return bool(self.options.delay or self.options.at)
 
     def _messages(self, headers: dict[str, Any]) -> list[Message]:
         options, key = self.options, ""
