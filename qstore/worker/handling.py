@@ -114,6 +114,7 @@ class Handling:
     def _start(self, delivery: Delivery) -> bool:
         if delivery.message.previous_lease_expired:
             self.journal.record_crash(delivery)
+        self._settings.process.expect(delivery.rules.timeout)
         return delivery.start()
 
     def _hold_for_repeat(self, delivery: Delivery) -> None:

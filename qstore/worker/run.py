@@ -117,7 +117,6 @@ class Run:
             try:
                 if not (deliveries := lane.claiming.next()):
                     return
-                self._process.expect(max(each.rules.timeout for each in deliveries))
                 lane.handling.handle(deliveries)
                 self._quota.left += sum(each.started is None for each in deliveries)
                 self._retire_after_timeout()
