@@ -37,7 +37,7 @@ from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput, QstoreError
 from qstore.escaping import escape
 from qstore.explore.doctor import doctor as examine
-from qstore.explore.explanation import count_dead_letters
+from qstore.explore.explain.explanation import count_dead_letters
 from qstore.explore.summary import HEADINGS, Summary, cells
 from qstore.stores import LOCALKV, LOCALQUEUE, QUEUES, TRANSPORT
 

@@ -16,9 +16,9 @@ from qstore.discovery import choose_queue
 from qstore.errors import InvalidInput, QstoreError, short_repr
 from qstore.escaping import escape
 from qstore.explore import View
-from qstore.explore.dead_letters import BATCH, DeadLetters
-from qstore.explore.filters import check_id
-from qstore.explore.states import LAST
+from qstore.explore.browse.dead_letters import BATCH, DeadLetters
+from qstore.explore.rows.filters import check_id
+from qstore.explore.rows.states import LAST
 from qstore.validation import check_choice
 
 _FIELDS = {

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Literal
 
 from qstore.errors import BackendUnsupported
-from qstore.explore import frames, timelines
-from qstore.explore.activity import Activity
-from qstore.explore.activity_tables import ATTEMPTS, PAUSES, TOTALS, WORKERS, Source
-from qstore.explore.filters import Since
+from qstore.explore import frames
+from qstore.explore.activity import Activity, timelines
+from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, WORKERS, Source
 from qstore.explore.frames import Library
+from qstore.explore.rows.filters import Since
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -135,8 +135,8 @@ def _empty(sources: list[Source], rows: str) -> str:
 def plots(*, over_time: bool = True) -> Any:
     """Return a module that draws charts. BackendUnsupported if matplotlib is not installed."""
     try:
-        from qstore.explore import plots as of_now  # noqa: PLC0415  matplotlib is an optional dependency
-        from qstore.explore import timeline_plots  # noqa: PLC0415  the same
+        from qstore.explore.charts import plots as of_now  # noqa: PLC0415  matplotlib is an optional dependency
+        from qstore.explore.charts import timeline_plots  # noqa: PLC0415  the same
     except ModuleNotFoundError as error:
         raise BackendUnsupported(
             f"expected the package matplotlib, found no {error.name}: pip install 'qstore[notebook]'"

@@ -5,13 +5,14 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Literal
 
-from qstore.explore import aggregates, frames
+from qstore.explore import frames
 from qstore.explore.activity_view import plots
-from qstore.explore.dead_letters import narrowed
-from qstore.explore.filters import Since, of_localqueue, of_transport
+from qstore.explore.browse.dead_letters import narrowed
 from qstore.explore.frames import Library
-from qstore.explore.kinds import KINDS, Payload
-from qstore.explore.reading import Reader
+from qstore.explore.rows import aggregates
+from qstore.explore.rows.filters import Since, of_localqueue, of_transport
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.row_types import KINDS, Payload
 from qstore.explore.summary import Summary, summarise_each
 from qstore.stores import LOCALQUEUE, TRANSPORT
 from qstore.validation import HIGHEST_INTEGER, Seconds, check_int

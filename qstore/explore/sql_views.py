@@ -16,13 +16,13 @@ from sqlalchemy import Connection, Engine, event
 
 from qstore.backends.database.dialects import has_one_writer
 from qstore.discovery import StoreLocation
-from qstore.explore import states
 from qstore.explore.activity import ALIVE_FOR
-from qstore.explore.activity_tables import ATTEMPTS, PAUSES, TOTALS, WORKERS, Table, by_mount, names_of
-from qstore.explore.columns import Column
+from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, WORKERS, Table, by_mount, names_of
 from qstore.explore.engine import TemporaryViews
-from qstore.explore.kinds import KINDS, NO_VERSION, VERSION, name_column
-from qstore.explore.reading import VERSIONS, Reader
+from qstore.explore.rows import states
+from qstore.explore.rows.columns import Column
+from qstore.explore.rows.reading import VERSIONS, Reader
+from qstore.explore.rows.row_types import KINDS, NO_VERSION, VERSION, name_column
 from qstore.naming import Naming
 from qstore.stores import ACTIVITY, LOCALKV
 

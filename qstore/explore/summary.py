@@ -17,9 +17,9 @@ from qstore.backends.sql import Statement
 from qstore.discovery import StoreLocation
 from qstore.errors import QstoreError
 from qstore.escaping import escape
-from qstore.explore import states
 from qstore.explore.durations import format_duration
-from qstore.explore.reading import Reader
+from qstore.explore.rows import states
+from qstore.explore.rows.reading import Reader
 from qstore.formats import FORMATS
 from qstore.stores import LOCALKV, LOCALQUEUE, STORES, TRANSPORT
 

@@ -23,16 +23,16 @@ from qstore.explore import frames
 from qstore.explore.activity import Activity
 from qstore.explore.activity_view import ActivityView
 from qstore.explore.browse import Browse
+from qstore.explore.browse.dead_letters import DeadLetters, narrowed
 from qstore.explore.contents_view import ContentsView
-from qstore.explore.dead_letters import DeadLetters, narrowed
 from qstore.explore.engine import has_views
-from qstore.explore.explain import explain_group, explain_key, explain_message
-from qstore.explore.explain_activity import with_activity
-from qstore.explore.explain_queued import explain_queued
-from qstore.explore.explanation import Explanation
-from qstore.explore.filters import check_id
-from qstore.explore.kinds import KINDS
-from qstore.explore.reading import Reader
+from qstore.explore.explain.activity import with_activity
+from qstore.explore.explain.explanation import Explanation
+from qstore.explore.explain.localqueue import explain_queued
+from qstore.explore.explain.transport import explain_group, explain_key, explain_message
+from qstore.explore.rows.filters import check_id
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.row_types import KINDS
 from qstore.explore.sql_views import define_in_queries
 from qstore.explore.summary import as_html, as_text
 from qstore.formats import FORMATS, LOCALKV_V2

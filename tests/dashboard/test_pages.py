@@ -9,7 +9,8 @@ import qstore
 from qstore.activity.records import Attempt, Presence, RunningMessage, Total
 from qstore.dashboard.pages import PAGES
 from qstore.dashboard.pages.payloads import indented
-from qstore.explore import doctor, limits
+from qstore.explore import doctor
+from qstore.explore.rows import limits
 from tests.dashboard.reading import Shop, browsing, crawl
 
 pytestmark = pytest.mark.usefixtures("without_doctor")

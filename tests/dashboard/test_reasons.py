@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from qstore.activity.records import Attempt
-from qstore.explore import listing
+from qstore.explore.browse import listing
 from tests.dashboard.reading import browsing
 
 pytestmark = pytest.mark.usefixtures("without_doctor")

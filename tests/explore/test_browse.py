@@ -14,8 +14,8 @@ import pytest
 from sqlalchemy import Engine, MetaData, create_engine, insert, text
 
 from qstore import Event, InvalidInput, MountedStores, View, migrate, mount, open_view
-from qstore.explore import limits
 from qstore.explore.browse import Page
+from qstore.explore.rows import limits
 from qstore.formats import TRANSPORT
 from qstore.naming import NATIVE
 from qstore.tasks.schedules import KEY_PREFIX, State
@@ -155,7 +155,7 @@ def test_dead_letters_with_any_payload(shop: Shop, monkeypatch: pytest.MonkeyPat
     assert (long["state"], long["payload"], long["size"], long["is_cut"]) == ("dead", "é" * 32_768, 80_000, True)
     assert figures(view, "mail") == ["0", "0", "0", "3+"]
 
-    monkeypatch.setattr("qstore.explore.listing.MOST_REASONS", 1)
+    monkeypatch.setattr("qstore.explore.browse.listing.MOST_REASONS", 1)
     matches = view.browse.dead_matches("mail")
     assert (matches.count, matches.up_to, matches.stopped, matches.other_reasons) == (4, 4, True, 2)
     assert [(each["reason"], each["count"]) for each in matches.reasons] == [("E1", 2)]

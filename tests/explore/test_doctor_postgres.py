@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import create_engine
 
 from qstore import Naming, migrate
-from qstore.explore import server
+from qstore.explore.doctor import server
 from tests import postgres
 from tests.explore.findings import kinds
 

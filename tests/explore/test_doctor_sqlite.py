@@ -14,7 +14,7 @@ import pytest
 from sqlalchemy import Engine, StaticPool, create_engine, event
 
 from qstore import LocalKvRepository, doctor
-from qstore.explore import sqlite
+from qstore.explore.doctor import sqlite
 from tests.explore.findings import by_hand, kinds
 from tests.integration.situations import mounted_disk
 from tests.made_files import made

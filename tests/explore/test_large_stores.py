@@ -12,7 +12,7 @@ import matplotlib.pyplot as plt
 import pytest
 
 from qstore import Event, LocalQueueRepository, View, doctor, open_view
-from qstore.explore import spool
+from qstore.explore.rows import spool
 from tests.backends import backend_of, parameters
 from tests.explore.looking import view_of
 

@@ -14,7 +14,7 @@ from matplotlib.axes import Axes
 from matplotlib.container import BarContainer
 
 from qstore import Event, LocalQueueRepository, QstoreError, TransportRepository, View, open_view
-from qstore.explore.plots import COLOURS
+from qstore.explore.charts.plots import COLOURS
 
 
 @pytest.fixture(autouse=True)

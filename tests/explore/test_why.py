@@ -14,8 +14,9 @@ import pytest
 from sqlalchemy import MetaData, create_engine, delete, insert
 
 from qstore import Event, LocalQueueRepository, TransportRepository, doctor, migrate, models, mount, open_view
-from qstore.explore import Finding, message_kinds
-from qstore.explore.explanation import Explanation
+from qstore.explore import Finding
+from qstore.explore.explain.explanation import Explanation
+from qstore.explore.rows import message_kinds
 from tests import postgres
 from tests.explore.findings import by_hand, kinds
 from tests.explore.test_operators import run, run_last_line

@@ -7,7 +7,7 @@ from qstore.dashboard.pages.payloads import indented
 from qstore.dashboard.pages.status import read_statuses
 from qstore.dashboard.rendering import render
 from qstore.dashboard.visit import Visit
-from qstore.explore import states
+from qstore.explore.rows import states
 
 MOST_ATTEMPTS = 20
 

@@ -1,0 +1,184 @@
+"""Read attempts, totals, workers and pauses as plain dicts. This needs no library for data frames."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime
+from itertools import chain, islice
+from typing import Any
+
+from sqlalchemy import ColumnElement
+
+from qstore.activity.records import OUTCOMES
+from qstore.errors import InvalidInput, InvalidType
+from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, WORKERS, Record, Source, sources_of, utc
+from qstore.explore.rows.filters import Since, check_since, contains
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.statements import PAGE
+from qstore.validation import HIGHEST_INTEGER, check_choice, check_int, check_text
+
+ALIVE_FOR = 60
+"""Seconds after its last sign of life for which a worker counts as alive."""
+
+
+class Activity:
+    """What the activity stores of a view know about its queues. All lists are empty if there is no such store.
+
+    Times are datetimes in UTC, and durations are seconds. `queue` is a name in `view.queues`. `since`: seconds or a
+    timedelta before now, or an aware datetime.
+    """
+
+    def __init__(self, choose: Callable[[str | None], Sequence[Reader]]) -> None:
+        self._choose = choose
+
+    @property
+    def exists(self) -> bool:
+        """Whether a queue of the view has an activity store."""
+        return bool(self.sources(None))
+
+    def sources(self, queue: str | None) -> list[Source]:
+        """Return the activity stores of all queues, or that of one queue."""
+        return sources_of(self._choose(queue))
+
+    def attempts(
+        self,
+        *,
+        queue: str | None = None,
+        kind: str | None = None,
+        outcome: str | None = None,
+        failed: bool | None = None,
+        since: Since | None = None,
+        message_id: int | None = None,
+        group_id: str | None = None,
+        error: str | None = None,
+        before_id: int | None = None,
+        limit: int | None = None,
+    ) -> list[Record]:
+        """Return the attempts that match all filters, the newest first. See `View.attempts`.
+
+        `before_id`: continue after the attempt with this `id`. Each activity store has its own ids, so with several of
+        them this needs `queue`.
+        """
+        ago = check_since(since)
+        conditions = list(
+            attempts_with(
+                kind=kind, outcome=outcome, failed=failed, message_id=message_id, group_id=group_id, error=error
+            )
+        )
+        most = HIGHEST_INTEGER if limit is None else min(check_int("limit", limit, at_least=0), HIGHEST_INTEGER)
+        sources = self.sources(queue)
+        if before_id is not None:
+            before_id = check_int("before_id", before_id, at_least=0, at_most=HIGHEST_INTEGER)
+            if len(sources) > 1:
+                names = ", ".join(name for source in sources for name in source.names.values())
+                raise InvalidInput(
+                    "queue", f"expected one of {names}, because each activity store has its own ids, found none"
+                )
+        found = list(chain.from_iterable(_attempts(each, conditions, ago, before_id, most) for each in sources))
+        if len(sources) > 1:
+            found.sort(key=lambda attempt: attempt["started_at"], reverse=True)
+        return list(islice(found, most))
+
+    def totals(self, *, queue: str | None = None, kind: str | None = None, since: Since | None = None) -> list[Record]:
+        """Return the totals of each minute, queue and kind, the oldest first. See `View.totals`."""
+        ago = check_since(since)
+        conditions = totals_of_kind(kind)
+        found: list[Record] = []
+        for source in self.sources(queue):
+            recent = [] if ago is None else [TOTALS.c.minute >= source.time(ago).replace(second=0, microsecond=0)]
+            found += source.records(source.select(TOTALS).where(*conditions, *recent))
+        return sorted(found, key=lambda total: (total["minute"], total["queue"], total["kind"]))
+
+    def workers(self, *, queue: str | None = None) -> list[Record]:
+        """Return the workers, those that are alive first. See `View.workers`."""
+        found: dict[str, Record] = {}
+        for source in self.sources(queue):
+            for worker in _workers(source):
+                other = found.get(worker["worker_id"])
+                found[worker["worker_id"]] = worker if other is None else _merged(worker, other)
+        return sorted(found.values(), key=lambda worker: (not worker["is_alive"], worker["worker_id"]))
+
+    def pauses(self, *, queue: str | None = None) -> list[Record]:
+        """Return the paused queues, each with its `queue`, `reason` and `paused_at`."""
+        found = (source.records(source.select(PAUSES)) for source in self.sources(queue))
+        return sorted(chain.from_iterable(found), key=lambda pause: pause["queue"])
+
+
+def totals_of_kind(kind: str | None) -> list[ColumnElement[bool]]:
+    """Return the conditions for the totals of one kind, or of all."""
+    return [] if kind is None else [TOTALS.c.kind == check_text("kind", kind, or_empty=True)]
+
+
+def attempts_with(
+    *,
+    kind: str | None = None,
+    outcome: str | None = None,
+    failed: bool | None = None,
+    message_id: int | None = None,
+    group_id: str | None = None,
+    error: str | None = None,
+) -> Iterator[ColumnElement[bool]]:
+    """Check the filters of attempts, and yield their conditions."""
+    columns = ATTEMPTS.c
+    if kind is not None:
+        yield columns.kind == kind if check_text("kind", kind, or_empty=True) else columns.kind.is_(None)
+    if outcome is not None:
+        yield columns.outcome == check_choice("outcome", outcome, OUTCOMES)
+    if failed is not None:
+        if not isinstance(failed, bool):
+            raise InvalidType.of("failed", failed, "bool")
+        yield columns.outcome != "succeeded" if failed else columns.outcome == "succeeded"
+    if message_id is not None:
+        number = check_int("message_id", message_id, at_least=-HIGHEST_INTEGER - 1, at_most=HIGHEST_INTEGER)
+        yield columns.message_id == number
+    if group_id is not None:
+        yield columns.group_id == check_text("group_id", group_id, or_empty=True)
+    if error is not None:
+        yield contains(columns.error, check_text("error", error, or_empty=True))
+
+
+def _attempts(
+    source: Source,
+    conditions: Sequence[ColumnElement[bool]],
+    since: float | datetime | None,
+    before: int | None,
+    most: int,
+) -> Iterator[Record]:
+    """Read page by page, so that no transaction stays open for long."""
+    query = source.select(ATTEMPTS).where(*conditions).order_by(ATTEMPTS.c.id.desc())
+    if since is not None:
+        query = query.where(ATTEMPTS.c.started_at >= source.time(since))
+    while most > 0:
+        page = source.records((query if before is None else query.where(ATTEMPTS.c.id < before)).limit(min(most, PAGE)))
+        yield from page
+        if len(page) < PAGE:
+            return
+        before, most = page[-1]["id"], most - PAGE
+
+
+def _workers(source: Source) -> Iterator[Record]:
+    alive_since = source.time(ALIVE_FOR)
+    for worker in source.records(source.select(WORKERS)):
+        for name in ("queues", "kinds", "schedules", "messages"):
+            worker[name] = None if worker[name] is None else json.loads(worker[name])
+        names = source.names_among(worker["queues"])
+        if not names:
+            continue
+        messages = [
+            {**each, "queue": names[each["queue"]], "started_at": _instant(each["started_at"])}
+            for each in worker["messages"] or ()
+            if each["queue"] in names
+        ]
+        is_alive = worker["stopped_at"] is None and worker["seen_at"] >= alive_since
+        yield worker | {"queues": list(dict.fromkeys(names.values())), "messages": messages, "is_alive": is_alive}
+
+
+def _instant(stored: str | float) -> datetime:
+    return utc(datetime.fromisoformat(stored) if isinstance(stored, str) else stored)
+
+
+def _merged(one: Record, other: Record) -> Record:
+    """Join the rows that a worker has written to two activity stores."""
+    newer: dict[str, Any] = max(one, other, key=lambda worker: worker["seen_at"])
+    return newer | {name: other[name] + one[name] for name in ("queues", "messages")}

@@ -1,0 +1,103 @@
+"""Pages of failed attempts, and their most frequent errors. Each queue is read with the index of its failures."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Generator, Sequence
+from contextlib import closing
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple
+
+from sqlalchemy import ColumnElement, Select, func, literal_column, select
+
+from qstore.errors import InvalidInput, short_repr
+from qstore.explore.activity.tables import ATTEMPTS, Record, Source
+from qstore.explore.rows import limits
+from qstore.explore.rows.columns import EPOCH
+from qstore.explore.rows.limits import Page
+from qstore.validation import check_text
+
+_STARTED, _ID = ATTEMPTS.c.started_at, ATTEMPTS.c.id
+
+
+class _Position(NamedTuple):
+    """The place of an attempt in the order of all. Two activity stores can have the same time and id."""
+
+    started_at: datetime
+    id: int
+    queue: str
+
+    def __str__(self) -> str:
+        return f"{(self.started_at - EPOCH) // timedelta.resolution}.{self.id}.{self.queue}"
+
+    def older(self, source: Source) -> list[ColumnElement[bool]]:
+        """Return the conditions for the attempts of a queue before this one."""
+        lower = self.id >= _ID if self.queue > next(iter(source.names.values())) else self.id > _ID
+        return [self.started_at >= _STARTED, (self.started_at > _STARTED) | lower]
+
+
+def page_of_failures(
+    sources: Sequence[Source], conditions: Sequence[ColumnElement[bool]], before: str | None, most: int
+) -> Page:
+    """Return the newest failures that meet the conditions."""
+    start = None if before is None else _parse(before)
+    ends: list[_Position] = []
+    found: list[Record] = []
+    with closing(_each_queue(sources)) as queues:
+        for queue in queues:
+            query = _newest(queue).where(*(start.older(queue) if start else ()))
+            if conditions:
+                places = query.with_only_columns(_STARTED, _ID, ATTEMPTS.c.queue)
+                last = queue.records(places.offset(_share(sources) - 1).limit(2))
+                if len(last) == 2:
+                    ends.append(_position(last[0]))
+                    query = query.where(last[0]["started_at"] <= _STARTED)
+            found += queue.records(query.where(*conditions).limit(most + 1))
+    end = max(ends, default=None)
+    rows = sorted((each for each in found if end is None or _position(each) >= end), key=_position, reverse=True)
+    if len(rows) > most:
+        return Page(rows[:most], str(_position(rows[most - 1])))
+    return Page(rows, end and str(end), stopped=end is not None and len(rows) < most)
+
+
+def frequent_errors(sources: Sequence[Source], since: float | datetime, most: int) -> list[Record]:
+    """Count the newest failures by queue, kind and error."""
+    found: list[Record] = []
+    with closing(_each_queue(sources)) as queues:
+        for queue in queues:
+            query = _newest(queue, ATTEMPTS.c.kind, ATTEMPTS.c.error, _STARTED).where(queue.time(since) <= _STARTED)
+            kind, error, started_at = query.limit(limits.CAP).subquery().c
+            count, last = func.count().label("count"), func.max(started_at).label("last")
+            counted: Select[Any] = (
+                select(*[kind, error, count, last]).group_by(kind, error).order_by(count.desc(), last.desc())
+            )
+            name = next(iter(queue.names.values()))
+            found += [{"queue": name, **each} for each in queue.records(counted.limit(most))]
+    return sorted(found, key=lambda each: (each["count"], each["last"]), reverse=True)[:most]
+
+
+def _each_queue(sources: Sequence[Source]) -> Generator[Source, None, None]:
+    """Yield a source for each queue. Those of one activity store share a connection."""
+    for source in sources:
+        with source.reader.connected() as reader:
+            yield from (Source(reader, {stored: name}) for stored, name in source.names.items())
+
+
+def _share(sources: Sequence[Source]) -> int:
+    return max(limits.SEARCHED // sum(len(each.names) for each in sources), 1)
+
+
+def _newest(queue: Source, *columns: ColumnElement[Any]) -> Select[Any]:
+    has_failed = ATTEMPTS.c.outcome != literal_column("'succeeded'")  # a parameter would not match the partial index
+    return queue.select(ATTEMPTS, *columns).where(has_failed).order_by(_STARTED.desc(), _ID.desc())
+
+
+def _position(attempt: Record) -> _Position:
+    return _Position(attempt["started_at"], attempt["id"], attempt["queue"])
+
+
+def _parse(before: str) -> _Position:
+    parts = re.fullmatch(r"(-?\d{1,16})\.(\d{1,18})\.(.+)", check_text("before", before))
+    if parts is None:
+        raise InvalidInput("before", f"expected the `after` of an earlier page, found {short_repr(before)}")
+    return _Position(EPOCH + timedelta(microseconds=int(parts[1])), int(parts[2]), parts[3])

@@ -1,0 +1,163 @@
+"""The tables of an activity store as a view reads them, and the queues to which their rows belong."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+from sqlalchemy import BigInteger, ColumnElement, DateTime, Float, Select, Text, column, select, table
+
+from qstore.discovery import StoreLocation
+from qstore.errors import FormatError
+from qstore.explore.rows.columns import Column, Kind, Rows
+from qstore.explore.rows.filters import start_of
+from qstore.explore.rows.reading import Reader
+
+Record = dict[str, Any]
+
+_TYPES: dict[Kind, Any] = {"integer": BigInteger, "number": Float, "instant": DateTime(timezone=True)}
+
+
+class Table:
+    """The columns of a table. They belong to no table in SQL, because its name depends on the mount."""
+
+    def __init__(self, name: str, /, **kinds: Kind) -> None:
+        self.name = name
+        self.columns = tuple(Column(each, kind) for each, kind in kinds.items())
+        """The columns of its data frame."""
+        stored = (column(each, _TYPES.get(kind, Text)) for each, kind in kinds.items() if each != "is_alive")
+        self.c = select(*stored).selected_columns
+        """The stored columns, for queries."""
+
+
+ATTEMPTS = Table(
+    "attempts",
+    id="integer",
+    queue="word",
+    message_id="integer",
+    group_id="text",
+    kind="text",
+    attempt="integer",
+    outcome="word",
+    worker_id="text",
+    started_at="instant",
+    duration="number",
+    error="text",
+    traceback="text",
+)
+TOTALS = Table(
+    "totals",
+    minute="instant",
+    queue="word",
+    kind="text",
+    succeeded="integer",
+    failed="integer",
+    total_duration="number",
+    longest_duration="number",
+    backlog="integer",
+)
+WORKERS = Table(
+    "workers",
+    worker_id="text",
+    is_alive="truth",
+    queues="texts",
+    started_at="instant",
+    seen_at="instant",
+    stopped_at="instant",
+    version="text",
+    kinds="texts",
+    schedules="texts",
+    messages="handled",
+)
+PAUSES = Table("pauses", queue="word", reason="text", paused_at="instant")
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """An activity store, and those of its queues that a call asks for."""
+
+    reader: Reader
+    names: dict[str, str]
+    """The name of each queue in the view, by the name under which workers record it."""
+
+    def select(self, wanted: Table, *columns: ColumnElement[Any]) -> Select[Any]:
+        """Return a query for the rows of these queues in a table. By default, it has all columns."""
+        place = self.reader.place
+        source = table(place.naming.name(place.store, wanted.name), schema=place.naming.schema)
+        query = select(*(columns or wanted.c)).select_from(source)
+        return query if wanted is WORKERS or self._has_one_queue else query.where(wanted.c.queue.in_(self.names))
+
+    def rows(self, query: Select[Any]) -> Rows:
+        """Run a query."""
+        with self.reader.place.reading() as connection:
+            return connection.execute(query).all()
+
+    def records(self, query: Select[Any]) -> list[Record]:
+        """Run a query. Its rows become dicts, with times in UTC and the names that the queues have in the view."""
+        columns = list(query.selected_columns)
+        names = [each.name for each in columns]
+        times = [each.name for each in columns if isinstance(each.type, DateTime)]
+        found = [dict(zip(names, row, strict=True)) for row in self.rows(query)]
+        for record in found:
+            record.update({name: utc(record[name]) for name in times if record[name] is not None})
+            if "queue" in record:
+                record["queue"] = self.name_of(record["queue"])
+        return found
+
+    def name_of(self, stored: str) -> str:
+        """Return the name in the view of a queue that `select` has found."""
+        return next(iter(self.names.values())) if self._has_one_queue else self.names[stored]
+
+    def names_among(self, stored: Sequence[str]) -> dict[str, str]:
+        """Return the part of `names` for the queues of a worker."""
+        known = {name: self.names[name] for name in stored if name in self.names}
+        return {name: self.name_of(name) for name in stored} if self._has_one_queue and not known else known
+
+    def time(self, since: float | datetime) -> datetime:
+        """Return the time some seconds before the store's current time. A datetime is returned as it is."""
+        return start_of(self.reader, since)
+
+    @property
+    def _has_one_queue(self) -> bool:
+        """Whether this is the file of one queue. All rows are its own then, also after the file was renamed."""
+        return self.reader.place.naming.native
+
+
+def sources_of(readers: Sequence[Reader]) -> list[Source]:
+    """Return the activity stores of the queues among these stores.
+
+    A damaged file is left out, as in `summary`, unless no other one can be read.
+    """
+    mounts, sources, errors = by_mount([reader.place for reader in readers]), [], []
+    for queues in mounts:
+        try:
+            if (activity := Reader(queues[0], readers[0].clock).activity()) is not None:
+                sources.append(Source(activity, names_of(queues)))
+        except FormatError as error:
+            errors.append(error)
+    if errors and len(errors) == len(mounts):
+        raise errors[0]
+    return sources
+
+
+def by_mount(places: Sequence[StoreLocation]) -> list[list[StoreLocation]]:
+    """Return the queues of each mount or native file. They share an activity store."""
+    mounts: dict[object, list[StoreLocation]] = {}
+    for place in places:
+        if place.kind.is_queue:
+            mounts.setdefault((id(place.bind), place.mount), []).append(place)
+    return list(mounts.values())
+
+
+def names_of(queues: Sequence[StoreLocation]) -> dict[str, str]:
+    """Return the name in the view of each queue of a mount, by the name of its repository."""
+    return {place.queue or place.store: place.name for place in queues}
+
+
+def utc(time: datetime | float) -> datetime:
+    """Convert epoch seconds or a stored time to a datetime in UTC. SQLite stores UTC without a time zone."""
+    if not isinstance(time, datetime):
+        return datetime.fromtimestamp(time, UTC)
+    return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)

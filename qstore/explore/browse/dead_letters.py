@@ -1,0 +1,97 @@
+"""Choose dead letters by their reason, kind and age. The filters run in SQL."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+from qstore.backends.database.dialects import has_one_writer
+from qstore.explore import frames
+from qstore.explore.rows.columns import Column, Rows, to_dicts
+from qstore.explore.rows.filters import Since, check_id, check_since, start_of
+from qstore.explore.rows.message_kinds import has_kind
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.statements import fetch
+from qstore.explore.rows.states import microseconds
+from qstore.validation import HIGHEST_INTEGER, check_int, check_text
+
+BATCH = 1000
+"""Dead letters that one transaction returns or deletes. Other writers get their turn between two batches."""
+
+_COUNTED = (Column("reason", "text"), Column("count", "integer"), Column("first", "instant"), Column("last", "instant"))
+
+
+def narrowed(
+    reader: Reader, reason: str | None, kind: str | None, older_than: Since | None, exact_reason: str | None = None
+) -> Reader:
+    """Return a reader of only the dead letters that match all filters.
+
+    An empty `reason` is refused: it would match everything, and is probably a variable that was not set.
+    """
+    conditions: list[str] = []
+    values: dict[str, object] = {}
+    if reason is not None:
+        conditions.append(f"{'instr' if has_one_writer(reader.place.engine.dialect) else 'strpos'}(reason, :part) > 0")
+        values["part"] = check_text("reason", reason)
+    if exact_reason is not None:
+        conditions.append("reason = :reason")
+        values["reason"] = check_text("exact_reason", exact_reason, or_empty=True)
+    if kind is not None:
+        values["kind"] = check_text("kind", kind)
+        conditions.append(has_kind(reader))
+    if (age := check_since(older_than, "older_than")) is not None:
+        values["before"] = reader.to_store_time(start_of(reader, age).timestamp())
+        conditions.append("dead_at <= :before")
+    return replace(reader, conditions=tuple(conditions), values=values)
+
+
+class DeadLetters:
+    """The dead letters of one queue that match the filters of `View.dead_letters`. Each method reads them again."""
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+
+    def count(self) -> int:
+        """Return how many there are."""
+        return sum(count for (count,) in self._select("count(*)"))
+
+    def by_reason(self, most: int | None = None) -> list[dict[str, Any]]:
+        """Return the `count` of each `reason`, with the times of its `first` and `last` dead letter, largest first."""
+        per_second = 1 if self._reader.place.kind.in_seconds else 1000
+        first, last = (microseconds(f"{each}(dead_at)", per_second) for each in ("min", "max"))
+        reason = "CAST(reason AS BLOB)" if has_one_writer(self._reader.place.engine.dialect) else "reason"
+        rest = "GROUP BY reason ORDER BY 2 DESC, 3, 1 LIMIT :most"
+        return to_dicts(_COUNTED, self._select(f"{reason}, count(*), {first}, {last}", rest, most=_limit(most)))
+
+    def rows(self, most: int = 20, *, after: int | None = None) -> list[dict[str, Any]]:
+        """Return the first ones, or those after an id, as `View.peek` does."""
+        if after is not None:
+            after = check_id("after", after)
+        return frames.records(self._reader.place.kind.dead_kind, [self._reader], _limit(most), "", after)
+
+    def batches(self, size: int = BATCH, *, most: int | None = None, up_to: int | None = None) -> Iterator[list[int]]:
+        """Yield their ids in ascending order, in lists for `redrive` or `delete_dead_letters`. No list is empty.
+
+        Each id comes once, also if its message becomes a dead letter again meanwhile. `up_to`: the highest id.
+        """
+        key, size, after = self._reader.place.kind.key, check_int("size", size, at_least=1), -HIGHEST_INTEGER
+        last = HIGHEST_INTEGER if up_to is None else check_id("up_to", up_to)
+        among = f"{key} > :after AND {key} <= :last"
+        for left in range(_limit(most), 0, -size):
+            rows = self._select(key, f"ORDER BY {key} LIMIT :size", among, size=min(left, size), after=after, last=last)
+            if rows:
+                yield [id for (id,) in rows]
+            if len(rows) < size:
+                return
+            after = rows[-1][0]
+
+    def _select(self, columns: str, rest: str = "", /, *conditions: str, **values: object) -> Rows:
+        if not self._reader.has("dead_letters"):
+            return []
+        where = " AND ".join((*conditions, *self._reader.conditions)) or "1 = 1"
+        return fetch(self._reader, f"SELECT {columns} FROM {{dead_letters}} WHERE {where} {rest}", **values)[1]
+
+
+def _limit(most: int | None) -> int:
+    return HIGHEST_INTEGER if most is None else min(check_int("most", most, at_least=1), HIGHEST_INTEGER)

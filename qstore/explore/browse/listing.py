@@ -1,0 +1,245 @@
+"""Pages of messages, dead letters and keys. Payloads are cut in SQL, and a filter reads a limited range of ids."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from qstore.backends.database.dialects import has_one_writer
+from qstore.explore.rows import limits, lookups, states
+from qstore.explore.rows.columns import Column, to_dicts
+from qstore.explore.rows.limits import Matches, Page
+from qstore.explore.rows.message_kinds import has_kind, kind_in_sql
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.row_types import VERSION
+from qstore.explore.rows.statements import fetch, selected
+from qstore.explore.rows.states import microseconds
+from qstore.localkv.interface import first_after
+from qstore.validation import HIGHEST_INTEGER
+
+IN_LIST = 200
+"""The characters of a payload or value in a page."""
+
+ALONE = 64 * 1024
+"""The bytes of the payload or value of a single message or key."""
+
+MOST_REASONS = 50
+
+_LOWEST = -HIGHEST_INTEGER - 1
+_NO_TEXT = "CAST(NULL AS TEXT)"
+
+
+def messages(
+    reader: Reader, state: str | None, kind: str | None, group_id: str | None, after: int | None, most: int
+) -> Page:
+    """Return a page of the messages that match the filters."""
+    columns, among, searched = _of_messages(reader), reader, limits.SEARCHED
+    filters = [] if kind is None else [has_kind(reader)]
+    if group_id is not None:
+        among = among.where("m.group_id = :group_id", group_id=group_id)
+    if state is not None:
+        among = _narrowed_by_index(among, state)
+        if not reader.place.kind.has_groups:
+            filters.append(f"{reader.completed(states.QUEUED)} = :state")
+        elif state in ("in flight", "delayed", "stuck"):
+            filters.append(f"{states.STORED} = :state")
+        else:  # each row costs two lookups of its group
+            filters.append(f"{lookups.of_transport(reader).state} = :state")
+            searched = limits.CAP
+    return _page(among, "{messages}", columns, filters, after, most, searched, state=state, kind=kind)
+
+
+def dead_letters(reader: Reader, after: int | None, most: int) -> Page:
+    """Return a page of the dead letters that meet the conditions of the reader."""
+    if not reader.has("dead_letters"):
+        return Page([])
+    every = replace(reader, conditions=())
+    return _page(every, "{dead_letters}", _of_dead_letters(reader), reader.conditions, after, most, limits.SEARCHED)
+
+
+def message(reader: Reader, id: int) -> dict[str, Any] | None:
+    """Return a message or a dead letter. Both have the same keys."""
+    one = reader.where(f"{reader.place.kind.key} = :id", id=id, after=id - 1, last=id)
+    found = _one(one, "{messages}", _of_messages(reader))
+    if found is None and reader.has("dead_letters"):
+        found = _one(one, "{dead_letters}", _of_dead_letters(reader))
+    return found and dict.fromkeys(("enqueued_at", "due_at", "locked_by", "reason", "dead_at")) | found
+
+
+def dead_matches(reader: Reader) -> Matches:
+    """Count the dead letters that meet the conditions of the reader, for each reason."""
+    if not reader.has("dead_letters"):
+        return Matches(0, None, stopped=False, reasons=[], other_reasons=0)
+    key, unit = reader.place.kind.key, 1 if reader.place.kind.in_seconds else 1000
+    last = _last(replace(reader, conditions=()), "{dead_letters}", _LOWEST, limits.SEARCHED)
+    columns = (
+        Column("reason", "text"),
+        Column("count", "integer", "count(*)"),
+        Column("first", "instant", microseconds("min(dead_at)", unit)),
+        Column("last", "instant", microseconds("max(dead_at)", unit)),
+        Column("up_to", "integer", f"max({key})"),
+    )
+    searched = reader.where(f"{key} <= :last", last=HIGHEST_INTEGER if last is None else last)
+    rows = _rows(searched, "{dead_letters}", columns, f"GROUP BY m.reason ORDER BY 2 DESC, 3, 1 LIMIT {MOST_REASONS}")
+    # Window functions would give the totals too, but take longer than a second query if there are many reasons.
+    totals = rows if len(rows) < MOST_REASONS else _rows(searched, "{dead_letters}", (columns[1], columns[4]))
+    count, up_to = sum(each["count"] for each in totals), max((each["up_to"] for each in totals), default=None)
+    reasons = [{each.name: row[each.name] for each in columns[:4]} for row in rows]
+    return Matches(count, up_to, last is not None, reasons, max(count - sum(each["count"] for each in reasons), 0))
+
+
+def keys(reader: Reader, prefix: str, after: str | None, most: int) -> Page:
+    """Return a page of the keys with a prefix."""
+    # With two lower limits, SQLite can begin to read at the wrong one.
+    if after is not None and after >= prefix:
+        reader = reader.where("m.key > :after", after=after)
+    elif prefix:
+        reader = reader.where("m.key >= :prefix", prefix=prefix)
+    if prefix and (end := first_after(prefix)) is not None:
+        reader = reader.where("m.key < :end", end=end)
+    rows = _listed(reader, "{kv}", _OF_KEYS, most + 1)
+    return Page(rows[:most], rows[most - 1]["key"] if len(rows) > most else None)
+
+
+def key(reader: Reader, name: str) -> dict[str, Any] | None:
+    """Return a key with its value, and its version if the store has versions."""
+    columns = (*_OF_KEYS, VERSION) if reader.has_versions() else _OF_KEYS
+    return _one(reader.where("m.key = :key", key=name), "{kv}", columns)
+
+
+_OF_KEYS = (
+    Column("key", "text"),
+    Column("state", "word", states.KEY),
+    Column("expires_at", "instant", microseconds("expires_at", 1000)),
+    Column("value", "payload", "value"),
+)
+
+
+def _of_messages(reader: Reader) -> tuple[Column, ...]:
+    if not reader.place.kind.has_groups:
+        return (
+            *_of_both(reader),
+            Column("state", "word", reader.completed(states.QUEUED)),
+            Column("attempt", "integer"),
+            Column("due_at", "instant", f"CASE WHEN visible_at > :now THEN {microseconds('visible_at', 1000)} END"),
+            Column("locked_by", "text", _NO_TEXT),
+        )
+    lookup = lookups.of_transport(reader)
+    is_held = f"{states.STORED} IN ('in flight', 'delayed')"
+    return (
+        *_of_both(reader),
+        Column("state", "word", lookup.state),
+        Column("attempt", "integer", f"{lookup.ended} + CASE WHEN locked_by <> '__parked__' THEN 1 ELSE 0 END"),
+        Column("due_at", "instant", f"CASE WHEN {is_held} THEN {microseconds('lock_expiry', 1)} END"),
+        Column("locked_by", "text", f"CASE WHEN {states.STORED} IN ('in flight', 'stuck') THEN locked_by END"),
+    )
+
+
+def _of_dead_letters(reader: Reader) -> tuple[Column, ...]:
+    return (
+        *_of_both(reader),
+        Column("state", "word", "'dead'"),
+        Column("attempt", "integer", "attempts"),
+        Column("reason", "text"),
+        Column("dead_at", "instant", microseconds("dead_at", 1 if reader.place.kind.in_seconds else 1000)),
+    )
+
+
+def _of_both(reader: Reader) -> tuple[Column, ...]:
+    store = reader.place.kind
+    return (
+        Column("id", "integer", store.key),
+        Column("kind", "text", kind_in_sql(reader)),
+        Column("group_id", "text", "group_id" if store.has_groups else _NO_TEXT),
+        Column("payload", "payload", "event" if store.has_groups else "payload_data"),
+        Column("enqueued_at", "instant", microseconds("enqueued_at", 1000) if store.has_ages else "NULL"),
+    )
+
+
+def _narrowed_by_index(reader: Reader, state: str) -> Reader:
+    """If an index has few messages that can be in this state, read only these. They can be anywhere in the queue."""
+    if state in ("in flight", "delayed"):
+        found = lookups.held(reader)
+        if reader.place.kind.has_groups and not has_one_writer(reader.place.engine.dialect):
+            # Only delayed groups have an index. With a literal, the server does not read all groups for the others.
+            found = f"SELECT id FROM ({found}) AS h WHERE state = '{state}'"
+    elif not reader.place.kind.has_groups:
+        found = lookups.backlog(reader)
+    else:
+        return reader
+    ids = [id for (id,) in fetch(reader, f"SELECT id FROM ({found}) AS f LIMIT :cap", **limits.binds())[1]]
+    if len(ids) > limits.CAP:
+        return reader
+    return reader.where(f"{reader.place.kind.key} IN ({', '.join(str(int(id)) for id in ids) or 'NULL'})")
+
+
+def _page(
+    among: Reader,
+    table: str,
+    columns: Sequence[Column],
+    filters: Sequence[str],
+    after: int | None,
+    most: int,
+    searched: int,
+    **binds: object,
+) -> Page:
+    """The conditions of `among` have an index. `filters` have none, so they get a limited number of rows."""
+    key, after = among.place.kind.key, _LOWEST if after is None else after
+    last = _last(among, table, after, searched if filters else most)
+    chosen = among.where(
+        " AND ".join((f"{key} > :after", f"{key} <= :last", *filters)),
+        after=after,
+        last=HIGHEST_INTEGER if last is None else last,
+        **binds,
+    )
+    rows = _listed(chosen, table, columns, most + 1)
+    if len(rows) > most:
+        return Page(rows[:most], rows[most - 1]["id"])
+    return Page(rows, last, stopped=last is not None and len(rows) < most)
+
+
+def _last(reader: Reader, table: str, after: int, count: int) -> int | None:
+    """Return the last of the next `count` ids. None if no row follows it."""
+    key = reader.place.kind.key
+    following = reader.where(f"{key} > :after", after=after, skipped=count - 1)
+    rows = _rows(following, table, [Column("id", "integer", key)], f"ORDER BY m.{key} LIMIT 2 OFFSET :skipped")
+    return rows[0]["id"] if len(rows) == 2 else None
+
+
+def _listed(reader: Reader, table: str, columns: Sequence[Column], most: int) -> list[dict[str, Any]]:
+    rest = f"ORDER BY m.{reader.place.kind.key} LIMIT {most}"
+    rows = _rows(reader, table, _cut(reader, columns, 4 * IN_LIST), rest)  # a character has up to four bytes
+    name = _payload(columns).name
+    return [row | {name: (row[name] or "")[:IN_LIST]} for row in rows]
+
+
+def _one(reader: Reader, table: str, columns: Sequence[Column]) -> dict[str, Any] | None:
+    name = _payload(columns).name
+    for row in _rows(reader, table, _cut(reader, columns, ALONE)):
+        is_cut, text = row["size"] > ALONE, row[name] or ""
+        return row | {name: text.removesuffix("\ufffd") if is_cut else text, "is_cut": is_cut}
+    return None
+
+
+def _payload(columns: Sequence[Column]) -> Column:
+    return next(each for each in columns if each.kind == "payload")
+
+
+def _cut(reader: Reader, columns: Sequence[Column], size: int) -> list[Column]:
+    """Select only the first bytes of the payload, and its whole `size`."""
+    payload = _payload(columns)
+    if has_one_writer(reader.place.engine.dialect):
+        stored = f"CAST({payload.sql} AS BLOB)" if reader.place.kind.is_queue else payload.sql
+        whole = f"length({stored})"
+    else:
+        stored = f"convert_to(substr({payload.sql}, 1, {size}), 'UTF8')" if reader.place.kind.is_queue else payload.sql
+        whole = f"octet_length({payload.sql})"
+    cut = replace(payload, sql=f"substr({stored}, 1, {size})")
+    return [*(cut if each is payload else each for each in columns), Column("size", "integer", whole)]
+
+
+def _rows(reader: Reader, table: str, columns: Sequence[Column], rest: str = "") -> list[dict[str, Any]]:
+    one_writer = has_one_writer(reader.place.engine.dialect)
+    chosen, where = ", ".join(selected(each, one_writer) for each in columns), " AND ".join(reader.conditions)
+    return to_dicts(columns, fetch(reader, f"SELECT {chosen} FROM {table} AS m WHERE {where or '1 = 1'} {rest}")[1])

@@ -1,0 +1,143 @@
+"""Charts of stores. They use the colour-blind safe palette of Okabe and Ito, with greys instead of black."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import matplotlib.pyplot as plt
+from matplotlib.axes import Axes
+from matplotlib.ticker import MaxNLocator
+
+from qstore.escaping import escape
+from qstore.explore.rows.aggregates import EDGES
+from qstore.explore.summary import Summary
+
+COLOURS = {
+    "ready": "#0072B2",
+    "live": "#009E73",
+    "in flight": "#E69F00",
+    "delayed": "#CC79A7",
+    "waiting": "#56B4E9",
+    "expired": "#999999",
+    "stuck": "#666666",
+    "orphaned": "#D55E00",
+    "dead": "#F0E442",
+}
+"""The colour of each state, in drawing order."""
+
+
+def depth(summaries: Sequence[Summary], ax: Axes | None) -> Axes:
+    """Draw a bar for each store with its number of rows, split by state."""
+    ax = _axes(ax, 2 * len(summaries))
+    _stacked(ax, [each.name for each in summaries], [each.states for each in summaries], height=0.45)
+    for place, summary in enumerate(summaries):
+        ax.annotate(_bar_label(summary), (0, place - 0.28), va="bottom")
+    ax.set_ylim(len(summaries) - 0.6, -0.7)
+    ax.set_xlabel("rows")
+    ax.set_title("Rows in each store, by state", loc="left")
+    return ax
+
+
+def groups(shown: Sequence[tuple[str, str, int]], total: int, ax: Axes | None) -> Axes:
+    """Draw a bar for each of the groups with the most messages, split by the state of the messages."""
+    ax = _axes(ax, len(shown))
+    counts = [_states_in_group(state, count) for _, state, count in shown]
+    _stacked(ax, [_short(escape(name)) for name, _, _ in shown], counts, with_totals=True)
+    ax.set_xlabel("messages")
+    scope = f"the {len(shown):,} largest of {total:,} groups" if total > len(shown) else "each group"
+    ax.set_title(f"Messages in {scope}, by state", loc="left")
+    return ax
+
+
+def _states_in_group(state: str, messages: int) -> dict[str, int]:
+    """Return the number of messages by state. One message of a group is in the state of the group: the others wait."""
+    if state in ("in flight", "delayed", "ready"):
+        return {state: 1, "waiting": messages - 1}
+    return {state: messages}
+
+
+def age(kind: str, names: Sequence[str], counted: Sequence[Sequence[Any]], ax: Axes | None) -> Axes:
+    """Draw a bar for each range of age, split by state."""
+    ranges = zip(EDGES, (*EDGES[1:], None), strict=True)
+    bars = [f"under {_format_edge(EDGES[1])}" if low == 0 else _bar_name(low, high) for low, high in ranges]
+    counts: list[dict[str, int]] = [{} for _ in bars]
+    unknown = 0
+    for state, place, count in counted:
+        if place is None:
+            unknown += count
+        else:
+            counts[place][state] = counts[place].get(state, 0) + count
+    filled = [place for place, each in enumerate(counts) if each]
+    shown = slice(filled[0], filled[-1] + 1) if filled else slice(0)
+    ax = _axes(ax, len(bars[shown]))
+    _stacked(ax, bars[shown], counts[shown], with_totals=True)
+    ax.set_xlabel("messages" if kind == "queue" else "groups")
+    subject = names[0] if len(names) == 1 else f"{len(names)} queues"
+    title = f"{subject}: time since {'sending' if kind == 'queue' else 'the last claim of each group'}"
+    never = f" ({unknown:,} never)" if unknown else ""
+    ax.set_title(f"{title}{never}, by state", loc="left")
+    return ax
+
+
+def _bar_name(low: float, high: float | None) -> str:
+    return f"{_format_edge(low)} or more" if high is None else f"{_format_edge(low)} to {_format_edge(high)}"
+
+
+def _format_edge(seconds: float) -> str:
+    """Format a duration in one unit."""
+    for name, length in (("d", 86_400), ("h", 3_600), ("min", 60)):
+        if seconds >= length:
+            return f"{seconds / length:g} {name}"
+    return f"{seconds:g} s"
+
+
+def _short(name: str) -> str:
+    return name if len(name) <= 30 else f"{name[:29]}…"
+
+
+def _axes(ax: Axes | None, bars: int) -> Axes:
+    if ax is None:
+        _, ax = plt.subplots(figsize=(8, 1.6 + 0.34 * max(bars, 2)), layout="constrained")
+    return ax
+
+
+def _bar_label(summary: Summary) -> str:
+    """Return the label of a bar: the number of rows in each state, and in total if there are several states."""
+    if summary.error is not None:
+        return "cannot be read"
+    parts = [f"{summary.states[state]:,} {state}" for state in COLOURS if summary.states.get(state)]
+    total = f"{summary.rows:,}" if len(parts) != 1 else ""
+    return ": ".join(filter(None, (total, ", ".join(parts))))
+
+
+def _stacked(
+    ax: Axes,
+    names: Sequence[str],
+    counts: Sequence[Mapping[str, int]],
+    *,
+    height: float = 0.8,
+    with_totals: bool = False,
+) -> None:
+    """Draw horizontal stacked bars and a legend of the states."""
+    places = range(len(names))
+    ends = [0] * len(names)
+    present = [state for state in COLOURS if any(each.get(state) for each in counts)]
+    for state in present:
+        lengths = [each.get(state, 0) for each in counts]
+        ax.barh(places, lengths, height, left=ends, color=COLOURS[state], label=state)
+        ends = [end + length for end, length in zip(ends, lengths, strict=True)]
+    if with_totals:
+        for place, end in zip(places, ends, strict=True):
+            ax.annotate(f"{end:,}", (end, place), xytext=(4, 0), textcoords="offset points", va="center")
+    ax.set_yticks(list(places), list(names), parse_math=False, usetex=False)  # a group id is no formula
+    ax.invert_yaxis()
+    ax.set_xlim(0, max([*ends, 1]) * (1.1 if with_totals else 1.02))
+    ax.xaxis.set_major_locator(MaxNLocator(6, steps=[1, 2, 5, 10], integer=True))
+    ax.xaxis.set_major_formatter(lambda value, _: f"{value:,.0f}")
+    ax.spines[["top", "right", "left"]].set_visible(False)
+    ax.tick_params(axis="y", length=0)
+    if present:
+        ax.legend(loc="upper left", bbox_to_anchor=(1, 1), frameon=False, title="state")
+    else:
+        ax.text(0.5, 0.5, "no rows", transform=ax.transAxes, ha="center", va="center")

@@ -1,0 +1,1 @@
+"""Answers what a message, a group or a key waits for."""

@@ -1,0 +1,92 @@
+"""An explanation, and the functions that the explanations of all stores share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from math import inf, isfinite
+from typing import Any
+
+from qstore.backends.sql import Statement
+from qstore.escaping import escape
+from qstore.explore.durations import format_duration, format_time
+from qstore.explore.rows.columns import as_text
+from qstore.explore.rows.reading import Reader
+
+CHECK_WORKERS, SEE_LOG = " Check that your workers run.", " Its handler seems to fail: see the log of your workers."
+"""Advice that is left out if the activity store knows more."""
+
+
+@dataclass(frozen=True, slots=True)
+class Explanation:
+    """An explanation as a sentence, the state in a few words, and the data behind them. Times are epoch seconds.
+
+    `command`: the arguments of the `qstore` commands that would help, one in each line. Replace PLACE. As text, an
+    explanation is its sentence and these commands.
+    """
+
+    state: str
+    sentence: str
+    data: Mapping[str, Any]
+    command: str = ""
+
+    def __str__(self) -> str:
+        return "\n".join([self.sentence, *(f"qstore {line}" for line in self.command.splitlines())])
+
+    __repr__ = __str__
+
+
+def count_messages(count: int) -> str:
+    """Format a number of messages."""
+    return f"{count:,} message{'' if count == 1 else 's'}"
+
+
+def count_dead_letters(count: int, group: str = "") -> str:
+    """Say that there are dead letters, and what to do. `group`: words that limit them to a group."""
+    one = count == 1
+    return (
+        f"{count_messages(count)}{group} {'is a dead letter' if one else 'are dead letters'}. Look at the"
+        f" reason{'' if one else 's'}, correct the cause, and then return {'it' if one else 'them'} to the queue."
+    )
+
+
+def time_until(until: object, now: float, per_second: int = 1) -> str:
+    """Format a stored time, and the time until then."""
+    seconds = to_seconds(until, per_second)
+    if not isfinite(seconds):  # another program wrote it
+        return f"{until!r}, which is not a valid time and never comes"
+    return f"{format_time(seconds)}, in {format_duration(max(seconds - now, 0))}"
+
+
+def to_seconds(stored: object, per_second: int = 1) -> float:
+    """Convert a stored time. SQLite sorts text after all numbers, so a text is a time that never comes."""
+    return stored / per_second if isinstance(stored, (int, float)) else inf
+
+
+def explain_dead_letter(reader: Reader, key: str, id: int, now: float) -> Explanation | None:
+    """Explain why a message is no longer in its queue, if it is a dead letter."""
+    if not reader.has("dead_letters"):
+        return None
+    statement = Statement(f"SELECT attempts, reason, dead_at FROM {{dead_letters}} WHERE {key} = :id")
+    _, row = fetch_row(reader, statement, id=id)
+    if row is None:
+        return None
+    dead_at = to_seconds(row.dead_at, 1 if key == "seq" else 1000)
+    data = {key: id, "now": now, "attempts": row.attempts, "reason": row.reason, "dead_at": dead_at}
+    reason = f" ({escape(str(as_text(row.reason)))})" if row.reason else ""
+    sentence = (
+        f"Message {id} is a dead letter: it was set aside {format_duration(max(now - dead_at, 0))} ago, after"
+        f" {row.attempts!r} attempt{'' if row.attempts == 1 else 's'}{reason}."
+        " Correct the cause, then return it to the queue."
+    )
+    return Explanation("dead", sentence, data, f"dead-letters PLACE {id} {reader.place.option} --redrive")
+
+
+def fetch_row(reader: Reader, statement: Statement, **binds: object) -> tuple[float, Any]:
+    """Execute a statement. Returns the time that it used as the current one, and its row or None."""
+    place = reader.place
+    with place.reading() as connection:
+        now = reader.now(connection)
+        clause = statement.clause(place.naming.of(place.store))
+        row = connection.execute(clause, {**binds, "now": reader.to_store_time(now)})
+        return now, row.one_or_none()

@@ -1,0 +1,81 @@
+"""Explain what a message of the queue waits for."""
+
+from __future__ import annotations
+
+from qstore.backends.sql import Statement
+from qstore.explore.durations import format_duration
+from qstore.explore.explain.explanation import (
+    CHECK_WORKERS,
+    SEE_LOG,
+    Explanation,
+    explain_dead_letter,
+    fetch_row,
+    time_until,
+    to_seconds,
+)
+from qstore.explore.rows import states
+from qstore.explore.rows.filters import check_id
+from qstore.explore.rows.reading import Reader
+
+MANY_ATTEMPTS = 5
+"""The number of attempts after which the handler of a message probably always fails."""
+
+LONG = 60
+"""Seconds after which a worker should have received a message that is ready."""
+
+
+_QUEUED = Statement(f"""
+    SELECT {states.QUEUED} AS state, receipt_handle, enqueued_at, visible_at, attempt,
+      CASE WHEN visible_at <= :now THEN (SELECT count(*) FROM {{messages}} AS o WHERE o.visible_at <= :now
+        AND (o.enqueued_at < m.enqueued_at OR o.enqueued_at = m.enqueued_at AND o.id < m.id)) END AS ahead
+    FROM {{messages}} AS m WHERE id = :id
+""")
+
+
+def explain_queued(reader: Reader, id: int) -> Explanation:
+    """Explain what a message of the queue waits for."""
+    id = check_id("id", id)
+    now, row = fetch_row(reader, Statement(reader.completed(_QUEUED.text)), id=id)
+    if row is None and (dead := explain_dead_letter(reader, "id", id, now)):
+        return dead
+    if row is None:
+        sentence = f"Message {id} does not exist: it was acked or purged, or never sent."
+        return Explanation("absent", sentence, {"id": id, "now": now})
+    visible = to_seconds(row.visible_at, 1000)
+    data = {
+        "id": id,
+        "now": now,
+        "attempt": row.attempt,
+        "enqueued_at": to_seconds(row.enqueued_at, 1000),
+        "visible_at": visible,
+        "ahead": int(row.ahead) if row.state == "ready" else None,
+    }
+    command = "" if row.state == "ready" else f"release PLACE {id} {reader.place.option}"
+    match row.state:
+        case "in flight":
+            sentence = (
+                f"cannot be received until {time_until(row.visible_at, now, 1000)}: a worker has it (attempt"
+                f" {row.attempt!r}). If this worker no longer runs, release the message. If you release it while the"
+                " worker still runs, the message may be handled twice."
+            )
+        case "delayed" if row.receipt_handle is not None:
+            sentence = (
+                f"cannot be received until {time_until(row.visible_at, now, 1000)}: it waits for its next attempt,"
+                f" because a worker gave it back after attempt {row.attempt!r}. To deliver it now, release it."
+            )
+        case "delayed":
+            sentence = f"is delayed until {time_until(row.visible_at, now, 1000)}. It was never received."
+            sentence += " To deliver it now, release it."
+        case _:
+            older = f"{row.ahead:,} older message{'' if row.ahead == 1 else 's'}"
+            turn = f"will be received after {older}" if row.ahead else "will be received next"
+            sentence = f"has been ready for {format_duration(max(now - visible, 0))}, and {turn}."
+            attempt = row.attempt if isinstance(row.attempt, int) else 0  # another program can store anything
+            if attempt:
+                sentence += f" It was received {attempt:,} {'time' if attempt == 1 else 'times'} and not acked."
+            if attempt >= MANY_ATTEMPTS:
+                sentence += f"{SEE_LOG} To remove it for good, delete it."
+                command = f"delete PLACE {id} {reader.place.option}"
+            elif now - visible > LONG:
+                sentence += CHECK_WORKERS
+    return Explanation(row.state, f"Message {id} {sentence}", data, command)

@@ -1,0 +1,67 @@
+"""Filters that several kinds of rows have."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+from sqlalchemy import ColumnElement, func
+
+from qstore.errors import InvalidInput, InvalidType
+from qstore.explore.rows import states
+from qstore.explore.rows.reading import Reader
+from qstore.validation import HIGHEST_INTEGER, Seconds, check_choice, check_int, check_text, seconds
+
+Since = Seconds | datetime
+"""Seconds or a timedelta before now, or an aware datetime."""
+
+
+def check_since(since: Since | None, field: str = "since") -> float | datetime | None:
+    """Check `since`. Returns seconds, or a plain datetime in UTC."""
+    if since is None:
+        return None
+    if not isinstance(since, datetime):
+        try:
+            return seconds(field, since)
+        except InvalidType:
+            raise InvalidType.of(field, since, "seconds, a timedelta or an aware datetime") from None
+    if since.tzinfo is None:
+        raise InvalidInput(field, f"expected a datetime with a time zone, found {since}. Add tzinfo=UTC")
+    return datetime.fromtimestamp(max(since.timestamp(), 0), UTC)
+
+
+def check_id(field: str, id: int) -> int:
+    """Check the id of a message."""
+    return check_int(field, id, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
+
+
+def contains(column: ColumnElement[Any], text: str) -> ColumnElement[bool]:
+    """Whether a column contains a text. Unlike LIKE, this is case-sensitive in both databases."""
+    return func.replace(column, text, "") != column if text else column.is_not(None)
+
+
+def of_transport(reader: Reader, state: str | None, group_id: str | None) -> Reader:
+    """Return a reader of only the messages of a transport that match the filters."""
+    if state is not None:
+        reader = reader.where(f"{states.MESSAGE} = :state", state=check_choice("state", state, states.OF_TRANSPORT))
+    if group_id is not None:
+        reader = reader.where("m.group_id = :group_id", group_id=check_text("group_id", group_id))
+    return reader
+
+
+def of_localqueue(reader: Reader, state: str | None, since: Since | None) -> Reader:
+    """Return a reader of only the messages of a localqueue that match the filters."""
+    if state is not None:
+        check_choice("state", state, states.OF_LOCALQUEUE)
+        reader = reader.where(f"{reader.completed(states.QUEUED)} = :state", state=state)
+    if (ago := check_since(since)) is not None:
+        reader = reader.where("enqueued_at >= :since", since=reader.to_store_time(start_of(reader, ago).timestamp()))
+    return reader
+
+
+def start_of(reader: Reader, since: float | datetime) -> datetime:
+    """Return the time some seconds before the store's current time. A datetime is returned as it is."""
+    if isinstance(since, datetime):
+        return since
+    with reader.place.reading() as connection:
+        return datetime.fromtimestamp(max(reader.now(connection) - since, 0), UTC)

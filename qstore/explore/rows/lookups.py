@@ -1,0 +1,117 @@
+"""SQL that finds messages by their state with the indexes and side tables that a store has.
+
+`states` defines the states with the tables of the format alone. That reads all messages of a group, or of the queue.
+A store that qstore has never opened has nothing else, so there these queries read the whole table once.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from qstore.backends.database.dialects import has_one_writer
+from qstore.explore.rows import states
+from qstore.explore.rows.reading import Reader
+
+_IS_HELD = "o.locked_by IS NOT NULL AND o.lock_expiry >= :now"
+_IS_DELIVERABLE = "(o.locked_by IS NULL OR o.lock_expiry IS NOT NULL)"
+_IS_STALE = "s.locked_until = -9e999"
+
+
+class OfTransport(NamedTuple):
+    """The SQL for one layout of the transport."""
+
+    held: str
+    """A query for the `id` and `state` of the messages that are in flight or delayed."""
+    waits: str
+    """Whether the free message `m` waits for another one. Its seq is above `:after`, and at most `:last`."""
+    ended: str = "NULL"
+    """How many deliveries of the message `m` have ended."""
+    holder: str = ""
+    """The seq of the message that holds the group `:group_id`."""
+    free: str = ""
+    """A query for the `group_id`, `priority`, `last_claimed_at` and `head` of the groups that can be claimed."""
+
+    @property
+    def state(self) -> str:
+        """The same as `states.MESSAGE`."""
+        return f"""CASE WHEN {states.STORED} <> 'ready' THEN {states.STORED} WHEN {self.waits} THEN 'waiting'
+          WHEN (SELECT 1 FROM {{groups}} AS g WHERE g.group_id = m.group_id) = 1 THEN 'ready' ELSE 'orphaned' END"""
+
+
+_FIRST_HELD = f"FROM {{messages}} AS o WHERE o.group_id = s.group_id AND {_IS_HELD} ORDER BY o.seq LIMIT 1"
+
+_IN_FILE = OfTransport(
+    held=f"""SELECT m.seq AS id, {states.STORED} AS state FROM (
+        SELECT group_id FROM {{group_schedule}} AS s WHERE head_seq IS NOT NULL AND {_IS_STALE}
+        UNION ALL SELECT * FROM (SELECT group_id FROM {{group_schedule}}
+          WHERE head_seq IS NOT NULL AND locked_until >= :now ORDER BY locked_until LIMIT :searched)
+      ) AS s CROSS JOIN {{messages}} AS m ON m.seq = (SELECT o.seq {_FIRST_HELD})""",
+    waits=f"""(SELECT CASE WHEN {_IS_STALE} THEN {states.WAITS} ELSE s.head_seq < m.seq OR s.locked_until >= :now END
+      FROM {{group_schedule}} AS s WHERE s.group_id = m.group_id)""",
+    ended="coalesce((SELECT attempts FROM {group_schedule} WHERE group_id = m.group_id AND tried_seq = m.seq), 0)",
+    holder=f"""(SELECT (SELECT o.seq {_FIRST_HELD}) FROM {{group_schedule}} AS s
+      WHERE s.group_id = CAST(:group_id AS TEXT) AND (s.locked_until >= :now OR {_IS_STALE}))""",
+    free="""SELECT group_id, priority, last_claimed_at, head_seq AS head FROM {group_schedule}
+      WHERE head_seq IS NOT NULL AND (locked_until IS NULL OR locked_until < :now)""",
+)
+
+# With `o.group_id = …`, the planner can expect to find the group soon in the order of seq, and read the whole table.
+_FIRST_OF_GROUP = f"""(SELECT CASE WHEN o.group_id = <group> THEN o.seq END FROM {{messages}} AS o
+      WHERE o.group_id >= <group> AND {_IS_DELIVERABLE} ORDER BY o.group_id, o.seq LIMIT 1)"""
+
+_ON_SERVER = OfTransport(
+    held="""SELECT head AS id, 'in flight' AS state FROM {groups} WHERE until >= :now AND holder <> '__parked__'
+      UNION ALL SELECT head, 'delayed' FROM {groups} WHERE parked_until > 0 AND parked_until >= :now""",
+    waits=f"""({_FIRST_OF_GROUP.replace("<group>", "m.group_id")} < m.seq
+      OR (SELECT until >= :now FROM {{groups}} AS g WHERE g.group_id = m.group_id))""",
+    ended="coalesce((SELECT attempts FROM {groups} AS g WHERE g.group_id = m.group_id AND tried_seq = m.seq), 0)",
+    holder="(SELECT head FROM {groups} WHERE group_id = CAST(:group_id AS TEXT))",
+    free=f"""SELECT group_id, priority, last_claimed_at, head FROM {{groups}} AS g
+      WHERE (until IS NULL OR until < :now) AND {_FIRST_OF_GROUP.replace("<group>", "g.group_id")} IS NOT NULL""",
+)
+
+OF_FORMAT = OfTransport(
+    held=f"SELECT seq AS id, {states.STORED} AS state FROM {{messages}} AS o WHERE {_IS_HELD}",
+    waits=f"""(m.group_id IN (SELECT group_id FROM {{messages}} AS o WHERE {_IS_HELD})
+      OR m.seq NOT IN (SELECT min(seq) FROM {{messages}} AS o WHERE seq <= :last AND {_IS_DELIVERABLE}
+        AND group_id IN (SELECT group_id FROM {{messages}} WHERE seq > :after AND seq <= :last) GROUP BY group_id))""",
+)
+
+
+def of_transport(reader: Reader) -> OfTransport:
+    """Return the SQL that suits a transport."""
+    if has_one_writer(reader.place.engine.dialect):
+        return _IN_FILE if reader.has("group_schedule.tried_seq") else OF_FORMAT
+    return _ON_SERVER if reader.has("groups.parked_until") else OF_FORMAT
+
+
+def held(reader: Reader) -> str:
+    """Return a query for the `id` and `state` of the messages of a queue that are in flight or delayed.
+
+    It can stop after `:searched` rows. Those that are due first then come first, because leases are short.
+    """
+    if reader.place.kind.has_groups:
+        return of_transport(reader).held
+    rows = reader.completed(f"SELECT id, {states.QUEUED} AS state FROM {{messages}} AS m")
+    if not _has_ready(reader):
+        return f"{rows} WHERE visible_at > :now ORDER BY visible_at LIMIT :searched"
+    # Another program leaves `ready` true when it sends with a delay, or receives.
+    first = "SELECT * FROM {messages} WHERE ready ORDER BY enqueued_at, id LIMIT :cap"
+    return f"""({rows.replace("{messages}", f"({first})")} WHERE visible_at > :now)
+      UNION ALL ({rows} WHERE NOT ready AND visible_at > :now ORDER BY visible_at LIMIT :searched)"""
+
+
+def backlog(reader: Reader) -> str:
+    """Return a query for the other messages: their `id`, and `since` when they are ready. It can stop after `:cap`."""
+    if reader.place.kind.has_groups:
+        free = "locked_by IS NULL OR lock_expiry IS NULL OR lock_expiry < :now"
+        return f"SELECT seq AS id, CAST(NULL AS BIGINT) AS since FROM {{messages}} WHERE {free} LIMIT :cap"
+    rows = "SELECT id, visible_at AS since FROM {messages} WHERE visible_at <= :now"
+    if not _has_ready(reader):
+        return f"{rows} ORDER BY visible_at LIMIT :cap"
+    return f"""({rows} AND ready ORDER BY enqueued_at, id LIMIT :cap)
+      UNION ALL ({rows} AND NOT ready ORDER BY visible_at LIMIT :cap)"""
+
+
+def _has_ready(reader: Reader) -> bool:
+    return not has_one_writer(reader.place.engine.dialect) and reader.has("messages.ready")

@@ -1,0 +1,100 @@
+"""A store that a view reads, and its current time."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+
+from sqlalchemy import Connection, inspect, text
+from sqlalchemy.exc import NoSuchTableError
+
+from qstore.backends.database.dialects import has_one_writer
+from qstore.clock import Clock, milliseconds
+from qstore.discovery import StoreLocation
+from qstore.explore.rows import states
+from qstore.stores import ACTIVITY, LOCALKV
+
+VERSIONS = "kv.version"
+"""The column that the format `localkv.v2` adds."""
+
+_COLUMNS = text(
+    "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass(:table) AND attnum > 0 AND NOT attisdropped"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Reader:
+    """A store that a view reads, and an optional clock for tests."""
+
+    place: StoreLocation
+    clock: Clock | None = field(default=None, repr=False)
+    conditions: tuple[str, ...] = ()
+    """SQL conditions. Data frames and `View.peek` contain only the rows that meet all of them."""
+    values: Mapping[str, object] = field(default_factory=dict, compare=False)
+    """The parameters of the conditions."""
+    shows_versions: bool = False
+    """Whether the rows of keys end with their `version`. It is NULL if the store has none."""
+
+    def where(self, condition: str, **values: object) -> Reader:
+        """Return a reader of only the rows that also meet a condition."""
+        return replace(self, conditions=(*self.conditions, condition), values={**self.values, **values})
+
+    @contextmanager
+    def connected(self) -> Iterator[Reader]:
+        """Yield a reader whose statements share a connection. A new connection to a file has to read its schema."""
+        with self.place.reading() as connection:
+            yield replace(self, place=replace(self.place, bind=connection))
+
+    def has(self, name: str) -> bool:
+        """Whether the store has a table, or a column (`table.column`). Unlike `place.state()`, this is one query."""
+        table, _, column = name.partition(".")
+        found = self._columns(table)
+        return column in found if column else bool(found)
+
+    def has_versions(self) -> bool:
+        """Whether the store is a localkv with a version for each key. That can change while a view is open."""
+        return self.place.store == LOCALKV.name and self.has(VERSIONS)
+
+    def activity(self) -> Reader | None:
+        """Return the activity store of the same mount or native file. None if it has none, or only a part of it."""
+        found = Reader(StoreLocation(self.place.bind, self.place.mount, ACTIVITY.name), self.clock)
+        with found.connected() as reader:
+            is_complete = all(reader._columns(table) == set(all_) for table, all_ in ACTIVITY.format.columns.items())
+        return found if is_complete else None
+
+    def _columns(self, table: str) -> set[str]:
+        naming, store = self.place.naming, self.place.store
+        with self.place.reading() as connection:
+            if not has_one_writer(connection.dialect):
+                return set(connection.scalars(_COLUMNS, {"table": naming.of(store)[table]}))
+            try:
+                return {
+                    each["name"] for each in inspect(connection).get_columns(naming.name(store, table), naming.schema)
+                }
+            except NoSuchTableError:
+                return set()
+
+    def now(self, connection: Connection) -> float:
+        """Return epoch seconds. By default, this is the time of this machine, or on PostgreSQL that of the server."""
+        if self.clock is not None:
+            return self.clock()
+        if has_one_writer(connection.dialect):
+            return time.time()
+        return float(connection.exec_driver_sql("SELECT date_part('epoch', clock_timestamp())").scalar_one())
+
+    def times(self, now: float) -> dict[str, float]:
+        """Return the values of `:now` and `:now_microseconds`."""
+        return {"now": self.to_store_time(now), "now_microseconds": int(now * 1_000_000)}
+
+    def completed(self, sql: str) -> str:
+        """Adapt the state of the queue's messages in a statement to what this store records."""
+        if states.knowing(sql, None) == sql:
+            return sql
+        given_back = states.GIVEN_BACK[self.place.engine.name]
+        return states.knowing(sql, given_back if self.has(given_back.stored_in) else None)
+
+    def to_store_time(self, now: float) -> float:
+        """Convert a time to the unit of the store: seconds in the transport, whole milliseconds in the others."""
+        return now if self.place.kind.in_seconds else milliseconds(now)

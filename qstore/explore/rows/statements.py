@@ -1,0 +1,96 @@
+"""Read the rows for data frames. Each page of rows is a query of its own, which continues after the last key.
+
+So no transaction stays open between two pages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain, islice
+from typing import Any
+
+from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.sql import Statement
+from qstore.explore.rows.columns import Column, Rows
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.row_types import KINDS, NO_VERSION, VERSION, Payload, columns_of
+from qstore.explore.rows.spool import spooled
+from qstore.localkv.interface import first_after
+from qstore.validation import check_text
+
+PAGE = 10_000
+"""The number of rows in a page."""
+
+PAGE_OF_VALUES = 500
+"""The number of rows in a page with the values of keys, because a value can have several megabytes."""
+
+
+def pages_of(
+    kind: str, reader: Reader, payload: Payload | None, prefix: str, size: int, after: Any = None
+) -> Iterator[Rows]:
+    """Yield pages of at most `size` rows, in the order of their kind. If there are no rows, yield one empty page.
+
+    `after`: begin after this key.
+    """
+    if kind in ("dead_messages", "dead_queue") and not reader.place.has_dead_letters():
+        yield []
+        return
+    wanted, source = KINDS[kind], select(kind, reader, payload)
+    if wanted.order:
+        yield from spooled(reader, f"{source} ORDER BY {wanted.order}", size)
+        return
+    if kind == "keys" and payload is not None:
+        size = min(size, PAGE_OF_VALUES)
+    end = first_after(prefix) if check_text("prefix", prefix, or_empty=True) else None
+    after_key = "CAST(:after AS TEXT)" if has_one_writer(reader.place.engine.dialect) and kind == "keys" else ":after"
+    now: float | None = None
+    while True:
+        limits = ((prefix or None, ">= :prefix"), (end, "< :end"), (after, f"> {after_key}"))
+        of_key = (f"{wanted.key} {condition}" for limit, condition in limits if limit is not None)
+        where = " AND ".join((*of_key, *reader.conditions))
+        # A plain `key` in ORDER BY would be the selected expression, which no index has.
+        order = "{kv}.key" if kind == "keys" else wanted.key
+        query = f"{source}{' WHERE ' if where else ''}{where} ORDER BY {order} LIMIT :size"
+        now, rows = fetch(reader, query, now, prefix=prefix, end=end, after=after, size=size)
+        if rows or after is None:
+            yield rows
+        if len(rows) < size:
+            return
+        after = rows[-1][0]
+        if reader.shows_versions:  # the format can change between two pages
+            source = select(kind, reader, payload)
+
+
+def first_rows(kind: str, reader: Reader, most: int, prefix: str, after: int | None) -> Rows:
+    """Return the first rows, or those after a key, with their payloads as text."""
+    if order := KINDS[kind].order:
+        return fetch(reader, f"{select(kind, reader, 'text')} ORDER BY {order} LIMIT :most", most=most)[1]
+    return list(islice(chain.from_iterable(pages_of(kind, reader, "text", prefix, min(most, PAGE), after)), most))
+
+
+def select(kind: str, reader: Reader, payload: Payload | None) -> str:
+    """Return the query for all rows of a kind, in no order."""
+    one_writer = has_one_writer(reader.place.engine.dialect)
+    version = [VERSION if reader.has_versions() else NO_VERSION] if reader.shows_versions else []
+    columns = ", ".join(selected(each, one_writer) for each in (*columns_of(kind, payload), *version))
+    return reader.completed(f"SELECT {columns} FROM {KINDS[kind].source}")
+
+
+def fetch(reader: Reader, query: str, now: float | None = None, /, **binds: object) -> tuple[float, Rows]:
+    """Run a query. Returns the time that it used as the current one, and its rows."""
+    place = reader.place
+    with place.reading() as connection:
+        now = reader.now(connection) if now is None else now
+        values = {**reader.values, **binds, **reader.times(now)}
+        result = connection.execute(Statement(query).clause(place.naming.of(place.store)), values)
+        rows: Rows = result.cursor.fetchall()  # SQLAlchemy's Row objects would cost a second per million rows
+        result.close()
+    return now, rows
+
+
+def selected(column: Column, one_writer: bool) -> str:
+    """Return the SQL that selects a column."""
+    sql = column.sql or column.name
+    if one_writer and column.kind in ("text", "payload", "bytes"):
+        sql = f"CAST({sql} AS BLOB)"  # as text, a single value that is not UTF-8 would make the query fail
+    return f"{sql} AS {column.name}"
