@@ -12,12 +12,12 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Engine, event, literal_column
 
 from qstore.backends.database.dialects import has_one_writer
 from qstore.discovery import StoreLocation
-from qstore.explore.activity import ALIVE_FOR
 from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, WORKERS, Table, by_mount, names_of
+from qstore.explore.activity.workers import ALIVE_FOR, is_alive
 from qstore.explore.engine import TemporaryViews
 from qstore.explore.rows import states
 from qstore.explore.rows.columns import Column
@@ -160,7 +160,7 @@ def _of_activity(table: Table, queues: Sequence[StoreLocation]) -> _Part:
     """The rows of the queues of one mount. Without an activity store, the view has no rows."""
     mount, names = queues[0].mount, names_of(queues)
     computed = {
-        "is_alive": f"stopped_at IS NULL AND seen_at >= {_ALIVE_SINCE[queues[0].engine.name]}",
+        "is_alive": str(is_alive(literal_column(_ALIVE_SINCE[queues[0].engine.name]))),
         "queue": f"'{queues[0].name}'",
     }
     where = ""

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from qstore import LocalQueueRepository, ReceivedMessage, TransportRepository, Worker
+from qstore import Event, LocalQueueRepository, ReceivedMessage, TransportRepository, Worker
 from qstore.activity.records import Attempt, Presence, RunningMessage, Total
 from qstore.cli import app
 from tests.backends import ManualClock
@@ -138,3 +138,21 @@ def test_complete_dead_letter_shows_its_traceback(tmp_path: Path) -> None:
         Worker(queue, deliver_by_smtp, max_attempts=1).drain()
     assert "in deliver_by_smtp" in run("dead-letters", tmp_path, 1)
     assert "in deliver_by_smtp" in rows("dead-letters", tmp_path, 1)[0]["traceback"]
+
+
+def refuse(message: object) -> None:
+    raise ConnectionRefusedError("the mail server is down")
+
+
+@pytest.mark.parametrize("store", ["localqueue", "transport"])
+def test_all_commands_know_a_named_queue_that_was_opened_by_its_path(store: str, tmp_path: Path) -> None:
+    kind: Any = LocalQueueRepository if store == "localqueue" else TransportRepository
+    with kind.open(tmp_path, name="mails", durability="normal") as queue:
+        queue.send("hello") if store == "localqueue" else queue.publish("g", Event(kind="mail"))
+    with kind.open(tmp_path / f"mails.{store}.sqlite", durability="normal") as queue:
+        Worker(queue, refuse, retry_delay=600).drain()
+        queue.pause("maintenance")
+    explained = run("explain", tmp_path, "--id" if store == "localqueue" else "--seq", 1)
+    for shown in (explained, CliRunner().invoke(app, ["doctor", str(tmp_path)]).output):
+        assert "maintenance" in shown
+        assert "ConnectionRefusedError" in shown

@@ -33,6 +33,7 @@ class Queue:
 
     def __init__(self, kind: str, where: str, directory: Path, closing: ExitStack) -> None:
         self.is_ordered = kind == "transport"
+        self.has_neighbour = where != "file"
         self.models: Any = models
         if where == "file":
             self.place = str(directory)
@@ -81,7 +82,8 @@ class Queue:
         model = self.models.ActivityWorker
         with self.engine.begin() as connection:
             connection.execute(delete(model).where(model.worker_id == id))
-        lists = {"queues": [queue or self.name], "schedules": [], "messages": [{"queue": self.name, "id": 1}]}
+        message = {"queue": self.name, "id": 1, "kind": None, "started_at": ago(seen).isoformat()}
+        lists = {"queues": [queue or self.name], "schedules": [], "messages": [message]}
         texts = {name: json.dumps(each) for name, each in (lists | ({"kinds": kinds} if kinds else {})).items()}
         self.add(model, worker_id=id, started_at=ago(seen), seen_at=ago(seen), version="1", **texts, **more)
 
@@ -114,7 +116,8 @@ def queue(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Queue]:
 
 def test_why_a_ready_message_waits(queue: Queue) -> None:
     queue.send()
-    queue.worker("elsewhere", 0, ["report"], queue="other")
+    if queue.has_neighbour:
+        queue.worker("elsewhere", 0, ["report"], queue="other")
     queue.ready_for(3000)
     assert queue.findings() == {}
     queue.ready_for(2 * DAY)
@@ -159,7 +162,8 @@ def test_who_has_a_message_and_what_became_of_it(queue: Queue) -> None:
 
     for number in (1, 2, 3):
         queue.attempt(number, "failed", f"KeyError: {number}")
-    queue.attempt(9, "failed", "of another queue", queue="other")
+    if queue.has_neighbour:
+        queue.attempt(9, "failed", "of another queue", queue="other")
     queue.repository.nack(message, delay=3000)
     failing = queue.findings()["failing"]
     assert failing.severity == "hint"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from itertools import chain, islice
@@ -12,14 +11,12 @@ from sqlalchemy import ColumnElement
 
 from qstore.activity.records import OUTCOMES
 from qstore.errors import InvalidInput, InvalidType
-from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, WORKERS, Record, Source, sources_of, utc
+from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, Record, Source, sources_of
+from qstore.explore.activity.workers import workers_of
 from qstore.explore.rows.filters import Since, check_since, contains
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.statements import PAGE
 from qstore.validation import HIGHEST_INTEGER, check_choice, check_int, check_text
-
-ALIVE_FOR = 60
-"""Seconds after its last sign of life for which a worker counts as alive."""
 
 
 class Activity:
@@ -94,7 +91,7 @@ class Activity:
         """Return the workers, those that are alive first. See `View.workers`."""
         found: dict[str, Record] = {}
         for source in self.sources(queue):
-            for worker in _workers(source):
+            for worker in workers_of(source):
                 other = found.get(worker["worker_id"])
                 found[worker["worker_id"]] = worker if other is None else _merged(worker, other)
         return sorted(found.values(), key=lambda worker: (not worker["is_alive"], worker["worker_id"]))
@@ -155,27 +152,6 @@ def _attempts(
         if len(page) < PAGE:
             return
         before, most = page[-1]["id"], most - PAGE
-
-
-def _workers(source: Source) -> Iterator[Record]:
-    alive_since = source.time(ALIVE_FOR)
-    for worker in source.records(source.select(WORKERS)):
-        for name in ("queues", "kinds", "schedules", "messages"):
-            worker[name] = None if worker[name] is None else json.loads(worker[name])
-        names = source.names_among(worker["queues"])
-        if not names:
-            continue
-        messages = [
-            {**each, "queue": names[each["queue"]], "started_at": _instant(each["started_at"])}
-            for each in worker["messages"] or ()
-            if each["queue"] in names
-        ]
-        is_alive = worker["stopped_at"] is None and worker["seen_at"] >= alive_since
-        yield worker | {"queues": list(dict.fromkeys(names.values())), "messages": messages, "is_alive": is_alive}
-
-
-def _instant(stored: str | float) -> datetime:
-    return utc(datetime.fromisoformat(stored) if isinstance(stored, str) else stored)
 
 
 def _merged(one: Record, other: Record) -> Record:

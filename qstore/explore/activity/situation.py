@@ -2,28 +2,21 @@
 
 from __future__ import annotations
 
-import json
-from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any, NamedTuple
 
-from qstore.discovery import StoreLocation
+from sqlalchemy import func
+
 from qstore.escaping import escape
-from qstore.explore.activity import ALIVE_FOR
+from qstore.explore.activity import attempts_with
+from qstore.explore.activity.tables import ATTEMPTS, PAUSES, Source, sources_of, utc
+from qstore.explore.activity.workers import workers_of
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.rows.reading import Reader
-from qstore.explore.rows.statements import fetch
 
 KEPT_FAILURES = 20
 """The number of failures that an old message keeps."""
-
-_WORKERS = "SELECT worker_id, queues, kinds, messages, seen_at, stopped_at FROM {workers} ORDER BY seen_at DESC"
-
-_ATTEMPTS = """
-    SELECT attempt, error, worker_id, started_at, duration, count(*) OVER () FROM {attempts}
-    WHERE queue = :queue AND message_id = :id AND outcome <operator> 'succeeded' ORDER BY id DESC LIMIT 1
-"""
 
 
 class Pause(NamedTuple):
@@ -56,7 +49,7 @@ class LastAttempt(NamedTuple):
 class Situation:
     """The pause and the workers of a queue. The worker that was seen last comes first."""
 
-    activity: Reader
+    source: Source
     queue: str
     now: float
     pause: Pause | None
@@ -82,15 +75,17 @@ class Situation:
 
     def last_attempt(self, id: int, *, succeeded: bool = False) -> LastAttempt | None:
         """Return the last failure of a message, or its success."""
-        query = _ATTEMPTS.replace("<operator>", "=" if succeeded else "<>")
-        for attempt, error, worker_id, started_at, duration, count in self.rows(query, id=id):
+        columns = ATTEMPTS.c["attempt", "error", "worker_id", "started_at", "duration"]
+        query = self.source.select(ATTEMPTS, *columns, func.count().over())
+        query = query.where(*attempts_with(message_id=id, failed=not succeeded)).order_by(ATTEMPTS.c.id.desc()).limit(1)
+        for attempt, error, worker_id, started_at, duration, count in self.source.rows(query):
             times = count if count < KEPT_FAILURES else max(count, attempt)
             return LastAttempt(times, error, worker_id, epoch(started_at) + (duration or 0))
         return None
 
     def rows(self, query: str, **binds: object) -> Any:
-        """Run a query on the activity store. `:queue` is the name of the queue."""
-        return fetch(self.activity, query, self.now, queue=self.queue, **binds)[1]
+        """Run a query on the activity store. The condition `queue = :queue` chooses the rows of the queue."""
+        return self.source.fetch(query, self.now, **binds)
 
     def ago(self, time: float) -> str:
         """Format the time since then."""
@@ -126,38 +121,23 @@ class Situation:
 
 def read_situation(reader: Reader) -> Situation | None:
     """Read the pause and the workers of a queue. None if it has no activity store."""
-    if (activity := reader.activity()) is None:
+    if not (sources := sources_of([reader])):
         return None
-    queue = name_in_activity(reader.place)
-    now, pauses = fetch(activity, "SELECT reason, paused_at FROM {pauses} WHERE queue = :queue", queue=queue)
+    [source] = sources
     workers = [
         SeenWorker(
-            worker_id,
-            None if kinds is None else _list(kinds),
-            [each["id"] for each in _list(messages) if each["queue"] == queue],
-            epoch(stopped_at or seen_at),
-            stopped_at is None and now - epoch(seen_at) <= ALIVE_FOR,
+            each["worker_id"],
+            each["kinds"],
+            [message["id"] for message in each["messages"]],
+            epoch(each["stopped_at"] or each["seen_at"]),
+            each["is_alive"],
         )
-        for worker_id, queues, kinds, messages, seen_at, stopped_at in fetch(activity, _WORKERS, now)[1]
-        if queue in _list(queues)
+        for each in sorted(workers_of(source), key=lambda worker: worker["seen_at"], reverse=True)
     ]
-    pause = next((Pause(reason, epoch(paused_at)) for reason, paused_at in pauses), None)
-    return Situation(activity, queue, now, pause, workers)
-
-
-def name_in_activity(place: StoreLocation) -> str:
-    """Return the name under which workers record a queue. `place.name` can also contain the prefix of its mount."""
-    return place.queue or place.store
+    pauses = (Pause(each["reason"], epoch(each["paused_at"])) for each in source.records(source.select(PAUSES)))
+    return Situation(source, reader.place.name, source.time(0).timestamp(), next(pauses, None), workers)
 
 
 def epoch(stored: datetime | str) -> float:
-    """Convert a timestamp of the activity store. SQLite has it as a text in UTC."""
-    time = datetime.fromisoformat(stored) if isinstance(stored, str) else stored
-    return (time if time.tzinfo else time.replace(tzinfo=UTC)).timestamp()
-
-
-def _list(stored: str | None) -> list[Any]:
-    with suppress(ValueError, TypeError):
-        if isinstance(value := json.loads(stored or ""), list):
-            return value
-    return []
+    """Convert a timestamp of the activity store to epoch seconds."""
+    return utc(stored).timestamp()

@@ -14,6 +14,7 @@ from qstore.errors import FormatError
 from qstore.explore.rows.columns import Column, Kind, Rows
 from qstore.explore.rows.filters import start_of
 from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.statements import fetch
 
 Record = dict[str, Any]
 
@@ -94,6 +95,12 @@ class Source:
         with self.reader.place.reading() as connection:
             return connection.execute(query).all()
 
+    def fetch(self, query: str, now: float, /, **binds: object) -> Rows:
+        """Run SQL text on a source of one queue. The condition `queue = :queue` chooses its rows, as `select` does."""
+        [stored] = self.names
+        query = query.replace("queue = :queue", "queue IS NOT NULL") if self._has_one_queue else query
+        return fetch(self.reader, query, now, queue=stored, **binds)[1]
+
     def records(self, query: Select[Any]) -> list[Record]:
         """Run a query. Its rows become dicts, with times in UTC and the names that the queues have in the view."""
         columns = list(query.selected_columns)
@@ -156,8 +163,10 @@ def names_of(queues: Sequence[StoreLocation]) -> dict[str, str]:
     return {place.queue or place.store: place.name for place in queues}
 
 
-def utc(time: datetime | float) -> datetime:
+def utc(time: datetime | str | float) -> datetime:
     """Convert epoch seconds or a stored time to a datetime in UTC. SQLite stores UTC without a time zone."""
-    if not isinstance(time, datetime):
+    if isinstance(time, str):
+        time = datetime.fromisoformat(time)
+    elif not isinstance(time, datetime):
         return datetime.fromtimestamp(time, UTC)
     return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
