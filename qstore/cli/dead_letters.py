@@ -201,7 +201,7 @@ def _show(view: View, chosen: Chosen, most: int | None, *, only_counts: bool, is
         else:
             typer.echo(f"{queue.name}: {_counted(count)}")
         if count:
-            _show_reasons(letters.by_reason(most if only_counts else MOST_REASONS), count)
+            _show_reasons(letters.by_error(most if only_counts else MOST_REASONS), count)
         if count and not only_counts:
             typer.echo()
             _show_rows(queue, letters.rows(most or 20), count)
@@ -210,7 +210,7 @@ def _show(view: View, chosen: Chosen, most: int | None, *, only_counts: bool, is
 
 
 def _show_reasons(reasons: list[dict[str, Any]], count: int) -> None:
-    rows = [(f"{each['count']:,}", clock_time(each["last"]), each["reason"] or "(none)") for each in reasons]
+    rows = [(f"{each['count']:,}", clock_time(each["last"]), each["pattern"] or "(none)") for each in reasons]
     print_list(("count", "last (UTC)", "reason"), rows, right=("count",))
     if (others := count - sum(each["count"] for each in reasons)) > 0:
         typer.echo(f"{others:,} with other reasons. To count all, use --count without -n")

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import re
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from difflib import SequenceMatcher
 from hashlib import sha256
 from typing import Any
 
 from qstore.explore.browse import Browse, Matches
 from qstore.explore.durations import parse_duration
+from qstore.explore.rows.similar import GAP, joined, similar_groups
 
 FILTERS = ("reason", "exact_reason", "digest", "kind", "older_than")
 """The fields that choose dead letters. `digest` stands for an `exact_reason` that an address cannot contain."""
@@ -19,13 +18,11 @@ FILTERS = ("reason", "exact_reason", "digest", "kind", "older_than")
 LONGEST = 200
 """The most characters of an error in an address. Each can take 12 bytes there, and gunicorn accepts 4,094 in all."""
 
-FEWEST_SIMILAR = 3
-"""The number of similar errors that become one group."""
+MOST_GROUPS = 50
+"""The number of errors that a page lists for a queue."""
 
-MOST_SIMILAR = 3
-"""The number of such groups in a queue. Each can cost a search."""
-
-_VALUE = re.compile(r"""\B'[^']*'|\B"[^"]*"|\w*\d[\w-]*""")
+MOST_SEARCHES = 3
+"""The number of groups that are counted again if a queue has too many reasons to read them all."""
 
 
 def dead_filters(browse: Browse, queue: str, args: Mapping[str, str]) -> dict[str, Any]:
@@ -34,7 +31,7 @@ def dead_filters(browse: Browse, queue: str, args: Mapping[str, str]) -> dict[st
     if "older_than" in filters:
         filters["older_than"] = parse_duration("older_than", filters["older_than"])
     if (wanted := filters.pop("digest", None)) is not None:
-        reasons = (each["reason"] or "" for each in browse.dead_matches(queue, **filters).reasons)
+        reasons = (each["reason"] or "" for each in browse.dead_matches(queue, **filters).all_reasons)
         # If the error is gone, the filter must match nothing.
         filters["exact_reason"] = next((each for each in reasons if _digest(each) == wanted), f"digest {wanted}")
     return filters
@@ -46,24 +43,35 @@ def exactly(reason: str, *, is_hidden: bool) -> dict[str, str]:
 
 
 def with_similar(
-    browse: Browse, queue: str, filters: Mapping[str, Any], found: Matches, shown: Sequence[str]
+    browse: Browse, queue: str, filters: Mapping[str, Any], found: Matches, shown: Callable[[str], str]
 ) -> list[dict[str, Any]]:
-    """Join the groups whose errors differ in values, such as an id. `shown`: what the page may show of each error.
+    """Join the reasons that are similar. `shown` returns what the page may show of a text.
 
-    A joined group has the `part` that its errors contain. Its count is that of a search for this part.
+    A joined group has a `part` that its errors contain. It `is_mixed` if a search for this part also finds others.
     """
-    joined: list[dict[str, Any]] = []
-    for part in list(_shared_parts(shown))[:MOST_SIMILAR]:
-        rows = [each for each in found.reasons if part in (each["reason"] or "")]
-        count = sum(each["count"] for each in rows)
-        if found.other_reasons:
-            searched = browse.dead_matches(queue, **filters, reason=part)
-            rows, count = searched.reasons, searched.count
-        if rows:
-            first, last = min(each["first"] for each in rows), max(each["last"] for each in rows)
-            joined.append(rows[0] | {"part": part, "count": count, "first": first, "last": last})
-    single = [each for each in found.reasons if not any(other["part"] in (each["reason"] or "") for other in joined)]
-    return sorted(joined + single, key=lambda each: -each["count"])
+    reasons = [each["reason"] or "" for each in found.all_reasons]
+    searches = MOST_SEARCHES if found.count > sum(each["count"] for each in found.all_reasons) else 0
+    rows = []
+    for group in similar_groups(found.all_reasons, "reason")[:MOST_GROUPS]:
+        row = joined(group, "reason")
+        if len(group) > 1:
+            parts = list(shared_parts(shown(row["pattern"])))
+            if not parts:  # no link could lead to them
+                rows += group
+                continue
+            own = next((part for part in parts if sum(part in each for each in reasons) == len(group)), None)
+            row |= {"part": own or parts[0], "is_mixed": own is None}
+            if own and searches:
+                searches -= 1
+                row["count"] = browse.dead_matches(queue, **filters, reason=own).count
+        rows.append(row)
+    return sorted(rows, key=lambda each: -each["count"])[:MOST_GROUPS]
+
+
+def shared_parts(pattern: str) -> Iterator[str]:
+    """Yield the texts that a search for the errors of a pattern can use, the longest first."""
+    parts = sorted(re.split(f"[{GAP}\n]", pattern), key=len, reverse=True)
+    return (part[:LONGEST] for part in parts if re.search(r"\w", part))
 
 
 def part_in(reason: str, search: str) -> str:
@@ -74,24 +82,6 @@ def part_in(reason: str, search: str) -> str:
         return line
     match = SequenceMatcher(None, search, reason, autojunk=False).find_longest_match()
     return search[match.a : match.a + match.size].strip() or search
-
-
-def _shared_parts(reasons: Sequence[str]) -> Iterator[str]:
-    """For each set of similar errors, yield a text that they contain and the others do not."""
-    similar = defaultdict(list)
-    for reason in reasons:
-        similar[tuple(_VALUE.split(_first_line(reason)))].append(reason)
-    for between_values, alike in similar.items():
-        if len(alike) < FEWEST_SIMILAR:
-            continue
-        lines = [_first_line(each) for each in alike]
-        start = os.path.commonprefix(lines)  # noqa: RUF071  not a path
-        if len(set(lines)) > 1:
-            start = re.sub(r"[\w'\"-]+$", "", start)  # ids can begin alike
-        for part in (start, *sorted(between_values, key=len, reverse=True)):
-            if re.search(r"\w", part) and sum(part in each for each in reasons) == len(alike):
-                yield part
-                break
 
 
 def _first_line(reason: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from qstore.activity.records import Attempt
-from qstore.explore.browse import listing
+from qstore.explore.rows import limits
 from tests.dashboard.reading import browsing
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
@@ -55,7 +55,7 @@ def test_a_search_for_failures_leads_to_dead_letters_whose_error_has_several_lin
 
 
 def test_a_group_of_similar_errors_counts_also_the_rare_ones(shop, monkeypatch):
-    monkeypatch.setattr(listing, "MOST_REASONS", 3)
+    monkeypatch.setattr(limits, "CAP", 3)
     for reason in (*(f"KeyError: {id}" for id in range(5)), "Timeout"):
         shop.add_dead_letters(1, reason)
     with browsing(shop.engine) as visit:
@@ -63,3 +63,13 @@ def test_a_group_of_similar_errors_counts_also_the_rare_ones(shop, monkeypatch):
         assert "“KeyError: ” 5 " in page.text
         assert "Not in these groups: 1 dead letter " in page.text
         assert "Redrove 6 dead letters" in visit(visit(page.link("Redrive all 6")).forms[0], "POST").text
+
+
+def test_a_group_that_no_search_separates_from_other_errors_has_no_buttons(shop):
+    for reason in ("order 1 failed", "order 2 failed", "order 3 failed twice"):
+        shop.add_dead_letters(1, reason)
+    with browsing(shop.engine) as visit:
+        page = visit("dead-letters")
+        assert "choose among them. 2 " in page.text
+        assert [text for _, text in page.links].count("Delete all") == 1
+        assert [text for _, text in visit(page.link("order 1 failed")).links].count("Delete all") == 3

@@ -184,7 +184,7 @@ def test_failures_totals_and_schedules(shop: Shop) -> None:
     assert walk(partial(browse.failures, most=3), by="before") == [[8, 7, 6], [5, 4, 3], [2, 1]]
     assert walk(partial(browse.failures, error="OS"), by="before") == [[...], [...], [1]]
     assert browse.errors("mail", since=1) == [
-        {"queue": "mail", "kind": "send", "error": "KeyError", "count": 3, "last": now}
+        {"queue": "mail", "kind": "send", "error": "KeyError", "pattern": "KeyError", "count": 3, "last": now}
     ]
     assert browse.minutes() == [{"minute": minute, "queue": "mail", "succeeded": 4, "failed": 2, "backlog": 9}]
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from qstore.dashboard.pages.arguments import after_id, chosen_queue, given_filters
-from qstore.dashboard.reasons import dead_filters, exactly, part_in, with_similar
+from qstore.dashboard.reasons import dead_filters, exactly, part_in, shared_parts, with_similar
 from qstore.dashboard.rendering import allowed, render
 from qstore.dashboard.visit import Visit
 from qstore.explore.browse import Matches, Page
@@ -23,7 +24,7 @@ def failures(visit: Visit) -> str:
         "failures",
         page=page,
         dead_reason=_dead_reason(visit, page) if "error" in args else None,
-        errors=[] if is_search else view.browse.errors(queue),
+        errors=[] if is_search else [_with_search(visit, each) for each in view.browse.errors(queue)],
         has_activity=bool(view.activity.sources(queue)),
     )
 
@@ -48,6 +49,10 @@ def dead_letters(visit: Visit) -> str:
     )
 
 
+def _with_search(visit: Visit, error: dict[str, Any]) -> dict[str, Any]:
+    return error | {"search": next(shared_parts(allowed(visit, error["pattern"])), "")}
+
+
 def _dead_reason(visit: Visit, page: Page) -> str | None:
     """Return the search for the dead letters of the failures that were found. None if there are none."""
     ended = [row for row in page.rows if row["outcome"] == "dead-lettered"]
@@ -62,8 +67,7 @@ def _groups(visit: Visit, queue: str, filters: dict[str, Any], found: Matches) -
     """Return the rows of the table of errors, each with its `filters`. A search for an error shows each one apart."""
     groups = found.reasons
     if "reason" not in filters and "after" not in visit.args:
-        shown = [allowed(visit, each["reason"] or "") for each in groups]
-        groups = with_similar(visit.view.browse, queue, filters, found, shown)
+        groups = with_similar(visit.view.browse, queue, filters, found, partial(allowed, visit))
     rows = []
     for group in groups:
         reason = group["reason"] or ""

@@ -8,13 +8,14 @@ from contextlib import closing
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from sqlalchemy import ColumnElement, Select, func, literal_column, select
+from sqlalchemy import ColumnElement, Select, func, literal, literal_column, select, union_all
 
 from qstore.errors import InvalidInput, short_repr
 from qstore.explore.activity.tables import ATTEMPTS, Record, Source
 from qstore.explore.rows import limits
 from qstore.explore.rows.columns import EPOCH
 from qstore.explore.rows.limits import Page
+from qstore.explore.rows.similar import joined, similar_groups
 from qstore.validation import check_text
 
 _STARTED, _ID = ATTEMPTS.c.started_at, ATTEMPTS.c.id
@@ -61,19 +62,22 @@ def page_of_failures(
 
 
 def frequent_errors(sources: Sequence[Source], since: float | datetime, most: int) -> list[Record]:
-    """Count the newest failures by queue, kind and error."""
+    """Count the newest failures by queue, kind and error. Similar errors count as one."""
     found: list[Record] = []
-    with closing(_each_queue(sources)) as queues:
-        for queue in queues:
-            query = _newest(queue, ATTEMPTS.c.kind, ATTEMPTS.c.error, _STARTED).where(queue.time(since) <= _STARTED)
-            kind, error, started_at = query.limit(limits.CAP).subquery().c
-            count, last = func.count().label("count"), func.max(started_at).label("last")
-            counted: Select[Any] = (
-                select(*[kind, error, count, last]).group_by(kind, error).order_by(count.desc(), last.desc())
-            )
-            name = next(iter(queue.names.values()))
-            found += [{"queue": name, **each} for each in queue.records(counted.limit(most))]
-    return sorted(found, key=lambda each: (each["count"], each["last"]), reverse=True)[:most]
+    for source in sources:
+        start = source.time(since)
+        counts = union_all(*(_counted(source, stored, start) for stored in source.names)).subquery()
+        found += source.records(select(counts).order_by(counts.c.last.desc()))
+    found.sort(key=lambda each: each["last"], reverse=True)
+    return [joined(group, "error") for group in similar_groups(found, "error", "queue", "kind")[:most]]
+
+
+def _counted(source: Source, stored: str, start: datetime) -> Select[Any]:
+    queue = Source(source.reader, {stored: source.names[stored]})
+    query = _newest(queue, ATTEMPTS.c.kind, ATTEMPTS.c.error, _STARTED).where(start <= _STARTED)
+    kind, error, started_at = query.limit(limits.CAP).subquery().c
+    figures = func.count().label("count"), func.max(started_at).label("last")
+    return select(*[literal(stored).label("queue"), kind, error, *figures]).group_by(kind, error)
 
 
 def _each_queue(sources: Sequence[Source]) -> Generator[Source, None, None]:

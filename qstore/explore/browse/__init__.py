@@ -128,7 +128,11 @@ class Browse:
         return page_of_failures(self._activity.sources(queue), conditions, before, _most(most))
 
     def errors(self, queue: str | None = None, *, since: Since = 3600, most: int = 5) -> list[dict[str, Any]]:
-        """Return the most frequent errors among the newest failures: `queue`, `kind`, `error`, `count` and `last`."""
+        """Return the most frequent errors among the newest failures: `queue`, `kind`, `error`, `count` and `last`.
+
+        Errors that differ only in ids, numbers or addresses count as one. `error` is one of them, and `pattern` has `…`
+        where they differ.
+        """
         return frequent_errors(self._activity.sources(queue), _since(since), _most(most))
 
     def minutes(self, queue: str | None = None, *, since: Since = 3600) -> list[dict[str, Any]]:

@@ -12,6 +12,7 @@ from qstore.explore.rows.columns import Column, Rows, to_dicts
 from qstore.explore.rows.filters import Since, check_id, check_since, start_of
 from qstore.explore.rows.message_kinds import has_kind
 from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.similar import joined, similar_groups
 from qstore.explore.rows.statements import fetch
 from qstore.explore.rows.states import microseconds
 from qstore.validation import HIGHEST_INTEGER, check_int, check_text
@@ -55,6 +56,14 @@ class DeadLetters:
     def count(self) -> int:
         """Return how many there are."""
         return sum(count for (count,) in self._select("count(*)"))
+
+    def by_error(self, most: int | None = None) -> list[dict[str, Any]]:
+        """Like `by_reason`, but reasons that differ only in ids, numbers or addresses count as one.
+
+        `reason` is one of them, and `pattern` has `…` where they differ.
+        """
+        limit = _limit(most)
+        return [joined(group, "reason") for group in similar_groups(self.by_reason(), "reason")[:limit]]
 
     def by_reason(self, most: int | None = None) -> list[dict[str, Any]]:
         """Return the `count` of each `reason`, with the times of its `first` and `last` dead letter, largest first."""

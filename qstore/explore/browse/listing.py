@@ -81,12 +81,13 @@ def dead_matches(reader: Reader) -> Matches:
         Column("up_to", "integer", f"max({key})"),
     )
     searched = reader.where(f"{key} <= :last", last=HIGHEST_INTEGER if last is None else last)
-    rows = _rows(searched, "{dead_letters}", columns, f"GROUP BY m.reason ORDER BY 2 DESC, 3, 1 LIMIT {MOST_REASONS}")
+    rows = _rows(searched, "{dead_letters}", columns, f"GROUP BY m.reason ORDER BY 2 DESC, 3, 1 LIMIT {limits.CAP}")
     # Window functions would give the totals too, but take longer than a second query if there are many reasons.
-    totals = rows if len(rows) < MOST_REASONS else _rows(searched, "{dead_letters}", (columns[1], columns[4]))
+    totals = rows if len(rows) < limits.CAP else _rows(searched, "{dead_letters}", (columns[1], columns[4]))
     count, up_to = sum(each["count"] for each in totals), max((each["up_to"] for each in totals), default=None)
     reasons = [{each.name: row[each.name] for each in columns[:4]} for row in rows]
-    return Matches(count, up_to, last is not None, reasons, max(count - sum(each["count"] for each in reasons), 0))
+    others = max(count - sum(each["count"] for each in reasons[:MOST_REASONS]), 0)
+    return Matches(count, up_to, last is not None, reasons[:MOST_REASONS], others, reasons)
 
 
 def keys(reader: Reader, prefix: str, after: str | None, most: int) -> Page:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
+
+from qstore.explore.rows.similar import joined, similar_groups
 
 CAP = 10_000
 """The highest exact count."""
@@ -63,6 +65,13 @@ class Matches:
     """The 50 most frequent, each with `reason`, `count`, and the times of its `first` and `last` dead letter."""
     other_reasons: int
     """The number of dead letters with other reasons."""
+    all_reasons: list[dict[str, Any]] = field(default_factory=list, repr=False)
+    """Like `reasons`, but up to 10,000."""
+
+    @property
+    def errors(self) -> list[dict[str, Any]]:
+        """The counts of `all_reasons`, with similar ones joined as in `DeadLetters.by_error`."""
+        return [joined(group, "reason") for group in similar_groups(self.all_reasons, "reason")]
 
 
 def binds() -> dict[str, int]:

@@ -1,0 +1,56 @@
+"""Errors that differ only in ids, numbers or addresses. They count as one."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+GAP = "…"
+"""What a pattern has in the places where its errors differ."""
+
+_ONE_VALUE = r"""\w+://[^\s'"<>)]+|[\w.+-]+@[\w.-]*\w|[\w-]*\d[\w-]*"""
+_ROW = r"(?<=\[parameters: )[(\[{].*|(?<=Failing row contains )\(.*|(?<=\)=)\(.*?\)"
+"""The values of a row, as SQLAlchemy and PostgreSQL add them to an error."""
+_VALUE = re.compile(rf"(?<![\w-])({_ROW}|(?:{_ONE_VALUE})(?:[.,:/]+(?:{_ONE_VALUE}))*)")
+_CLASS = re.compile(r"(?:[A-Za-z_][\w.]*(?=: |$))?")
+
+Counted = dict[str, Any]
+"""A text with its `count`, the time of its `last` occurrence, and optionally that of its `first`."""
+
+
+def shape_of(error: str | None) -> tuple[str, ...]:
+    """Return an error without its values. Errors are similar if they have the same shape."""
+    return tuple(_pieces(error or "")[::2])
+
+
+def similar_groups(rows: Iterable[Counted], field: str, *apart: str) -> list[list[Counted]]:
+    """Group rows by the error in a field, the most frequent first. Rows that differ in a field `apart` stay apart."""
+    groups = defaultdict(list)
+    for row in rows:
+        groups[shape_of(row[field]), *(row[name] for name in apart)].append(row)
+    return sorted(groups.values(), key=lambda group: -sum(row["count"] for row in group))
+
+
+def joined(group: Sequence[Counted], field: str) -> Counted:
+    """Add up a group. The field keeps its most frequent error, and `pattern` is the text that all errors share."""
+    row = max(group, key=lambda each: each["count"]) | {"count": sum(each["count"] for each in group)}
+    for name, extreme in (("first", min), ("last", max)):
+        if name in row:
+            row[name] = extreme((each[name] for each in group if each[name] is not None), default=None)
+    return row | {"pattern": _pattern([each[field] or "" for each in group])}
+
+
+def _pattern(errors: Sequence[str]) -> str:
+    if len(set(errors)) == 1:
+        return errors[0]
+    places = zip(*map(_pieces, errors), strict=True)
+    return "".join(texts[0] if len(set(texts)) == 1 else GAP for texts in places)
+
+
+def _pieces(error: str) -> list[str]:
+    """Split an error into texts and values, in turns. A digit in the name of the exception is no value."""
+    name = found[0] if (found := _CLASS.match(error)) else ""
+    first, *others = _VALUE.split(error[len(name) :])
+    return [name + first, *others]
