@@ -31,7 +31,7 @@ TRANSIENT = (StoreBusy, StoreFull, BackendUnsupported, OSError, *ERRORS)
 RETRY_PAUSE = 0.1
 """Seconds until a call is repeated after such an error."""
 
-MOST_RENEWALS = 20
+MOST_RENEWALS = 5
 """How often a call can find that the lease keeper or a commit of the handler has just renewed the lease."""
 
 LONGEST_UNWATCHED = 3.0
@@ -126,12 +126,12 @@ class Consumer:
                 if error.lease is None or any(each is not delivery and each.message.id == message.id for each in held):
                     raise  # perhaps this worker has claimed it again
                 message.received = error.lease
-        return self.call(method, message, *args)
+        raise StoreBusy(f"{delivery}: its handler keeps renewing the lease")
 
     def renew(self, delivery: Delivery, seconds: float | None = None) -> None:
         """Renew a lease. StaleLease or StaleReceipt also if the handler itself has returned the message."""
         self.call_with_lease(self.own.renew, delivery, seconds or self.visibility)
-        delivery.renew_at = time.monotonic() + self.visibility / 3
+        delivery.postpone_renewal()
 
     def settle(self, method: Callable[[Message, *Ts], None], delivery: Delivery, *args: *Ts) -> bool:
         """Tell the store what happens to a message. Returns False if the worker has lost it.

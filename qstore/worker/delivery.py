@@ -48,7 +48,8 @@ class Delivery:
         self.message = message
         self.lock = lock
         """Held during a renewal, and while the state changes."""
-        self.renew_at = time.monotonic() + visibility / 3
+        self._renewal_interval = visibility / 3
+        self.renew_at = time.monotonic() + self._renewal_interval
         self.state = State.WAITING
         self.started: float | None = None
         """When the handler was started."""
@@ -88,6 +89,10 @@ class Delivery:
     def is_due(self) -> bool:
         """Whether the lease must be renewed now."""
         return self.state in (State.WAITING, State.RUNNING) and time.monotonic() >= self.renew_at
+
+    def postpone_renewal(self) -> None:
+        """Note that the lease has just been renewed."""
+        self.renew_at = max(self.renew_at, time.monotonic() + self._renewal_interval)
 
     def start(self) -> bool:
         """Note that the handler starts. Like the next methods, it returns False if the state does not allow this."""

@@ -165,6 +165,7 @@ class OrdinarySession(HandlerSession):
     def _after_commit(self) -> None:
         if self._is_writing:
             self._delivery.has_committed = True
+            self._delivery.postpone_renewal()
         if self._is_acking:
             self._delivery.succeed()
 

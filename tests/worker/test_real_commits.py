@@ -137,7 +137,7 @@ def test_a_commit_renews_the_lease_also_after_it_has_expired(shop, monkeypatch):
 
 
 def test_commits_and_renewals_do_not_get_in_each_others_way(shop, monkeypatch):
-    monkeypatch.setattr("qstore.worker.lease_keeper.INTERVAL", 0)
+    monkeypatch.setattr("qstore.worker.lease_keeper.INTERVAL", 0.001)
     monkeypatch.setattr("qstore.worker.delivery.Delivery.is_due", property(lambda it: it.state.name == "RUNNING"))
 
     def handle(session, _message):
