@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Annotated, Any
 
@@ -26,6 +27,7 @@ from qstore.cli.output import (
 )
 from qstore.cli.workers import say_that_nothing_is_recorded
 from qstore.errors import InvalidInput
+from qstore.explore import View
 from qstore.explore.durations import format_duration, parse_duration
 
 Record = dict[str, Any]
@@ -85,11 +87,12 @@ def history(
         if not (sources := [source for name in names for source in view.activity.sources(name)]):
             say_that_nothing_is_recorded(place, prefix, schema)
             raise typer.Exit(0 if id is None else 1)
-        has_several = len(queues) > 1
+        has_several, uncounted = len(queues) > 1, []
         if totals:
             first_hour = _hour(sources[0].time(DAY if start is None else start))
             minutes = [each for name in names for each in view.activity.totals(queue=name, since=first_hour)]
             found = _hourly(minutes, kind)
+            uncounted = [] if json else [line for each in queues for line in _uncounted_backlog(view, each.name)]
         else:
             filters |= {"kind": kind, "since": start, "limit": most + 1}
             found = [each for name in names for each in view.activity.attempts(queue=name, **filters)]
@@ -114,6 +117,8 @@ def history(
         show_attempts(found)
     else:
         _show_list(found, has_several=has_several)
+    for line in uncounted:
+        echo(line)
     if has_more:
         echo("There are earlier attempts. To show more, pass a larger -n", err=json)
     if not (json or totals) and id is None and (last := next((each for each in found if each["traceback"]), None)):
@@ -128,13 +133,22 @@ def show_attempts(attempts: list[Record]) -> None:
     for each in sorted(attempts, key=lambda attempt: (attempt["queue"], attempt["id"])):
         kind = f" ({each['kind']})" if each["kind"] else ""
         echo(f"{each['queue']} {each['message_id']}{kind}, attempt {each['attempt']}: {each['outcome']}")
-        echo(f"  started {clock_time(each['started_at'])} UTC, took {_took(each['duration'])}, on {each['worker_id']}")
+        time = f"{clock_time(each['started_at'])} UTC"
+        if _was_cut_off(each):
+            echo(f"  noticed {time}. Its start and its worker are not recorded: `qstore workers` lists lost workers")
+        else:
+            echo(f"  started {time}, took {_took(each['duration'])}, on {each['worker_id']}")
         if each["traceback"] and each["traceback"] == before:
             echo("  the same traceback as above")
         else:
             for line in (each["traceback"] or each["error"] or "").rstrip("\n").split("\n"):
                 echo(f"  {line}".rstrip(" "))
         before = each["traceback"]
+
+
+def _was_cut_off(attempt: Record) -> bool:
+    """Whether the next worker has recorded the attempt, because its own worker did not finish it."""
+    return attempt["worker_id"] is None
 
 
 def _parse_since(text: str) -> float | datetime:
@@ -157,7 +171,7 @@ def _show_list(attempts: list[Record], *, has_several: bool) -> None:
             each["kind"] or "",
             str(each["attempt"]),
             "dead" if each["outcome"] == "dead-lettered" else each["outcome"],
-            _took(each["duration"]),
+            "" if _was_cut_off(each) else _took(each["duration"]),
             each["group_id"] or "",
             each["error"] or "",
         )
@@ -181,6 +195,13 @@ def _hourly(minutes: list[Record], kind: str | None) -> list[Record]:
             hour["longest_duration"] = max(hour["longest_duration"], each["longest_duration"])
     having = {each["queue"] for each in minutes if kind is None or kind == each["kind"]}
     return [hours[key] for key in sorted(hours) if key[0] in having]
+
+
+def _uncounted_backlog(view: View, queue: str) -> Iterator[str]:
+    """Say how many messages wait in a queue without a worker. Only workers write the backlog to the totals."""
+    [counts] = view.browse.counts(queue)
+    if counts.backlog.value and not any(each["is_alive"] for each in view.activity.workers(queue=queue)):
+        yield f"The backlog of {queue} is {counts.backlog} now. No worker is alive to record it."
 
 
 def _show_hours(hours: list[Record], *, has_several: bool) -> None:

@@ -156,3 +156,27 @@ def test_all_commands_know_a_named_queue_that_was_opened_by_its_path(store: str,
     for shown in (explained, CliRunner().invoke(app, ["doctor", str(tmp_path)]).output):
         assert "maintenance" in shown
         assert "ConnectionRefusedError" in shown
+
+
+def test_totals_name_the_backlog_that_no_worker_records(tmp_path: Path) -> None:
+    with LocalQueueRepository.open(tmp_path, durability="normal") as queue:
+        queue.send("one")
+        Worker(queue, lambda message: None).drain()
+        assert "No worker" not in run("history", tmp_path, "--totals")
+        queue.send_many(range(500))
+        assert "The backlog of localqueue is 500 now. No worker is alive" in run("history", tmp_path, "--totals")
+        assert all("hour" in each for each in rows("history", tmp_path, "--totals"))
+
+
+def test_history_leaves_out_what_it_does_not_know_of_a_crash(
+    queue: LocalQueueRepository, tmp_path: Path, clock: ManualClock
+) -> None:
+    queue.send("export")
+    queue.receive(visibility_timeout=30)
+    clock.advance(60)
+    Worker(queue, lambda message: None).drain()
+    listed, shown = run("history", tmp_path), run("history", tmp_path, 1)
+    assert "failed" in listed
+    assert "0 ms" not in listed + shown
+    assert "  noticed " in shown
+    assert "None" not in shown
