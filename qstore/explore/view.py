@@ -1,4 +1,4 @@
-"""A read-only view of stores, with their contents as text, data frames and charts."""
+"""A read-only view of stores. The methods for data frames and charts are in the folders of these names."""
 
 from __future__ import annotations
 
@@ -21,27 +21,27 @@ from qstore.errors import FormatError, InvalidInput, QstoreError, short_repr
 from qstore.escaping import escape
 from qstore.explore import frames
 from qstore.explore.activity import Activity
-from qstore.explore.activity_view import ActivityView
 from qstore.explore.browse import Browse
 from qstore.explore.browse.dead_letters import DeadLetters, narrowed
-from qstore.explore.contents_view import ContentsView
+from qstore.explore.charts.methods import ChartMethods
 from qstore.explore.engine import has_views
 from qstore.explore.explain.activity import with_activity
 from qstore.explore.explain.explanation import Explanation
 from qstore.explore.explain.localqueue import explain_queued
 from qstore.explore.explain.transport import explain_group, explain_key, explain_message
+from qstore.explore.frames.methods import FrameMethods
 from qstore.explore.rows.filters import check_id
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import KINDS
 from qstore.explore.sql_views import define_in_queries
-from qstore.explore.summary import as_html, as_text
+from qstore.explore.summary import Summary, as_html, as_text, summarise_each
 from qstore.formats import FORMATS, LOCALKV_V2
 from qstore.mounting import mount
 from qstore.stores import LOCALKV, LOCALQUEUE, TRANSPORT
 from qstore.validation import Seconds, check_int
 
 
-class View(ContentsView, ActivityView):
+class View(FrameMethods, ChartMethods):
     """A read-only view of stores. It keeps no transaction open between two calls, and never blocks a writer.
 
     Each call sees the data that is committed when it reads. A large data frame is read in several pages, and each page
@@ -57,6 +57,7 @@ class View(ContentsView, ActivityView):
         self._owned = owned
         self._is_closed = False
         self.activity = Activity(lambda queue: self._choose(None, queue))
+        """`attempts`, `totals`, `workers` and `pauses` as lists of dicts, which need no library."""
         self.browse = Browse(self._choose, self.activity)
         """Capped counts and pages of rows, which are quick also in a large store."""
 
@@ -133,6 +134,13 @@ class View(ContentsView, ActivityView):
             ordered_queues=[place.queue for place in places if place.queue and place.kind.has_groups],
             formats=formats,
         )
+
+    def summary(self, *, queue: str | None = None) -> list[Summary]:
+        """Return the number of rows by state, the ages and the sizes of each store.
+
+        If a store cannot be read, its summary has only the `error`. If none can be read, the error is raised.
+        """
+        return summarise_each(self._choose(None, queue))
 
     def dead_letters(
         self,

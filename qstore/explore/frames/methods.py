@@ -1,37 +1,28 @@
-"""The methods of a view that show what is in the stores now: the summary, data frames and charts."""
+"""The methods of a view that return data frames."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from qstore.explore import frames
-from qstore.explore.activity_view import plots
+from qstore.explore.activity import Activity
+from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, WORKERS
 from qstore.explore.browse.dead_letters import narrowed
 from qstore.explore.frames import Library
-from qstore.explore.rows import aggregates
 from qstore.explore.rows.filters import Since, of_localqueue, of_transport
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import KINDS, Payload
-from qstore.explore.summary import Summary, summarise_each
 from qstore.stores import LOCALQUEUE, TRANSPORT
-from qstore.validation import HIGHEST_INTEGER, Seconds, check_int
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
+from qstore.validation import Seconds
 
 Text = Literal["text", "json"]
 
 
-class ContentsView(ABC):
-    """The part of `View` that reads whole stores."""
+class FrameMethods(ABC):
+    """The part of `View` that needs pandas or polars."""
 
-    def summary(self, *, queue: str | None = None) -> list[Summary]:
-        """Return the number of rows by state, the ages and the sizes of each store.
-
-        If a store cannot be read, its summary has only the `error`. If none can be read, the error is raised.
-        """
-        return summarise_each(self._choose(None, queue))
+    activity: Activity
 
     def messages(
         self,
@@ -128,29 +119,64 @@ class ContentsView(ABC):
         readers = [narrowed(each, reason, kind, older_than) for each in self._choose(LOCALQUEUE.name, queue)]
         return _frame_of("dead_queue", readers, library, payload, chunk)
 
-    def plot_depth(self, *, queue: str | None = None, ax: Axes | None = None) -> Axes:
-        """Draw a bar for each store with its number of rows in each state."""
-        drawn: Axes = plots(over_time=False).depth(self.summary(queue=queue), ax)
-        return drawn
+    def attempts(
+        self,
+        *,
+        queue: str | None = None,
+        kind: str | None = None,
+        outcome: str | None = None,
+        failed: bool | None = None,
+        since: Since | None = None,
+        message_id: int | None = None,
+        group_id: str | None = None,
+        error: str | None = None,
+        limit: int | None = None,
+        library: Library | None = None,
+    ) -> Any:
+        """Return the recorded attempts that match all filters as a data frame, the newest first.
 
-    def plot_age(self, *, queue: str | None = None, ax: Axes | None = None) -> Axes:
-        """Draw the ages of the messages in localqueues. Without one, the time since the last claim of each group.
-
-        The transport does not store when a message was published.
+        `outcome`: `"succeeded"`, `"failed"` or `"dead-lettered"`. `failed=True` chooses the last two. `since`: seconds
+        or a timedelta before now, or an aware datetime. `error`: a part of the error. `kind=""` chooses the messages
+        without a kind. The column `duration` has seconds. Successes are only recorded by workers with `history=`.
         """
-        kind = "queue" if any(each.place.kind.has_ages for each in self._choose(None, queue)) else "groups"
-        readers = self._choose(KINDS[kind].store, queue)
-        counted = [row for reader in readers for row in aggregates.ages(kind, reader)]
-        drawn: Axes = plots(over_time=False).age(kind, [reader.place.name for reader in readers], counted, ax)
-        return drawn
-
-    def plot_groups(self, *, queue: str | None = None, most: int | None = 20, ax: Axes | None = None) -> Axes:
-        """Draw the groups with the most messages (`most`: how many groups), split by the state of their messages."""
-        limit = HIGHEST_INTEGER if most is None else min(check_int("most", most, at_least=0), HIGHEST_INTEGER)
-        drawn: Axes = plots(over_time=False).groups(
-            *aggregates.largest_groups(self._choose(TRANSPORT.name, queue), limit), ax
+        found = self.activity.attempts(
+            queue=queue,
+            kind=kind,
+            outcome=outcome,
+            failed=failed,
+            since=since,
+            message_id=message_id,
+            group_id=group_id,
+            error=error,
+            limit=limit,
         )
-        return drawn
+        return frames.of_records(ATTEMPTS.columns, found, library)
+
+    def totals(
+        self,
+        *,
+        queue: str | None = None,
+        kind: str | None = None,
+        since: Since | None = None,
+        library: Library | None = None,
+    ) -> Any:
+        """Return a data frame with a row for each minute, queue and kind, the oldest first.
+
+        It has the numbers of attempts that `succeeded` and `failed`, and their `total_duration` and `longest_duration`
+        in seconds. The row with the kind `""` counts the messages without a kind, and has the `backlog` of the queue.
+        """
+        return frames.of_records(TOTALS.columns, self.activity.totals(queue=queue, kind=kind, since=since), library)
+
+    def workers(self, *, queue: str | None = None, library: Library | None = None) -> Any:
+        """Return a data frame of the workers, with the `messages` that each was handling at `seen_at`.
+
+        A worker `is_alive` if it has not stopped, and was seen within 60 seconds. `kinds` is empty if it takes any.
+        """
+        return frames.of_records(WORKERS.columns, self.activity.workers(queue=queue), library)
+
+    def pauses(self, *, queue: str | None = None, library: Library | None = None) -> Any:
+        """Return a data frame of the paused queues, with the reason and the time."""
+        return frames.of_records(PAUSES.columns, self.activity.pauses(queue=queue), library)
 
     @abstractmethod
     def _choose(self, store: str | None, queue: str | None) -> list[Reader]:

@@ -1,0 +1,122 @@
+"""The methods of a view that draw charts."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Literal
+
+from qstore.errors import BackendUnsupported
+from qstore.explore.activity import Activity, timelines
+from qstore.explore.activity.tables import Source
+from qstore.explore.rows import aggregates
+from qstore.explore.rows.filters import Since
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.row_types import KINDS
+from qstore.explore.summary import summarise_each
+from qstore.stores import TRANSPORT
+from qstore.validation import HIGHEST_INTEGER, check_int
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+
+class ChartMethods(ABC):
+    """The part of `View` that needs matplotlib."""
+
+    activity: Activity
+
+    def plot_depth(self, *, queue: str | None = None, ax: Axes | None = None) -> Axes:
+        """Draw a bar for each store with its number of rows in each state."""
+        drawn: Axes = _drawing("plots").depth(summarise_each(self._choose(None, queue)), ax)
+        return drawn
+
+    def plot_age(self, *, queue: str | None = None, ax: Axes | None = None) -> Axes:
+        """Draw the ages of the messages in localqueues. Without one, the time since the last claim of each group.
+
+        The transport does not store when a message was published.
+        """
+        kind = "queue" if any(each.place.kind.has_ages for each in self._choose(None, queue)) else "groups"
+        readers = self._choose(KINDS[kind].store, queue)
+        counted = [row for reader in readers for row in aggregates.ages(kind, reader)]
+        drawn: Axes = _drawing("plots").age(kind, [reader.place.name for reader in readers], counted, ax)
+        return drawn
+
+    def plot_groups(self, *, queue: str | None = None, most: int | None = 20, ax: Axes | None = None) -> Axes:
+        """Draw the groups with the most messages (`most`: how many groups), split by the state of their messages."""
+        limit = HIGHEST_INTEGER if most is None else min(check_int("most", most, at_least=0), HIGHEST_INTEGER)
+        drawn: Axes = _drawing("plots").groups(
+            *aggregates.largest_groups(self._choose(TRANSPORT.name, queue), limit), ax
+        )
+        return drawn
+
+    def plot_throughput(
+        self, *, queue: str | None = None, kind: str | None = None, since: Since | None = None, ax: Axes | None = None
+    ) -> Axes:
+        """Draw how many attempts succeeded and failed over time. The filters are those of `attempts`."""
+        sources = self.activity.sources(queue)
+        timeline = timelines.throughput(sources, kind, since)
+        drawn: Axes = _drawing("timeline_plots").throughput(
+            timeline, _scope(queue, kind), _empty(sources, "attempts"), ax
+        )
+        return drawn
+
+    def plot_failures(
+        self,
+        *,
+        queue: str | None = None,
+        kind: str | None = None,
+        since: Since | None = None,
+        by: Literal["error", "kind", "queue"] = "error",
+        ax: Axes | None = None,
+    ) -> Axes:
+        """Draw the failed attempts over time. The six most frequent errors or kinds have colours of their own."""
+        sources = self.activity.sources(queue)
+        timeline = timelines.failures(sources, kind, since, by)
+        drawn: Axes = _drawing("timeline_plots").failures(
+            timeline, by, _scope(queue, kind), _empty(sources, "failures"), ax
+        )
+        return drawn
+
+    def plot_durations(
+        self, *, queue: str | None = None, kind: str | None = None, since: Since | None = None, ax: Axes | None = None
+    ) -> Axes:
+        """Draw the mean and the longest duration of attempts over time, for the six kinds that took the most time."""
+        sources = self.activity.sources(queue)
+        timeline = timelines.durations(sources, kind, since)
+        drawn: Axes = _drawing("timeline_plots").durations(
+            timeline, _scope(queue, kind), _empty(sources, "attempts"), ax
+        )
+        return drawn
+
+    def plot_backlog(self, *, queue: str | None = None, since: Since | None = None, ax: Axes | None = None) -> Axes:
+        """Draw the number of ready messages of each queue over time. Workers count them, so without one it has gaps."""
+        sources = self.activity.sources(queue)
+        timeline = timelines.backlog(sources, since)
+        drawn: Axes = _drawing("timeline_plots").backlog(timeline, _scope(queue, None), _empty(sources, "backlog"), ax)
+        return drawn
+
+    @abstractmethod
+    def _choose(self, store: str | None, queue: str | None) -> list[Reader]:
+        """Return the readers of a kind of store (None: of all kinds), or that of one queue. There is at least one."""
+
+
+def _scope(queue: str | None, kind: str | None) -> str:
+    queues = "all queues" if queue is None else f"the queue {queue}"
+    return queues if kind is None else f"{kind[:40] or 'messages without a kind'} in {queues}"
+
+
+def _empty(sources: list[Source], rows: str) -> str:
+    if sources:
+        return f"no {rows} recorded in this time"
+    return "There is no activity store. To add one:\nqstore migrate upgrade PLACE --store activity"
+
+
+def _drawing(module: Literal["plots", "timeline_plots"]) -> Any:
+    """Import a module that draws charts. BackendUnsupported if matplotlib is not installed."""
+    try:
+        return import_module(f"qstore.explore.charts.{module}")
+    except ModuleNotFoundError as error:
+        raise BackendUnsupported(
+            f"expected the package matplotlib, found no {error.name}: pip install 'qstore[notebook]'"
+        ) from error
