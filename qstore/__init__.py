@@ -35,11 +35,23 @@ from qstore.worker.current import current_session
 from qstore.write_session import async_write_session, write_session
 
 if TYPE_CHECKING:
-    from qstore.explore import Finding, View, open_view
+    from qstore.explore import Activity, Browse, Count, Counts, DeadLetters, Finding, Matches, Page, View, open_view
     from qstore.explore.doctor import doctor
 else:
     # Type checkers do not see `__getattr__`, so they still report a misspelled name.
-    _OF_EXPLORE = ("Finding", "View", "doctor", "open_view")
+    _OF_EXPLORE = (
+        "Activity",
+        "Browse",
+        "Count",
+        "Counts",
+        "DeadLetters",
+        "Finding",
+        "Matches",
+        "Page",
+        "View",
+        "doctor",
+        "open_view",
+    )
 
     def __getattr__(name: str) -> object:
         """Load `explore` at its first use. Senders and workers do not need it."""
@@ -55,6 +67,7 @@ else:
 
 __all__ = [
     "NATIVE",
+    "Activity",
     "ActivityRepository",
     "AsyncActivityRepository",
     "AsyncLocalKvRepository",
@@ -62,9 +75,13 @@ __all__ = [
     "AsyncTransportRepository",
     "AsyncWorker",
     "BackendUnsupported",
+    "Browse",
     "Checkpoint",
     "Clock",
+    "Count",
+    "Counts",
     "CurrentMessage",
+    "DeadLetters",
     "Event",
     "Finding",
     "FormatError",
@@ -74,11 +91,13 @@ __all__ = [
     "Lease",
     "LocalKvRepository",
     "LocalQueueRepository",
+    "Matches",
     "MessageOptions",
     "MountedQueue",
     "MountedStores",
     "Naming",
     "Opening",
+    "Page",
     "PayloadTooLarge",
     "QstoreError",
     "QueuedMessage",

@@ -1,7 +1,22 @@
 """Inspect stores from a notebook or a shell. This never writes to them."""
 
+from qstore.explore.activity import Activity
+from qstore.explore.browse import Browse, Count, Counts, Matches, Page
+from qstore.explore.browse.dead_letters import DeadLetters
 from qstore.explore.doctor import Finding, doctor
 from qstore.explore.opening import open_view
 from qstore.explore.view import View
 
-__all__ = ["Finding", "View", "doctor", "open_view"]
+__all__ = [
+    "Activity",
+    "Browse",
+    "Count",
+    "Counts",
+    "DeadLetters",
+    "Finding",
+    "Matches",
+    "Page",
+    "View",
+    "doctor",
+    "open_view",
+]

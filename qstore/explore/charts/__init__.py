@@ -1,1 +1,1 @@
-"""Draws charts with matplotlib."""
+"""Draw charts with matplotlib."""
