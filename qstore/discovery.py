@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Protocol, TypeVar
 
 from sqlalchemy import URL, Connection, Engine, inspect
@@ -47,6 +47,8 @@ class StoreLocation:
     """The name in output, and for `--queue`. It is unique in its place, and `queue or store` wherever possible."""
     needs_name: bool = False
     """Whether output names the queue: if the kinds of the stores in its place do not suffice as their names."""
+    columns: dict[str, set[str]] | None = field(default=None, compare=False, repr=False)
+    """The columns of the tables that readers have looked at. None unless someone watches the schema for changes."""
 
     found = deprecated.place_found
     tables = deprecated.place_tables({name: store.mapped for name, store in ALL_STORES.items()}, mount)

@@ -22,7 +22,10 @@ MOST_GROUPS = 50
 """The number of errors that a page lists for a queue."""
 
 MOST_SEARCHES = 3
-"""The number of groups that are counted again if a queue has too many reasons to read them all."""
+"""The number of groups that are counted again if a queue has too many reasons to read them all.
+
+Each takes up to three statements, so only then does the page need more than 12.
+"""
 
 
 def dead_filters(browse: Browse, queue: str, args: Mapping[str, str]) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """Opens the stores for one request.
 
-Nothing stays open between two requests. So new queues appear, and neither a fork nor an outage needs any care.
+Nothing stays open between two requests, and each one checks whether the schema has changed. So new queues appear, and
+neither a fork nor an outage needs any care.
 """
 
 from __future__ import annotations
@@ -12,21 +13,23 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from sqlalchemy import URL, Engine, inspect
+from sqlalchemy import URL, Engine
 from sqlalchemy.orm import sessionmaker
 from sqlalchemy.util import greenlet_spawn
 
 from qstore.backends.aio.binds import is_async, sync_bind
 from qstore.backends.binding import in_memory
-from qstore.backends.binds import engine_of, reading, write_for
+from qstore.backends.binds import engine_of, write_for
 from qstore.backends.database.engine_watcher import with_new_pool
-from qstore.backends.database.errors import display_name, translating_errors
+from qstore.backends.database.errors import display_name
 from qstore.backends.engines import open_application
 from qstore.backends.urls import Target, is_directory, of_file
-from qstore.discovery import StoreLocation, display_target, find_stores, urls_at
+from qstore.discovery import StoreLocation, display_target, urls_at
 from qstore.errors import BackendUnsupported, InvalidType
-from qstore.explore import View, open_view
+from qstore.explore import View
 from qstore.explore import engine as viewing
+from qstore.explore.browse.known_stores import KnownStores
+from qstore.explore.opening import open_databases
 from qstore.naming import Naming
 
 if TYPE_CHECKING:
@@ -54,7 +57,7 @@ class Source:
             raise InvalidType.of("naming", naming, "a Naming")
         self._target: Any = target
         self.naming = naming
-        self._known: tuple[set[str], list[StoreLocation]] | None = None
+        self._known = KnownStores(naming)
 
     def run(self, work: Callable[[Reachable], T]) -> T:
         """Call a function with the target. This blocks, so the thread must have no running event loop."""
@@ -76,24 +79,19 @@ class Source:
     def open_view(self, target: Reachable) -> View:
         """Open a view of the stores that the target has now."""
         if isinstance(target, Engine):
-            return View(self._stores_in(target))
+            return self._view_of(target)
         if is_directory(target) or not urls_at(target):
-            return open_view(target, naming=self.naming)
+            return open_databases(target, self.naming, lambda engine: self._known.look(engine)[0])
         engine = viewing.create(of_file(target))
         with ExitStack() as closing:
             closing.callback(engine.dispose)
-            view = View(self._stores_in(engine), owned=(engine,))
+            view = self._view_of(engine, owned=(engine,))
             closing.pop_all()
         return view
 
-    def _stores_in(self, engine: Engine) -> list[StoreLocation]:
-        """Finding the stores takes many statements for each queue, so it is repeated only if the tables change."""
-        with translating_errors(engine), reading(engine) as connection:
-            tables = set(inspect(connection).get_table_names(schema=self.naming.schema if self.naming else None))
-        known = self._known
-        if known is None or known[0] != tables:
-            known = self._known = tables, find_stores(engine, self.naming)
-        return [replace(place, bind=engine) for place in known[1]]
+    def _view_of(self, engine: Engine, owned: tuple[Engine, ...] = ()) -> View:
+        places, clock = self._known.look(engine)
+        return View(places, clock=clock, owned=owned)
 
 
 def _makes_async_connections(target: object) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
 
 from sqlalchemy import Connection, Engine
@@ -52,14 +53,23 @@ def open_view(
         target = resolve(target, naming)
     if isinstance(target, (Engine, Connection, Session, scoped_session)):
         return View(_chosen(find_stores(target, naming), queue), clock=clock)
-    return _opened(target, naming, queue, clock, immutable=immutable)
+    return open_databases(target, naming, lambda engine: find_stores(engine, naming), queue, clock, immutable=immutable)
 
 
 def _chosen(places: list[StoreLocation], queue: str | None) -> list[StoreLocation]:
     return places if queue is None else [choose_queue(places, queue)]
 
 
-def _opened(target: Target, naming: Naming | None, queue: str | None, clock: Clock | None, *, immutable: bool) -> View:
+def open_databases(
+    target: Target,
+    naming: Naming | None,
+    find: Callable[[Engine], list[StoreLocation]],
+    queue: str | None = None,
+    clock: Clock | None = None,
+    *,
+    immutable: bool = False,
+) -> View:
+    """Open a view of a path or URL. `find` returns the stores of each of its databases."""
     urls = urls_at(target)
     if not urls:
         raise FormatError(
@@ -76,7 +86,7 @@ def _opened(target: Target, naming: Naming | None, queue: str | None, clock: Clo
             closing.callback(engine.dispose)
         for url, engine in zip(urls, engines, strict=True):
             try:
-                places += find_stores(engine, naming)
+                places += find(engine)
             except (QstoreError, SQLAlchemyError) as error:
                 errors.append(error)
                 # In a directory, each file has the name of its store. The view's calls for this store will fail.

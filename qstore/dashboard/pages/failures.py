@@ -56,6 +56,7 @@ def _with_search(visit: Visit, error: dict[str, Any]) -> dict[str, Any]:
 def _dead_reason(visit: Visit, page: Page) -> str | None:
     """Return the search for the dead letters of the failures that were found. None if there are none."""
     ended = [row for row in page.rows if row["outcome"] == "dead-lettered"]
+    # A search can need more than 12 statements: two for each queue, and two more for each of these that was redriven.
     for row in ended[:5]:
         message = visit.view.browse.message(row["queue"], row["message_id"])
         if message and message["reason"]:

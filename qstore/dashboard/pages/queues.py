@@ -27,6 +27,7 @@ def queue(visit: Visit) -> str:
         status=read_statuses(view, now, place.name)[0],
         states=states.OF_TRANSPORT if place.kind.has_groups else states.OF_LOCALQUEUE,
         page=page,
+        # With a group, the page needs more than 12 statements: `explain` reads its messages, attempts and workers.
         explanation=None if group is None else view.explain(group, queue=place.name, capped=True),
     )
 

@@ -59,12 +59,21 @@ class Reader:
 
     def activity(self) -> Reader | None:
         """Return the activity store of the same mount or native file. None if it has none, or only a part of it."""
-        found = Reader(StoreLocation(self.place.bind, self.place.mount, ACTIVITY.name), self.clock)
+        place = self.place
+        found = Reader(StoreLocation(place.bind, place.mount, ACTIVITY.name, columns=place.columns), self.clock)
         with found.connected() as reader:
             is_complete = all(reader._columns(table) == set(all_) for table, all_ in ACTIVITY.format.columns.items())
         return found if is_complete else None
 
     def _columns(self, table: str) -> set[str]:
+        known, name = self.place.columns, self.place.naming.of(self.place.store)[table]
+        if known is None:
+            return self._read_columns(table)
+        if name not in known:
+            known[name] = self._read_columns(table)
+        return known[name]
+
+    def _read_columns(self, table: str) -> set[str]:
         naming, store = self.place.naming, self.place.store
         with self.place.reading() as connection:
             if not has_one_writer(connection.dialect):

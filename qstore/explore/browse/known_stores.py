@@ -1,0 +1,54 @@
+"""Remember the stores of databases and their columns, until a schema changes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from time import monotonic
+
+from sqlalchemy import URL, Connection, Engine, text
+
+from qstore.backends.binds import reading
+from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.database.errors import translating_errors
+from qstore.clock import Clock
+from qstore.discovery import StoreLocation, find_stores
+from qstore.naming import Naming
+
+_ON_SERVER = text("""
+    SELECT date_part('epoch', clock_timestamp()),
+      md5(string_agg(c.relname || '.' || a.attname, ' ' ORDER BY c.relname, a.attnum))
+    FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+      JOIN pg_attribute AS a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
+    WHERE c.relkind IN ('r', 'p') AND c.relpersistence <> 't' AND n.nspname <> 'pg_catalog'
+      AND coalesce(n.nspname = CAST(:schema AS TEXT), pg_table_is_visible(c.oid))
+""")
+
+
+class KnownStores:
+    """The stores of one target, for many short views. Finding them takes many statements for each queue."""
+
+    def __init__(self, naming: Naming | None) -> None:
+        self._naming = naming
+        self._known: dict[URL, tuple[object, list[StoreLocation]]] = {}
+
+    def look(self, engine: Engine) -> tuple[list[StoreLocation], Clock | None]:
+        """Return the stores, and the clock of a server. While the schema stays the same, this is one statement."""
+        with translating_errors(engine), reading(engine) as connection:
+            schema, clock = _schema_and_clock(connection, self._naming.schema if self._naming else None)
+        known = self._known.get(engine.url)
+        if known is None or known[0] != schema:
+            columns: dict[str, set[str]] = {}
+            places = [replace(place, columns=columns) for place in find_stores(engine, self._naming)]
+            known = self._known[engine.url] = schema, places
+        return [replace(place, bind=engine) for place in known[1]], clock
+
+
+def _schema_and_clock(connection: Connection, schema: str | None) -> tuple[object, Clock | None]:
+    """Return a value that changes with the tables and their columns, and a clock that needs no further statement."""
+    if has_one_writer(connection.dialect):
+        database = connection.dialect.identifier_preparer.quote_identifier(schema or "main")
+        query = f"SELECT sql FROM {database}.sqlite_master WHERE type = 'table'"
+        return set(connection.exec_driver_sql(query).scalars()), None
+    now, digest = connection.execute(_ON_SERVER, {"schema": schema}).one()
+    offset = float(now) - monotonic()
+    return digest, lambda: offset + monotonic()
