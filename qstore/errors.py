@@ -67,7 +67,8 @@ class FormatError(QstoreError):
     code = "BINDING_SETUP_FAILED"
 
     def __init__(self, message: str, *, found: str, supported: str, target: str) -> None:
-        super().__init__(f"{target}: {message} (found: {found}; supported: {supported})")
+        self.reason = f"{message} (found: {found}; supported: {supported})"
+        super().__init__(f"{target}: {self.reason}")
         self.found = found
         self.supported = supported
         self.target = target

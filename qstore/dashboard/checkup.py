@@ -9,7 +9,8 @@ from time import monotonic
 from qstore.backends.database.errors import hide_passwords, in_one_line
 from qstore.dashboard.source import Source
 from qstore.dashboard.visit import Checkup
-from qstore.explore import Finding, doctor
+from qstore.explore.doctor import examine
+from qstore.explore.rules.problem import Problem
 
 INTERVAL = 60.0
 """The least number of seconds between the end of one run and the start of the next."""
@@ -24,7 +25,7 @@ class Checkups:
         self._source = source
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._last: tuple[list[Finding], float] | None = None
+        self._last: tuple[list[Problem], float] | None = None
 
     def latest(self) -> Checkup | None:
         """Return the last result, and start another run if it is old."""
@@ -46,9 +47,9 @@ class Checkups:
 
     def _run(self) -> None:
         try:
-            findings = self._source.run(lambda target: doctor(target, naming=self._source.naming))
+            findings = self._source.run(lambda target: examine(target, naming=self._source.naming))
         except Exception as error:  # noqa: BLE001  it becomes a finding
             _log.exception("doctor has failed")
             sentence = f"the checks have failed: {hide_passwords(in_one_line(error))}"
-            findings = [Finding("doctor", "cannot be checked", sentence, "doctor PLACE")]
+            findings = [Problem("cannot be checked", sentence, command="doctor PLACE", subject="doctor")]
         self._last = findings, monotonic()

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from qstore.explore import Finding, View
+from qstore.explore import View
+from qstore.explore.rules.problem import Problem
 from qstore.naming import Naming
 
 
@@ -13,7 +14,7 @@ from qstore.naming import Naming
 class Checkup:
     """The last result of `doctor`, and its age in seconds."""
 
-    findings: list[Finding]
+    findings: list[Problem]
     age: float
 
 

@@ -154,7 +154,7 @@ def check(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | N
     def look(connection: Connection) -> Iterator[str]:
         for each, chosen in parts.items():
             meant = with_activity(connection, each, chosen, by_default=stores is None)
-            yield from (_about(each, wrong) for store in meant for wrong in faults_of(connection, each, store))
+            yield from (_about(each, str(wrong)) for store in meant for wrong in faults_of(connection, each, store))
 
     return tuple(_read(bind, next(iter(parts)), look))
 

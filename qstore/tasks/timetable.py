@@ -79,6 +79,14 @@ def timetable(cron: str | None, every: Seconds | None, timezone: str | tzinfo | 
     return Interval(timedelta(seconds=interval))
 
 
+def from_definition(definition: str) -> Cron | Interval:
+    """Decode the definition that the state of a schedule stores: the `str()` of its timetable."""
+    if definition.startswith("every "):
+        return timetable(None, float(definition.removeprefix("every ").removesuffix(" s")), None)
+    cron, _, zone = definition.partition(" in ")
+    return timetable(cron, None, zone)
+
+
 def _cron(expression: str, zone: tzinfo) -> Cron:
     fields = NICKNAMES.get(check_text("cron", expression).strip().lower(), expression).upper().split()
     expected = "expected five fields (minute, hour, day of month, month, day of week), such as '0 4 * * *'"

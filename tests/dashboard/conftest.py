@@ -43,4 +43,4 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
 @pytest.fixture
 def without_doctor(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each dashboard runs `doctor` once, which takes longer than most tests."""
-    monkeypatch.setattr("qstore.dashboard.checkup.doctor", lambda *_, **__: [])
+    monkeypatch.setattr("qstore.dashboard.checkup.examine", lambda *_, **__: [])

@@ -9,8 +9,9 @@ import qstore
 from qstore.activity.records import Attempt, Presence, RunningMessage, Total
 from qstore.dashboard.pages import PAGES
 from qstore.dashboard.pages.payloads import indented
-from qstore.explore import doctor
+from qstore.explore.doctor import examine
 from qstore.explore.rows import limits
+from qstore.explore.rules.problem import Problem
 from tests.dashboard.reading import Shop, browsing, crawl
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
@@ -49,7 +50,7 @@ def marked(tmp_path_factory):
 def test_html_in_stored_text_stays_text_on_every_page(marked):
     pages = crawl(marked.engine)
     assert {address.partition("?")[0].removeprefix("./") for address in pages} == set(PAGES)
-    pages["with findings"] = marked.overview(doctor(marked.engine))
+    pages["with findings"] = marked.overview(examine(marked.engine))
     for address, page in pages.items():
         assert not [name for name in page.names if name.startswith("x-") or name == "style"], address
     text = " ".join(page.text for page in pages.values())
@@ -195,12 +196,12 @@ def test_a_bulk_action_leaves_an_earlier_message_that_dies_after_the_confirmatio
 def test_the_overview_names_a_group_that_waits_behind_a_failing_message(shop):
     shop.orders.publish_many([("acme", qstore.Event(kind="charge"))] * 2)
     shop.orders.nack(shop.orders.claim("w"), delay=600)
-    assert "All is well" in shop.overview([]).text
+    assert "All is well" in shop.overview(examine(shop.engine)).text
     shop.orders.release(1)
     shop.orders.nack(shop.orders.claim("w"), delay=600)
-    page = shop.overview([])
-    assert "The group 'acme' is blocked: its first message waits for attempt 3" in page.text
-    assert page.link("See why") == "message?queue=orders&id=1"
+    page = shop.overview(examine(shop.engine))
+    assert "Group 'acme' is blocked: its first message waits for attempt 3" in page.text
+    assert page.link("Open the message") == "message?queue=orders&id=1"
 
 
 def test_commands_name_the_mount_that_the_dashboard_shows(shop):
@@ -220,7 +221,7 @@ def test_a_wrong_address_gets_a_clear_error_and_none_of_its_text_becomes_a_resul
 def test_the_verdict_waits_for_doctor_and_hints_do_not_spoil_it(shop):
     shop.add_failures(1, "Timeout")
     assert "Checking…" in shop.overview(None).text
-    page = shop.overview(doctor(shop.engine))
+    page = shop.overview(examine(shop.engine))
     assert "All is well" in page.text
     assert "1 attempt failed in the last hour with: Timeout" in page.text
     shop.add_failures(2, "Timeout")
@@ -232,13 +233,11 @@ def test_each_problem_is_listed_once_and_leaves_before_doctor_runs_again(shop):
     shop.mails.pause("new server")
     seq, _ = shop.orders.publish_many([("acme", qstore.Event(kind="ship"))] * 2)
     shop.orders.nack(shop.orders.claim("w"), delay=7200)
-    findings = doctor(shop.engine)
-    assert shop.overview([]).link("See which") == "queue?name=orders&state=delayed"
+    findings = examine(shop.engine)
     assert {each.kind for each in findings} >= {"paused", "dead letters", "blocked"}
     page = shop.overview(findings)
     assert "3 things need attention" in page.text
     assert f"qstore release 'my shop.sqlite' {seq} --queue orders" in page.text
-    assert page.link("See which") is None
     assert page.link("Open the message") == f"message?queue=orders&id={seq}"
     shop.mails.resume()
     shop.mails.redrive()
@@ -254,7 +253,7 @@ def test_the_table_counts_the_failures_of_a_concern_before_workers_write_their_t
 
 
 def test_backticks_in_a_finding_do_not_reveal_hidden_values(shop):
-    findings = [qstore.Finding("mails", "failing", "it failed with [parameters: ('see `visa` 4111',)]")]
+    findings = [Problem("failing", "it failed with [parameters: ('see `visa` 4111',)]", queue="mails")]
     assert "4111" in shop.overview(findings).source
     hidden = shop.overview(findings, show_payloads=False)
     assert "[parameters: (hidden)" in hidden.text

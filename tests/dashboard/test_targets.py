@@ -134,7 +134,7 @@ def test_doctor_runs_in_the_background_once_a_minute_and_its_failure_is_a_findin
         may_end.wait(60)
         raise RuntimeError("broken")
 
-    monkeypatch.setattr(checkup, "doctor", doctor)
+    monkeypatch.setattr(checkup, "examine", doctor)
     monkeypatch.setattr(checkup, "monotonic", lambda: now)
     app = create()
     call(app, "/")

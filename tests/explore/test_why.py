@@ -172,22 +172,18 @@ def test_who_has_a_message_and_what_became_of_it(queue: Queue) -> None:
 
     queue.repository.delete(1)
     queue.attempt(4, "succeeded")
-    assert queue.findings() == {}
+    assert set(queue.findings()) == {"failures", "killed worker"}
     explained = queue.explain()
     assert (explained.state, "it succeeded 5 min" in explained.sentence) == ("absent", True)
 
 
 @pytest.mark.parametrize("where", ["file", "postgres"])
-def test_the_transport_has_no_worker_only_if_the_last_one_left_a_backlog(where: str, tmp_path: Path) -> None:
+def test_the_transport_has_no_worker_unless_another_program_claims(where: str, tmp_path: Path) -> None:
     with ExitStack() as closing:
         queue = Queue("transport", where, tmp_path, closing)
         queue.send()
-        queue.worker("w1", 2 * DAY)
-        total = {"queue": queue.name, "kind": ""}
-        queue.add(queue.models.ActivityTotal, minute=ago(3 * DAY), backlog=5, succeeded=5, **total)
-        assert {kind: each.severity for kind, each in queue.findings().items()} == {"no recent worker": "hint"}
-        queue.add(queue.models.ActivityTotal, minute=ago(2 * DAY + 120), backlog=5, succeeded=4, **total)
-        assert "ready for 2 d 0 h, and this queue has had no worker for 2 d" in queue.findings()["no worker"].sentence
+        queue.worker("w1", 2 * DAY, stopped_at=ago(2 * DAY))
+        assert "are ready, and this queue has had no worker for 2 d" in queue.findings()["no worker"].sentence
         queue.repository.nack(queue.take())  # a loop that no activity store knows
         assert queue.findings() == {}
 

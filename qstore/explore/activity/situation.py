@@ -12,7 +12,7 @@ from qstore.escaping import escape
 from qstore.explore.activity import attempts_with
 from qstore.explore.activity.tables import ATTEMPTS, PAUSES, Source, sources_of, utc
 from qstore.explore.activity.workers import workers_of
-from qstore.explore.durations import format_duration, format_time
+from qstore.explore.durations import format_duration
 from qstore.explore.rows.reading import Reader
 
 KEPT_FAILURES = 20
@@ -90,18 +90,6 @@ class Situation:
     def ago(self, time: float) -> str:
         """Format the time since then."""
         return format_duration(max(self.now - time, 0))
-
-    def describe_pause(self, pause: Pause) -> str:
-        """Say since when and why the queue is paused."""
-        reason = f" ({escape(pause.reason)})" if pause.reason else ""
-        return f"paused since {format_time(pause.paused_at)}, for {self.ago(pause.paused_at)}{reason}"
-
-    def describe_absence(self) -> str:
-        """Say for how long the queue has had no worker."""
-        if not self.workers:
-            return "no worker has been seen for this queue"
-        last = self.workers[0]
-        return f"this queue has had no worker for {self.ago(last.seen_at)} (the last one was {last.worker_id!r})"
 
     def describe_life(self, worker: SeenWorker) -> str:
         """Say whether a worker is alive."""

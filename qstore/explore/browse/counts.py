@@ -6,8 +6,8 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from qstore.backends.database.errors import display_name, in_one_line
 from qstore.errors import QstoreError
-from qstore.explore.explain.explanation import to_seconds
 from qstore.explore.rows import limits, lookups
+from qstore.explore.rows.columns import to_seconds
 from qstore.explore.rows.limits import Count, Counts, capped
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.statements import fetch

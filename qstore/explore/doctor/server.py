@@ -64,7 +64,7 @@ def _encoding(connection: Connection) -> Iterator[str]:
 def _durability(connection: Connection) -> Iterator[str]:
     for setting in ("fsync", "full_page_writes", "synchronous_commit"):
         if _setting(connection, setting) == "off":
-            yield f"{setting} is off: if the machine of the server crashes, committed transactions can be lost"
+            yield f"the setting {setting} is off: if the server's machine crashes, committed transactions can be lost"
 
 
 def locked_tables(connection: Connection) -> Iterator[str]:
@@ -109,8 +109,8 @@ def _dead_rows(connection: Connection) -> Iterator[str]:
     ).all()
     for table, live, dead in rows:
         yield (
-            f"{table} has {dead:,} dead rows and {live:,} live ones: autovacuum is too slow, or an old transaction"
-            f" prevents it; run VACUUM {table}"
+            f"the table {table} has {dead:,} dead rows and {live:,} live ones: autovacuum is too slow, or an old"
+            f" transaction prevents it; run VACUUM {table}"
         )
 
 

@@ -182,8 +182,9 @@ def _texts(connection: Connection) -> Iterator[str]:
                 connection.exec_driver_sql(f'SELECT max(length("{column["name"]}")) FROM "{table}"')
             except DBAPIError as error:
                 yield (
-                    f"{table}.{column['name']} contains a text that turso cannot read ({in_one_line(error)}), so a"
-                    " claim or receive of its row fails; open the file with SQLite, and correct or delete the text"
+                    f"the column {table}.{column['name']} contains a text that turso cannot read"
+                    f" ({in_one_line(error)}), so a claim or receive of its row fails; open the file with SQLite, and"
+                    " correct or delete the text"
                 )
 
 

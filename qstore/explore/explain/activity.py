@@ -2,51 +2,67 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from qstore.errors import short_repr
 from qstore.explore.activity.situation import Situation, read_situation
-from qstore.explore.explain.explanation import CHECK_WORKERS, SEE_LOG, Explanation, to_seconds
+from qstore.explore.explain.explanation import Explanation
+from qstore.explore.rows.columns import to_seconds
 from qstore.explore.rows.message_kinds import kind_of_message
 from qstore.explore.rows.reading import Reader
+from qstore.explore.rules.workers import RESTART, describe_absence, pause_of, unknown_among
 
-_WAITS_FOR_A_WORKER = ("ready", "delayed")
+MANY_ATTEMPTS = 5
+"""The number of attempts after which the handler of a message probably always fails."""
+
+_CHECK_WORKERS = "Check that your workers run."
 
 
 def with_activity(reader: Reader, found: Explanation) -> Explanation:
     """Return the explanation with more sentences and data. Its state stays the same."""
-    if (situation := read_situation(reader)) is None:
-        return found
     id, state, until = _subject(found)
     if id is None:
         return found
+    situation = read_situation(reader)
     if state == "absent":
-        return _with_success(situation, found, id)
-    sentence, commands = found.sentence, found.command.splitlines()
-    data: dict[str, Any] = {**found.data, "workers_alive": len(situation.alive)}
-    if failure := situation.last_attempt(id):
-        described = situation.describe_failure(failure, until if state == "delayed" else None)
+        return found if situation is None else _with_success(situation, found, id)
+    sentences, commands, data = [found.sentence], [found.command], dict(found.data)
+    failure = situation.last_attempt(id) if situation else None
+    waited = data["now"] - data["visible_at"] if state == "ready" and "visible_at" in data else 0
+    if (
+        "visible_at" in data
+        and state == "ready"
+        and isinstance(data["attempt"], int)
+        and data["attempt"] >= MANY_ATTEMPTS
+    ):
+        if not failure:
+            sentences.append("Its handler seems to fail: see the log of your workers.")
+        sentences.append("To remove it for good, delete it.")
+        commands.append(f"delete PLACE {id} {reader.place.option}")
+        waited = 0
+    if situation is None:
+        sentences += [_CHECK_WORKERS] if waited >= RESTART else []
+        return Explanation(found.state, " ".join(sentences), data, "\n".join(filter(None, commands)))
+    data["workers_alive"] = len(situation.alive)
+    if failure:
         if state != "dead" or failure.error != found.data["reason"]:  # the sentence has the reason already
-            sentence = f"{sentence.replace(SEE_LOG, '')} Message {id} {described}."
+            sentences.append(
+                f"Message {id} {situation.describe_failure(failure, until if state == 'delayed' else None)}."
+            )
         data |= {"failures": failure.times, "error": failure.error, "failed_at": failure.ended_at}
     if state == "in flight" and (worker := situation.holder(id, found.data.get("holder"))):
         life = situation.describe_life(worker)
-        sentence += f" The worker {life}." if "holder" in found.data else f" The last worker seen with it: {life}."
+        sentences.append(f"The worker {life}." if "holder" in found.data else f"The last worker seen with it: {life}.")
         data |= {"worker_id": worker.worker_id, "worker_is_alive": worker.is_alive, "worker_seen_at": worker.seen_at}
-    if state in _WAITS_FOR_A_WORKER:
-        known = situation.known_kinds
-        if known is not None and (kind := kind_of_message(reader, id)) and kind not in known:
-            sentence += f" No worker knows this kind, {short_repr(kind)}: start one that has imported its task."
-            data["unknown_kind"] = kind
-        elif state == "ready" and situation.pause is None:
-            sentence = _with_workers(situation, sentence)
+    if state in ("ready", "delayed") and (unknown := unknown_among(situation, [kind_of_message(reader, id)])):
+        sentences.append(f"No worker knows this kind, {short_repr(unknown[0])}: start one that has imported its task.")
+        data["unknown_kind"] = unknown[0]
+    elif state == "ready" and situation.pause is None:
+        sentences += _about_workers(situation, waited)
     if (pause := situation.pause) and state != "dead":
-        sentence += f" The queue is {situation.describe_pause(pause)}: workers take no messages until you resume it."
-        commands.append(f"resume PLACE {reader.place.option}")
+        problem = pause_of(reader.place, pause.reason, pause.paused_at, situation.now)
+        sentences.append(_as_sentence(problem.sentence))
+        commands.append(problem.command)
         data |= {"paused_at": pause.paused_at, "pause_reason": pause.reason}
-    if situation.alive or situation.pause:
-        sentence = sentence.replace(CHECK_WORKERS, "")
-    return Explanation(found.state, sentence, data, "\n".join(commands))
+    return Explanation(found.state, " ".join(sentences), data, "\n".join(filter(None, commands)))
 
 
 def _subject(found: Explanation) -> tuple[int | None, str, float | None]:
@@ -58,13 +74,17 @@ def _subject(found: Explanation) -> tuple[int | None, str, float | None]:
     return head, data.get("group_state", found.state), to_seconds(data["until"])
 
 
-def _with_workers(situation: Situation, sentence: str) -> str:
+def _about_workers(situation: Situation, waited: float) -> list[str]:
     if alive := len(situation.alive):
-        return f"{sentence} {alive:,} {'worker of this queue is' if alive == 1 else 'workers of this queue are'} alive."
-    if not situation.workers and CHECK_WORKERS not in sentence:
-        return sentence  # loops that call `claim` or `receive` themselves are never seen
-    absence = situation.describe_absence()
-    return f"{sentence.replace(CHECK_WORKERS, '')} {absence[0].upper()}{absence[1:]}.{CHECK_WORKERS}"
+        return [f"{alive:,} {'worker of this queue is' if alive == 1 else 'workers of this queue are'} alive."]
+    if not situation.workers and waited < RESTART:
+        return []  # loops that call `claim` or `receive` themselves are never seen
+    last = next(((each.worker_id, situation.now - each.seen_at) for each in situation.workers), None)
+    return [_as_sentence(describe_absence(last)), _CHECK_WORKERS]
+
+
+def _as_sentence(words: str) -> str:
+    return f"{words[0].upper()}{words[1:]}."
 
 
 def _with_success(situation: Situation, found: Explanation, id: int) -> Explanation:

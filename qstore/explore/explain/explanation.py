@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from math import inf, isfinite
+from math import isfinite
 from typing import Any
 
 from qstore.backends.sql import Statement
 from qstore.escaping import escape
 from qstore.explore.durations import format_duration, format_time
-from qstore.explore.rows.columns import as_text
+from qstore.explore.rows.columns import as_text, to_seconds
 from qstore.explore.rows.reading import Reader
-
-CHECK_WORKERS, SEE_LOG = " Check that your workers run.", " Its handler seems to fail: see the log of your workers."
-"""Advice that is left out if the activity store knows more."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +53,6 @@ def time_until(until: object, now: float, per_second: int = 1) -> str:
     if not isfinite(seconds):  # another program wrote it
         return f"{until!r}, which is not a valid time and never comes"
     return f"{format_time(seconds)}, in {format_duration(max(seconds - now, 0))}"
-
-
-def to_seconds(stored: object, per_second: int = 1) -> float:
-    """Convert a stored time. SQLite sorts text after all numbers, so a text is a time that never comes."""
-    return stored / per_second if isinstance(stored, (int, float)) else inf
 
 
 def explain_dead_letter(reader: Reader, key: str, id: int, now: float) -> Explanation | None:

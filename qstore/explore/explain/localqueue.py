@@ -4,25 +4,11 @@ from __future__ import annotations
 
 from qstore.backends.sql import Statement
 from qstore.explore.durations import format_duration
-from qstore.explore.explain.explanation import (
-    CHECK_WORKERS,
-    SEE_LOG,
-    Explanation,
-    explain_dead_letter,
-    fetch_row,
-    time_until,
-    to_seconds,
-)
+from qstore.explore.explain.explanation import Explanation, explain_dead_letter, fetch_row, time_until
 from qstore.explore.rows import states
+from qstore.explore.rows.columns import to_seconds
 from qstore.explore.rows.filters import check_id
 from qstore.explore.rows.reading import Reader
-
-MANY_ATTEMPTS = 5
-"""The number of attempts after which the handler of a message probably always fails."""
-
-LONG = 60
-"""Seconds after which a worker should have received a message that is ready."""
-
 
 _QUEUED = Statement(f"""
     SELECT {states.QUEUED} AS state, receipt_handle, enqueued_at, visible_at, attempt,
@@ -73,9 +59,4 @@ def explain_queued(reader: Reader, id: int) -> Explanation:
             attempt = row.attempt if isinstance(row.attempt, int) else 0  # another program can store anything
             if attempt:
                 sentence += f" It was received {attempt:,} {'time' if attempt == 1 else 'times'} and not acked."
-            if attempt >= MANY_ATTEMPTS:
-                sentence += f"{SEE_LOG} To remove it for good, delete it."
-                command = f"delete PLACE {id} {reader.place.option}"
-            elif now - visible > LONG:
-                sentence += CHECK_WORKERS
     return Explanation(row.state, f"Message {id} {sentence}", data, command)

@@ -15,10 +15,9 @@ from qstore.explore.explain.explanation import (
     explain_dead_letter,
     fetch_row,
     time_until,
-    to_seconds,
 )
 from qstore.explore.rows import limits, lookups, states
-from qstore.explore.rows.columns import as_text
+from qstore.explore.rows.columns import as_text, to_seconds
 from qstore.explore.rows.filters import check_id
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.statements import fetch

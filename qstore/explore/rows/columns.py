@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from math import inf
 from types import NoneType
 from typing import Any, Literal
 
@@ -66,3 +67,8 @@ def _plain(kind: Kind, value: Any) -> Any:
         return value
     span = timedelta(microseconds=int(value))
     return EPOCH + span if kind == "instant" else span
+
+
+def to_seconds(stored: object, per_second: int = 1) -> float:
+    """Convert a stored time. SQLite sorts text after all numbers, so a text is a time that never comes."""
+    return stored / per_second if isinstance(stored, (int, float)) else inf

@@ -2,51 +2,93 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
 from pydantic import ValidationError
 
+from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput
 from qstore.explore.rows.columns import as_text
 from qstore.explore.rows.filters import start_of
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.statements import PAGE, pages_of
+from qstore.stores import LOCALKV
 from qstore.tasks.schedules import KEY_PREFIX, Schedule, State
-from qstore.tasks.timetable import Cron, Interval, timetable
+from qstore.tasks.timetable import Cron, Interval, from_definition
+
+
+@dataclass(frozen=True, slots=True)
+class StoredSchedule:
+    """A schedule in a localkv. If its key has another value than a state, it has no timetable."""
+
+    name: str
+    state: State
+    timetable: Cron | Interval | None
+
+    @property
+    def key(self) -> str:
+        """The key in the localkv."""
+        return KEY_PREFIX + self.name
+
+    @property
+    def first_open_tick(self) -> datetime | None:
+        """The first tick that no worker has sent or skipped."""
+        first_seen = self.state.first_seen.get(self.state.definition)
+        if self.timetable is None or first_seen is None:
+            return None
+        return self.timetable.around(max(first_seen, self.state.last_tick or first_seen))[1]
+
+    @property
+    def has_skipped(self) -> bool:
+        """Whether the last tick was skipped, because the call of an earlier one was still in the queue."""
+        return self.state.last_sent is not None and self.state.last_sent.tick != self.state.last_tick
+
+    def next_tick(self, now: datetime) -> datetime | None:
+        """Return the tick that a worker takes next. It is in the past if it is overdue."""
+        if self.timetable is None:
+            return None
+        due = Schedule(self.name, None, self.timetable, {}).due(self.state, now)
+        return due or self.timetable.around(max(now, self.state.last_tick or now))[1]
 
 
 def stored_schedules(reader: Reader) -> list[dict[str, Any]]:
-    """Describe each schedule of a localkv. If its key has another value than a state, only its name is known."""
-    now, found = start_of(reader, 0), []
+    """Describe each schedule of a localkv."""
+    now = start_of(reader, 0)
+    return [
+        {
+            "name": each.name,
+            "task": each.state.task,
+            "queue": each.state.queue,
+            "definition": each.state.definition,
+            "last_tick": _in_utc(each.state.last_tick),
+            "last_sent": _in_utc(each.state.last_sent.tick if each.state.last_sent else None),
+            "next_tick": each.next_tick(now),
+        }
+        for each in _read(reader)
+    ]
+
+
+def schedules_of_queue(queue: Reader) -> list[StoredSchedule]:
+    """Return the schedules that send to a queue, from the localkv of its mount."""
+    place = queue.place
+    localkv = Reader(StoreLocation(place.bind, place.mount, LOCALKV.name), queue.clock)
+    if place.naming.native or not localkv.has("kv"):
+        return []
+    return [each for each in _read(localkv) if each.state.queue == (place.queue or place.store)]
+
+
+def _read(reader: Reader) -> Iterator[StoredSchedule]:
     for rows in pages_of("keys", reader, "bytes", KEY_PREFIX, PAGE):
         for key, _, _, value, *_ in rows:
-            name, state, next_tick = as_text(key).removeprefix(KEY_PREFIX), State(), None
+            state, ticks = State(), None
             with suppress(ValidationError, InvalidInput, ValueError):
                 state = State.model_validate_json(bytes(value))
-                schedule = Schedule(name, None, _timetable(state.definition), {})
-                next_tick = schedule.due(state, now) or schedule.timetable.around(max(now, state.last_tick or now))[1]
-            found.append(
-                {
-                    "name": name,
-                    "task": state.task,
-                    "queue": state.queue,
-                    "definition": state.definition,
-                    "last_tick": _in_utc(state.last_tick),
-                    "last_sent": _in_utc(state.last_sent.tick if state.last_sent else None),
-                    "next_tick": next_tick,
-                }
-            )
-    return found
-
-
-def _timetable(definition: str) -> Cron | Interval:
-    """Read what `str()` of a timetable has written."""
-    if definition.startswith("every "):
-        return timetable(None, float(definition.removeprefix("every ").removesuffix(" s")), None)
-    cron, _, zone = definition.partition(" in ")
-    return timetable(cron, None, zone)
+                ticks = from_definition(state.definition)
+            yield StoredSchedule(as_text(key).removeprefix(KEY_PREFIX), state, ticks)
 
 
 def _in_utc(time: datetime | None) -> datetime | None:

@@ -1,0 +1,180 @@
+"""The checks of `doctor` for one store: its tables and rows, and for a queue the rules."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import replace
+
+from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.database.errors import display_name
+from qstore.backends.database.inspection import find_earlier_naming, inspect_activity
+from qstore.backends.sql import Statement
+from qstore.discovery import StoreLocation, find_stores
+from qstore.errors import QstoreError
+from qstore.explore.activity.situation import read_situation
+from qstore.explore.rows.aggregates import blockage
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rules import all_problems
+from qstore.explore.rules.facts import Facts, Inquiry
+from qstore.explore.rules.messages import LONG
+from qstore.explore.rules.problem import Problem
+from qstore.explore.summary import Summary, summarise
+from qstore.explore.view import View
+from qstore.formats import FORMATS
+from qstore.formats.format import DEAD_LETTERS
+from qstore.formats.postgresql import ids_behind
+from qstore.migrate.faults import faults_with_activity
+from qstore.naming import NATIVE, SERVER
+from qstore.stores import ACTIVITY, QUEUES
+
+_STUCK = Statement("SELECT count(*), min(seq) FROM {messages} WHERE locked_by IS NOT NULL AND lock_expiry IS NULL")
+
+_IDS_BEHIND = {name: Statement(f"SELECT highest {ids_behind(queue.key)}") for name, queue in QUEUES.items()}
+
+MANY_EXPIRED = 10_000
+"""The number of expired keys up to which `doctor` reports nothing."""
+
+
+def check_store(view: View, place: StoreLocation) -> Iterator[Problem]:
+    """Find the problems of a store."""
+    queue = place.name if place.kind.is_queue else ""
+    for each in _check_store(view, place):
+        yield each if each.subject else replace(each, subject=str(place), queue=queue)
+
+
+def _check_store(view: View, place: StoreLocation) -> Iterator[Problem]:
+    upgrade = f"migrate upgrade PLACE{_which(place)}"
+    if is_new := _is_new_to_qstore(place):
+        what = "the file is fine; qstore adds its side tables when it first opens it"
+        yield Problem("new to qstore", what, is_hint=True)
+    else:
+        with place.reading() as connection:
+            faults = faults_with_activity(connection, place.naming, place.store)
+        commands = {"repair": f"repair PLACE{_which(place)}", "upgrade": upgrade, None: ""}
+        for fault in faults:
+            what = fault.what if fault.store == place.store else str(fault)
+            yield Problem("not whole", what, command=commands[fault.remedy])
+    if (state := place.state()).missing:
+        return  # the following checks need all tables
+    if state.is_complete and state.lacking:
+        what = f"the store works, but without the features of {', '.join(each.id for each in state.lacking)}"
+        advice = "upgrade it, or let your application's Alembic generate a revision"
+        yield Problem("older revision", what, advice, command=upgrade, is_hint=True)
+    if _has_hidden_store(place):
+        what = "tables without a prefix contain an older store, which the default naming does not use"
+        advice = "read it with naming=qstore.NATIVE, and drop it when you no longer need it"
+        yield Problem("older store", what, advice, is_hint=True)
+    summary = summarise(Reader(place))  # it reads all rows, and so also finds damaged pages of a file
+    if not place.kind.is_queue:
+        yield from _check_keys(summary)
+        return
+    if place.kind.has_groups:
+        yield from _check_groups(place)
+    yield from _check_ids(place)
+    inquiry = _inquire(view, place)
+    yield from all_problems(inquiry)
+    if inquiry.situation is None and not is_new:
+        yield from _suggest_activity_store(place)
+
+
+def _inquire(view: View, place: StoreLocation) -> Inquiry:
+    reader, name = Reader(place), place.name
+    situation, [counts], minutes = read_situation(reader), view.browse.counts(name), view.browse.minutes(name)
+    if counts.error:
+        raise QstoreError(counts.error)
+    facts = Facts(
+        place=place,
+        now=view.browse.now(),
+        counts=counts,
+        has_activity=situation is not None,
+        pause=next(iter(view.activity.pauses(queue=name)), None),
+        workers=view.activity.workers(queue=name),
+        succeeded=sum(each["succeeded"] for each in minutes),
+        failed=sum(each["failed"] for each in minutes),
+        errors=view.browse.errors(name, most=50),
+        failing_minutes=[each["minute"] for each in minutes if each["failed"]],
+    )
+    return Inquiry(facts, view.browse, reader, situation)
+
+
+def _suggest_activity_store(place: StoreLocation) -> Iterator[Problem]:
+    """Say how to add the activity store. The queues of one mount or file get the same hint."""
+    with place.reading() as connection:
+        state = inspect_activity(connection, place.mount)
+    if state is None or state.exists or state.revision:
+        return  # the tables of another program have its names, or it is damaged, which `migrate.check` reports
+    command = "migrate upgrade PLACE --store activity"
+    stores = [each.store for each in find_stores(place.bind, place.mount) if each.queue is None]
+    mounted = f"pass stores={json.dumps([*stores, ACTIVITY.name])} to mount, and generate a revision"
+    if place.naming.native:
+        how, command = "open the queue with this version of qstore, or upgrade the file", "migrate upgrade PLACE"
+        command += f" {place.option}" if place.label else ""
+    elif not has_one_writer(place.engine.dialect) and place.mount == SERVER:
+        how = f"if your application mounts the stores, {mounted}; otherwise, upgrade the database"
+    else:
+        how, command = mounted, ""
+    which = "" if place.naming.native or place.mount == SERVER else f" with the prefix {place.mount.prefix!r}"
+    sentence = (
+        f"there is no activity store{which}, so workers record no failures, history or presence, and queues cannot be"
+        f" paused. To add it: {how}"
+    )
+    yield Problem("no activity store", sentence, command=command, is_hint=True, subject=display_name(place.engine))
+
+
+def _which(place: StoreLocation) -> str:
+    """Return the option that limits a command for all stores to this queue, if the queue needs its name."""
+    return f" {place.option}" if place.label else ""
+
+
+def _has_hidden_store(place: StoreLocation) -> bool:
+    """Whether the second release has created this store beside one of the first release."""
+    with place.reading() as connection:
+        return find_earlier_naming(connection, place.naming, place.store) == NATIVE
+
+
+def _is_new_to_qstore(place: StoreLocation) -> bool:
+    """Whether another program created this file, and qstore has not added its side tables yet."""
+    state = place.state()
+    side_tables = FORMATS[place.store].schemas[place.engine.name].extra_columns.keys() - {DEAD_LETTERS}
+    is_plain = bool(side_tables) and side_tables <= state.missing_extras
+    return place.naming.native and state.revision is None and not state.missing and is_plain
+
+
+def _check_ids(place: StoreLocation) -> Iterator[Problem]:
+    if has_one_writer(place.engine.dialect) or not place.has_dead_letters():
+        return
+    with place.reading() as connection:
+        highest = connection.execute(_IDS_BEHIND[place.store].clause(place.naming.of(place.store))).scalar()
+    if highest is not None:
+        sentence = (
+            f"PostgreSQL generates ids again that are in use, up to {highest:,}, so new messages are refused: a restore"
+            " or replication has not copied the sequence; repair the store"
+        )
+        yield Problem("used ids", sentence, command=f"repair PLACE{_which(place)}")
+
+
+def _check_groups(place: StoreLocation) -> Iterator[Problem]:
+    with place.reading() as connection:
+        stuck, seq = connection.execute(_STUCK.clause(place.naming.of(place.store))).one()
+    if stuck and has_one_writer(place.engine.dialect):  # on PostgreSQL, workers get such a message
+        sentence = (
+            f"{stuck:,} message{' is' if stuck == 1 else 's are'} locked without an expiry by another program, so no"
+            f" worker can claim {'it' if stuck == 1 else 'them'}; release {'it' if stuck == 1 else 'each of them'}"
+        )
+        yield Problem("stuck", sentence, command=f"release PLACE {seq} {place.option}", message_id=seq)
+    if orphaned := blockage(Reader(place), LONG).orphaned:
+        sentence = (
+            f"{orphaned:,} group{' has' if orphaned == 1 else 's have'} messages but no row in the groups table, so no"
+            " worker can claim them; repair the store, which creates the row"
+        )
+        yield Problem("orphaned", sentence, command=f"repair PLACE{_which(place)}")
+
+
+def _check_keys(summary: Summary) -> Iterator[Problem]:
+    if summary.count("expired") > max(MANY_EXPIRED, summary.count("live")):
+        sentence = (
+            f"{summary.count('expired'):,} of {summary.rows:,} keys have expired and still use disk space; delete them"
+            " with purge_expired"
+        )
+        yield Problem("expired", sentence, command="purge PLACE --expired")

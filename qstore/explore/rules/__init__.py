@@ -1,0 +1,48 @@
+"""The rules that say what is wrong with a queue, for `doctor`, `explain` and the dashboard.
+
+A rule is a function that yields `Problem`s. To add one, write it and list it here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from qstore.explore.rules import messages, schedules, workers
+from qstore.explore.rules.facts import Facts, Inquiry
+from qstore.explore.rules.problem import Problem
+
+QUICK: tuple[Callable[[Facts], Iterator[Problem]], ...] = (
+    messages.dead_letters,
+    workers.paused,
+    workers.old_backlog,
+    workers.killed,
+    messages.failures,
+)
+"""These run no statement. The dashboard applies them for each request."""
+
+READING: tuple[Callable[[Inquiry], Iterator[Problem]], ...] = (
+    messages.blocked_group,
+    workers.waiting_groups,
+    workers.unknown_kinds,
+    messages.failing_message,
+    schedules.unfinished_schedules,
+)
+"""These read rows. The dashboard applies them in the background, with `doctor`."""
+
+
+def quick_problems(facts: Facts) -> list[Problem]:
+    """Apply the rules that need only the counts of a queue, and its activity."""
+    found = (problem for rule in QUICK for problem in rule(facts))
+    return [replace(each, queue=facts.place.name, holds=_never) for each in found]
+
+
+def all_problems(inquiry: Inquiry) -> list[Problem]:
+    """Apply all rules to a queue."""
+    found = (problem for rule in READING for problem in rule(inquiry))
+    return quick_problems(inquiry.facts) + [replace(each, queue=inquiry.facts.place.name) for each in found]
+
+
+def _never(_: Facts) -> bool:
+    """Whoever has newer facts applies a quick rule again, and does not need its old result."""
+    return False

@@ -1,0 +1,59 @@
+"""What the rules know about a queue."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+from qstore.discovery import StoreLocation
+from qstore.explore.activity.situation import Situation
+from qstore.explore.browse import Browse, Counts
+from qstore.explore.durations import format_duration
+from qstore.explore.rows.reading import Reader
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """The capped counts of a queue, and its records from `view.activity`. Attempts are those of the last hour."""
+
+    place: StoreLocation
+    now: datetime
+    counts: Counts
+    has_activity: bool
+    pause: dict[str, Any] | None
+    workers: list[dict[str, Any]]
+    """Also those that have ended."""
+    succeeded: int
+    failed: int
+    errors: list[dict[str, Any]]
+    """The most frequent one comes first."""
+    failing_minutes: list[datetime]
+
+    @property
+    def alive(self) -> list[dict[str, Any]]:
+        """The workers that are alive."""
+        return [each for each in self.workers if each["is_alive"]]
+
+    @property
+    def last_worker(self) -> dict[str, Any] | None:
+        """The worker that was seen last."""
+        return max(self.workers, key=lambda each: each["seen_at"], default=None)
+
+    def since(self, time: datetime) -> float:
+        """Return the seconds since then."""
+        return max((self.now - time).total_seconds(), 0)
+
+    def ago(self, time: datetime) -> str:
+        """Format the time since then."""
+        return format_duration(self.since(time))
+
+
+@dataclass(frozen=True, slots=True)
+class Inquiry:
+    """The facts of a queue, and the means to read more. Without an activity store, `situation` is None."""
+
+    facts: Facts
+    browse: Browse
+    reader: Reader
+    situation: Situation | None

@@ -1,0 +1,117 @@
+"""The rules for the messages of a queue: dead letters, failures, and groups that wait behind a message."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Any
+
+from qstore.errors import short_repr
+from qstore.explore.durations import format_duration, format_time
+from qstore.explore.rows import states
+from qstore.explore.rows.aggregates import blockage
+from qstore.explore.rows.columns import to_seconds
+from qstore.explore.rows.message_kinds import SAMPLE
+from qstore.explore.rows.statements import fetch
+from qstore.explore.rules.facts import Facts, Inquiry
+from qstore.explore.rules.problem import Problem
+
+RECENT, MANY_FAILURES, LARGE_SHARE = 600, 3, 0.05
+"""Failures are a problem if the last one is recent, and they are many and a large share. Otherwise they are a hint."""
+
+LONG = timedelta(hours=1)
+"""The time for which a lease or delay can block a group."""
+
+_LAST_FAILED = f"""
+    SELECT message_id FROM {{attempts}} WHERE queue = :queue AND outcome = 'failed' ORDER BY id DESC LIMIT {SAMPLE}
+"""
+
+
+def dead_letters(facts: Facts) -> Iterator[Problem]:
+    """The queue has dead letters."""
+    if (dead := facts.counts.dead).value:
+        are, them = (" is a dead letter", "it") if dead.value == 1 else ("s are dead letters", "them")
+        yield Problem(
+            "dead letters",
+            f"{dead} message{are}: workers could not handle {them}",
+            f"look at the reason, correct the cause, and then return {them} to the queue with --redrive",
+            command=f"dead-letters PLACE {facts.place.option}",
+        )
+
+
+def failures(facts: Facts) -> Iterator[Problem]:
+    """Attempts have failed in the last hour."""
+    errors = facts.errors
+    failed = max(facts.failed, sum(each["count"] for each in errors))  # workers write their totals later
+    if not failed:
+        return
+    last = max([each["last"] for each in errors] + facts.failing_minutes)
+    is_problem = facts.since(last) < RECENT and failed >= max(MANY_FAILURES, LARGE_SHARE * (failed + facts.succeeded))
+    what, error = f"{failed:,} attempt{'' if failed == 1 else 's'} failed in the last hour", ""
+    if errors and (error := errors[0]["error"] or ""):
+        what += " with:" if errors[0]["count"] == failed else f", {errors[0]['count']:,} of them with:"
+    yield Problem("failures", what, quote=error, is_hint=not is_problem)
+
+
+def failing_message(inquiry: Inquiry) -> Iterator[Problem]:
+    """Name the message that has failed most often of late, if it is still in the queue."""
+    reader, situation, place = inquiry.reader, inquiry.situation, inquiry.facts.place
+    if situation is None or not (failed := [int(id) for (id,) in situation.rows(_LAST_FAILED)]):
+        return
+    state, until = (states.STORED, "lock_expiry") if place.kind.has_groups else (states.QUEUED, "visible_at")
+    key, ids = place.kind.key, ", ".join(map(str, set(failed)))
+    query = f"SELECT {key}, {state}, {until} FROM {{messages}} AS m WHERE {key} IN ({ids}) ORDER BY {key}"
+    if not (rows := fetch(reader, reader.completed(query))[1]):
+        return
+    id, state, until = max(rows, key=lambda row: failed.count(row[0]))
+    if failure := situation.last_attempt(id):
+        next_attempt = to_seconds(until, 1 if place.kind.in_seconds else 1000) if state == "delayed" else None
+        what = f"message {id} {situation.describe_failure(failure, next_attempt)}"
+        if others := len(rows) - 1:
+            what += f". At least {others:,} message{'' if others == 1 else 's'} more failed, too"
+        command = f"history PLACE {id} --queue {place.name}"
+        yield Problem("failing", what, command=command, is_hint=True, message_id=id, holds=_has_messages)
+
+
+def _has_messages(facts: Facts) -> bool:
+    return bool(facts.counts.backlog.value) or _holds_messages(facts)
+
+
+def _holds_messages(facts: Facts) -> bool:
+    return bool(facts.counts.in_flight.value or facts.counts.delayed.value)
+
+
+def blocked_group(inquiry: Inquiry) -> Iterator[Problem]:
+    """Messages of a group wait behind one that is held for a long time, or has failed twice."""
+    facts, name = inquiry.facts, inquiry.facts.place.name
+    if not (facts.place.kind.has_groups and _holds_messages(facts)):
+        return
+    found = blockage(inquiry.reader, LONG)
+    if group := found.longest:
+        what = _describe_blocked(group)
+        if inquiry.situation and (worker := inquiry.situation.holder(group["head"], group["locked_by"])):
+            what += f". The worker {inquiry.situation.describe_life(worker)}"
+        if others := found.blocked - 1:
+            what += f". {others:,} other group{' is' if others == 1 else 's are'} blocked, too"
+        command = f"release PLACE {group['head']} {facts.place.option}"
+        yield Problem("blocked", what, command=command, message_id=group["head"], holds=_holds_messages)
+        return
+    head = max(inquiry.browse.messages(name, state="delayed").rows, key=lambda row: row["attempt"] or 0, default=None)
+    if head and (head["attempt"] or 0) > 1 and inquiry.browse.messages(name, group_id=head["group_id"]).rows[1:]:
+        what = (
+            f"group {short_repr(head['group_id'])} is blocked: its first message waits for attempt"
+            f" {head['attempt'] + 1}, and the others wait behind it"
+        )
+        command = f"history PLACE {head['id']} --queue {name}"
+        yield Problem("blocked", what, command=command, message_id=head["id"], holds=_holds_messages)
+
+
+def _describe_blocked(group: dict[str, Any]) -> str:
+    head, holder = group["head"], repr(group["locked_by"])
+    left = format_duration(max(group["lease_left"].total_seconds(), 0))
+    until = f"until {format_time(group['lock_expiry'].timestamp())}, in {left}"
+    if group["state"] == "delayed":
+        reason = f"message {head} is delayed {until}. To deliver it now, release it"
+    else:
+        reason = f"{holder} has message {head} {until}. If {holder} no longer runs, release the message"
+    return f"group {group['group_id']!r} is blocked: {reason}"

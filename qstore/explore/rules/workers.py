@@ -1,0 +1,161 @@
+"""The rules for the workers of a queue: a pause, and workers that are absent, killed or do not know a task."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from qstore.discovery import StoreLocation
+from qstore.errors import short_repr
+from qstore.escaping import escape
+from qstore.explore.activity.situation import Situation
+from qstore.explore.durations import format_duration, format_time
+from qstore.explore.rows import states
+from qstore.explore.rows.columns import to_seconds
+from qstore.explore.rows.message_kinds import SAMPLE, sample_of_kinds
+from qstore.explore.rows.statements import fetch
+from qstore.explore.rules.facts import Facts, Inquiry
+from qstore.explore.rules.problem import Problem
+
+RESTART = 60
+"""Seconds for which messages can be ready after the last worker has ended, as during a deployment."""
+
+LONG = 3600
+"""The same if no worker was ever seen, or one is alive. Loops that call `claim` or `receive` are never seen."""
+
+DAY = 86_400
+"""Seconds for which a killed worker is reported if its queue has had another one since."""
+
+MANY_KILLED = 3
+"""So many killed workers in an hour are a problem, even if others have replaced them."""
+
+MANY_KINDS = 5
+"""The number of unknown kinds that a problem names at most."""
+
+START = "start a worker, or check that it uses this database"
+
+_EXPIRED_SINCE = f"""
+    SELECT lock_expiry FROM (SELECT seq, group_id, locked_by, lock_expiry FROM {{messages}} ORDER BY seq LIMIT {SAMPLE})
+      AS m WHERE CASE WHEN locked_by IS NOT NULL AND lock_expiry < :now THEN {states.MESSAGE} END = 'ready'
+    ORDER BY lock_expiry LIMIT 1
+"""
+
+_LAST_CLAIM = f"""
+    SELECT max(last_claimed_at) FROM {{groups}}
+    WHERE group_id IN (SELECT group_id FROM (SELECT group_id FROM {{messages}} ORDER BY seq LIMIT {SAMPLE}) AS m)
+"""
+
+
+def paused(facts: Facts) -> Iterator[Problem]:
+    """The queue is paused."""
+    if pause := facts.pause:
+        yield pause_of(facts.place, pause["reason"], pause["paused_at"].timestamp(), facts.now.timestamp())
+
+
+def pause_of(place: StoreLocation, reason: str, paused_at: float, now: float) -> Problem:
+    """Return the problem of a queue that was paused at this time."""
+    since = f"since {format_time(paused_at)}, for {format_duration(max(now - paused_at, 0))}"
+    what = f"the queue is paused {since}{f' ({escape(reason)})' if reason else ''}, so workers take no messages"
+    return Problem("paused", what, "resume it when they should go on", command=f"resume PLACE {place.option}")
+
+
+def old_backlog(facts: Facts) -> Iterator[Problem]:
+    """A message of the localqueue has been ready for too long."""
+    if facts.counts.oldest_ready is not None:
+        yield from _waited(facts, facts.counts.oldest_ready)
+
+
+def waiting_groups(inquiry: Inquiry) -> Iterator[Problem]:
+    """The same for the transport. It stores no time of sending, but the end of each lease and delay."""
+    facts = inquiry.facts
+    if not (facts.place.kind.has_groups and _has_work(facts)):
+        return
+    now, expired = fetch(inquiry.reader, _EXPIRED_SINCE)
+    if found := [problem for (since,) in expired for problem in _waited(facts, now - to_seconds(since))]:
+        yield from found
+    elif _is_deserted(inquiry) and inquiry.browse.messages(facts.place.name, state="ready", most=1).rows:
+        yield Problem("no worker", f"messages are ready, and {absence(facts)}", START, holds=_needs_worker)
+
+
+def _waited(facts: Facts, waited: float) -> Iterator[Problem]:
+    if facts.pause or waited < (RESTART if facts.workers and not facts.alive else LONG):
+        return
+    ready = f"a message has been ready for {format_duration(waited)}"
+    if facts.alive:
+        what, advice = f"{ready}, although the queue has a living worker", "add workers, or raise their concurrency"
+        yield Problem("backlog", what, advice, is_hint=True, holds=_has_work)
+    else:
+        why = f"and {absence(facts)}" if facts.has_activity else "so no worker runs, or the workers are far behind"
+        yield Problem("no worker", f"{ready}, {why}", START, holds=_needs_worker)
+
+
+def _has_work(facts: Facts) -> bool:
+    return bool(facts.counts.backlog.value) and not facts.pause
+
+
+def _needs_worker(facts: Facts) -> bool:
+    return _has_work(facts) and not facts.alive
+
+
+def _is_deserted(inquiry: Inquiry) -> bool:
+    """Whether the workers of a transport have ended, and no other program claims its messages in their place."""
+    facts, last = inquiry.facts, inquiry.facts.last_worker
+    if last is None or facts.alive or facts.since(last["seen_at"]) < RESTART:
+        return False
+    now, [(stored,)] = fetch(inquiry.reader, _LAST_CLAIM)
+    claimed_at = to_seconds(stored or 0)
+    return claimed_at < max(last["seen_at"].timestamp() + RESTART, now - LONG)
+
+
+def absence(facts: Facts) -> str:
+    """Say for how long the queue has had no worker."""
+    last = facts.last_worker
+    return describe_absence(None if last is None else (last["worker_id"], facts.since(last["seen_at"])))
+
+
+def describe_absence(last: tuple[str, float] | None) -> str:
+    """The same, from the id of the last worker and the seconds since it was seen."""
+    if last is None:
+        return "no worker has been seen for this queue"
+    return f"this queue has had no worker for {format_duration(max(last[1], 0))} (the last one was {last[0]!r})"
+
+
+def killed(facts: Facts) -> Iterator[Problem]:
+    """A worker is no longer seen, although it has not stopped. That is a hint once another one has replaced it."""
+    lost = [each for each in facts.workers if not each["is_alive"] and each["stopped_at"] is None]
+    if not lost:
+        return
+    last = max(lost, key=lambda each: each["seen_at"])
+    is_replaced = last is not facts.last_worker
+    if is_replaced and facts.since(last["seen_at"]) > DAY:
+        return
+    what = (
+        f"the worker {last['worker_id']!r} was killed, or cannot reach the database: it was last seen"
+        f" {facts.ago(last['seen_at'])} ago, and has not stopped in order"
+    )
+    recent = sum(facts.since(each["seen_at"]) < LONG for each in lost)
+    if recent > 1:
+        what += f". {recent:,} workers were lost in the last hour"
+    advice = "look for the cause in its log, and in that of its machine, such as a lack of memory"
+    advice += "" if is_replaced else ", and start it again"
+    yield Problem("killed worker", what, advice, is_hint=is_replaced and recent < MANY_KILLED)
+
+
+def unknown_kinds(inquiry: Inquiry) -> Iterator[Problem]:
+    """No living worker has the task of some messages."""
+    if inquiry.situation is None or inquiry.situation.known_kinds is None:
+        return
+    if unknown := unknown_among(inquiry.situation, (kind for kind, _ in sample_of_kinds(inquiry.reader).most_common())):
+        one, names = len(unknown) == 1, ", ".join(map(short_repr, unknown[:MANY_KINDS]))
+        names += f" and {len(unknown) - MANY_KINDS:,} more" if len(unknown) > MANY_KINDS else ""
+        yield Problem(
+            "unknown kind",
+            f"no worker knows {'this kind' if one else 'these kinds'} of waiting messages: {names}",
+            f"start a worker that has imported {'its task' if one else 'their tasks'}",
+            holds=lambda facts: bool(facts.counts.backlog.value or facts.counts.delayed.value),
+        )
+
+
+def unknown_among(situation: Situation, kinds: Iterable[str | None]) -> list[str]:
+    """Return the kinds that no living worker knows."""
+    known = situation.known_kinds
+    return [] if known is None else [kind for kind in kinds if kind and kind not in known]

@@ -1,0 +1,156 @@
+"""The rules for what is wrong. Real workers write the rows, with a clock that is behind."""
+
+import subprocess
+import sys
+import threading
+import time
+from contextlib import ExitStack, contextmanager
+
+import pytest
+from sqlalchemy import URL, create_engine
+from sqlalchemy.orm import DeclarativeBase, sessionmaker
+
+import qstore
+from qstore.dashboard.pages.concerns import find_concerns
+from qstore.dashboard.pages.status import read_statuses
+from qstore.dashboard.visit import Checkup, Visit
+from qstore.explore.doctor import examine
+from tests import postgres
+from tests.explore.findings import USUAL_HINTS
+
+HOUR = 3600
+
+
+def found(target):
+    """Return the findings by their kind, after a check that the overview shows the same."""
+    problems = [each for each in examine(target) if each.queue and each.kind not in USUAL_HINTS]
+    with qstore.open_view(target) as view:
+        visit, now = Visit(view, {}, True, True, Checkup(problems, 0), "shop"), view.browse.now()
+        shown = find_concerns(visit, read_statuses(view, now), now)
+    assert sorted((each.subject, each.command, each.is_hint) for each in shown) == sorted(
+        (each.queue, each.command, each.is_hint) for each in problems
+    )
+    return {each.kind: each for each in problems}
+
+
+def until(condition):
+    end = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < end
+        time.sleep(0.05)
+
+
+class App:
+    """An application with an hourly schedule. Its clock starts half an hour after a tick, some hours ago."""
+
+    def __init__(self, engine, error=None, **options):
+        class Base(DeclarativeBase):
+            pass
+
+        self.engine, self.now = engine, (time.time() // HOUR - 4.5) * HOUR
+        self.tasks = qstore.Tasks(Base, queues=["reports"], clock=lambda: self.now)
+
+        @self.tasks.task(name="backup", every=HOUR, **options)
+        def backup() -> None:
+            if error:
+                raise error
+
+        Base.metadata.create_all(engine)
+
+    @contextmanager
+    def working(self):
+        worker = self.tasks.worker(sessionmaker(self.engine), handle_signals=False)
+        thread = threading.Thread(target=worker.run)
+        thread.start()
+        try:
+            with qstore.open_view(self.engine) as self.view:
+                until(self.view.browse.schedules)
+                yield
+        finally:
+            worker.stop()
+            thread.join()
+
+    def tick(self, now):
+        self.now = now
+        until(lambda: (tick := self.view.browse.schedules()[0]["last_tick"]) and now - tick.timestamp() < HOUR)
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
+def engine(request, tmp_path):
+    with ExitStack() as closing:
+        url: str | URL = f"sqlite:///{tmp_path}/shop.sqlite"
+        if request.param == "postgres":
+            closing.callback(postgres.drop, url := postgres.database())
+        closing.callback((engine := create_engine(url)).dispose)
+        yield engine
+
+
+def test_a_schedule_without_a_worker_is_a_problem_until_a_worker_catches_up(engine):
+    app = App(engine)
+    with app.working():
+        pass
+    missed = found(engine)["missed schedule"]
+    assert "the schedule 'backup' has not run since" in missed.sentence
+    assert "this queue has had no worker" in missed.sentence
+    assert not missed.is_hint
+    with app.working():
+        app.tick(time.time())
+        until(lambda: app.view.browse.message("reports", 1) is None)
+    assert "missed schedule" not in found(engine)
+
+
+@pytest.mark.parametrize(
+    ("error", "why"),
+    [
+        (None, "waits, because the queue is paused"),
+        (OSError("disk"), "failed once with OSError: disk"),
+        (qstore.Reject("no bucket"), "is a dead letter: no bucket"),
+    ],
+    ids=["paused", "failing", "dead"],
+)
+def test_a_schedule_whose_call_is_not_done_is_a_problem(engine, error, why):
+    app = App(engine, error, retry_delay=24 * HOUR)
+    if error is None:
+        app.tasks.repository(engine, "reports").pause()
+    with app.working():
+        app.tick(time.time() - (0 if isinstance(error, qstore.Reject) else 2 * HOUR))
+        if error:
+            until(lambda: app.view.activity.attempts(failed=True))
+        app.tick(time.time())
+    unfinished = found(engine)["unfinished schedule"]
+    assert why in unfinished.sentence
+    assert ("skips its ticks" in unfinished.sentence) == (not isinstance(error, qstore.Reject))
+    assert (unfinished.message_id, unfinished.is_hint) == (1, False)
+
+
+@pytest.mark.parametrize("store", [qstore.LocalQueueRepository, qstore.TransportRepository])
+@pytest.mark.parametrize(("absent", "kinds"), [(0, []), (1800, ["no worker"])])
+def test_a_queue_that_has_lost_its_worker_is_a_problem_after_a_minute(tmp_path, store, absent, kinds):
+    with store.open(tmp_path, clock=lambda: time.time() - absent) as queue:
+        send = getattr(queue, "send", lambda kind: queue.publish("g", qstore.Event(kind=kind)))
+        send("first")
+        qstore.Worker(queue, lambda message: None).drain()
+        send("second")
+    assert [kind for kind, each in found(tmp_path).items() if not each.is_hint] == kinds
+
+
+KILLED = """
+import os, sys, time, qstore
+queue = qstore.LocalQueueRepository.open(sys.argv[1], clock=lambda: time.time() - 600)
+def handle(message):
+    with qstore.open_view(sys.argv[1]) as view:
+        while not view.activity.workers():
+            time.sleep(0.05)
+    os._exit(9)
+queue.send("large")
+qstore.Worker(queue, handle, worker_id="w1").run()
+"""
+
+
+def test_a_killed_worker_is_a_problem_until_another_one_replaces_it(tmp_path):
+    assert subprocess.run([sys.executable, "-c", KILLED, tmp_path], timeout=60, check=False).returncode == 9
+    killed = found(tmp_path)["killed worker"]
+    assert ("the worker 'w1' was killed" in killed.sentence, killed.is_hint) == (True, False)
+    with qstore.LocalQueueRepository.open(tmp_path) as queue:
+        qstore.Worker(queue, lambda message: None).drain()
+    assert found(tmp_path)["killed worker"].is_hint
