@@ -220,7 +220,7 @@ def test_a_view_works_in_a_running_event_loop_and_refuses_an_async_engine(
 
 UNPRIVILEGED = """
 import os, sys, tempfile
-import qstore
+import qstore.explore  # the other user may be unable to read Python's own modules
 if os.geteuid() == 0:
     os.setuid(65534)
 for arguments in ({}, {"immutable": True}):
