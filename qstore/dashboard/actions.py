@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
@@ -16,26 +16,35 @@ from qstore.discovery import choose_queue
 from qstore.errors import InvalidInput, QstoreError, short_repr
 from qstore.escaping import escape
 from qstore.explore import View
-from qstore.explore.browse.dead_letters import BATCH, DeadLetters
+from qstore.explore.browse.dead_letters import BATCH
 from qstore.explore.rows.filters import check_id
-from qstore.explore.rows.states import LAST
+from qstore.explore.rows.states import LAST, OF_TRANSPORT
+from qstore.queues.locks import MessageState
+from qstore.queues.repository import QueueRepository
 from qstore.validation import check_choice
 
 _FIELDS = {
     "redrive": ("id", "up_to", "counted_at", *FILTERS),
     "delete-dead": ("id", "up_to", "counted_at", *FILTERS),
-    "release": ("id",),
-    "delete": ("id",),
+    "release": ("id", "state", "attempt"),
+    "delete": ("id", "state", "attempt"),
     "pause": ("note",),
     "resume": (),
 }
-"""The fields of each action, besides `action` and `queue`."""
+"""The fields of each action, besides `action` and `queue`. `state`, `attempt`, `counted_at`: what its page showed."""
+
+_STATES = {state: "ready" if state in ("waiting", "orphaned") else state for state in OF_TRANSPORT}
+"""The state of the message itself, for each that a page shows. The others of its group can go on meanwhile."""
 
 _log = logging.getLogger("qstore.dashboard")
 
 
 class Interrupted(QstoreError):
     """A bulk action has failed after it had changed some dead letters."""
+
+
+class Outdated(QstoreError):
+    """The message is no longer as the page of the action showed it."""
 
 
 @dataclass(frozen=True)
@@ -54,11 +63,13 @@ class Action:
         for field in fields.keys() - _FIELDS[name]:
             known = ", ".join(("queue", *_FIELDS[name]))
             raise InvalidInput("form", f"expected only {known} for {name}, found {short_repr(field)}")
-        if "id" in fields and len(fields) > 1:
+        if "id" in fields and fields.keys() & {"up_to", *FILTERS}:
             raise InvalidInput("id", "expected either an id, or filters and up_to, found both")
         if "id" in _FIELDS[name] and not fields.keys() & {"id", "up_to"}:
             expected = "an id, or up_to from the confirmation" if "up_to" in _FIELDS[name] else "the id of a message"
             raise InvalidInput("id", f"expected {expected}, found none")
+        if "state" in _FIELDS[name] and not fields.keys() >= {"state", "attempt"}:
+            raise InvalidInput("form", "expected the state and the attempt of the message. Load its page again")
         return cls(name, queue, fields)
 
     def run(self, view: View, target: Reachable, client: str) -> int:
@@ -81,7 +92,7 @@ class Action:
         _log.info("%s: %d changed", self._describe(client), count)
         return count
 
-    def _steps(self, view: View, repository: Any) -> Iterator[int]:
+    def _steps(self, view: View, repository: QueueRepository[Any]) -> Iterator[int]:
         """Run the transactions, and yield the count of each."""
         match self.name:
             case "pause":
@@ -89,24 +100,47 @@ class Action:
                 yield 1
             case "resume":
                 yield repository.resume()
-            case "release":
-                yield repository.release(self._number("id"))
-            case "delete":
-                yield repository.delete(self._number("id"))
+            case "release" | "delete":
+                yield self._change_message(repository)
             case _:
-                change = repository.redrive if self.name == "redrive" else repository.delete_dead_letters
-                if "id" in self.fields:
-                    yield change([self._number("id")])
-                else:
-                    yield from map(change, self._counted(view).batches(BATCH, up_to=self._number("up_to")))
+                yield from self._change_dead_letters(view, repository)
 
-    def _counted(self, view: View) -> DeadLetters:
-        """Choose the dead letters that matched when the confirmation counted them. Others can have died since."""
-        filters = dead_filters(view.browse, self.queue, self.fields)
+    def _change_message(self, repository: QueueRepository[Any]) -> int:
+        id, state = self._number("id"), check_choice("state", self.fields["state"], _STATES)
+        shown = MessageState(_STATES[state], self._number("attempt", "a number of attempts"))
+        found = repository._change_if("release" if self.name == "release" else "delete", id, shown)
+        if found == shown:
+            return 1
+        if found is None:
+            change = "It has left the queue since: it was handled, deleted or made a dead letter."
+        elif found.name == shown.name:
+            change = "A worker has taken it again since."
+        else:
+            change = f"Now it is {'due' if found.name == 'ready' else found.name}."
+        raise Outdated(f"The page showed message {id} as {state}. {change} Nothing was changed. Load its page again.")
+
+    def _change_dead_letters(self, view: View, repository: QueueRepository[Any]) -> Iterator[int]:
+        """Change the dead letters that the page showed or counted. Others can have died since, or the same again."""
+        filters, counted_at = dead_filters(view.browse, self.queue, self.fields), float(LAST)
         if "counted_at" in self.fields:
             counted_at = min(self._number("counted_at", "epoch microseconds") / 1e6, LAST)
             filters["older_than"] = datetime.fromtimestamp(max(counted_at - filters.get("older_than", 0), 0), UTC)
-        return view.dead_letters(queue=self.queue, **filters)
+
+        def change(ids: Sequence[int]) -> int:
+            return repository._change_dead(
+                "redrive" if self.name == "redrive" else "delete_dead_letters", ids, counted_at
+            )
+
+        if "id" not in self.fields:
+            dead_letters = view.dead_letters(queue=self.queue, **filters)
+            yield from map(change, dead_letters.batches(BATCH, up_to=self._number("up_to")))
+        elif change([id := self._number("id")]):
+            yield 1
+        else:
+            raise Outdated(
+                f"The page showed message {id} as dead. It was redriven or deleted since. Nothing was changed. Load its"
+                " page again."
+            )
 
     def _number(self, field: str, meaning: str = "the id of a message") -> int:
         text = self.fields[field]

@@ -28,7 +28,7 @@ from werkzeug.http import HTTP_STATUS_CODES, generate_etag, parse_etags
 from qstore.backends.database.errors import ERRORS, hide_passwords, in_one_line
 from qstore.dashboard import pages
 from qstore.dashboard.access import is_same_origin
-from qstore.dashboard.actions import Action
+from qstore.dashboard.actions import Action, Outdated
 from qstore.dashboard.checkup import Checkups
 from qstore.dashboard.rendering import CAN_BE_EMPTY
 from qstore.dashboard.source import Reachable, Source, describe
@@ -137,7 +137,7 @@ class Site:
         action = Action.parse(form)
         try:
             count = self._with_view(lambda view, target: action.run(view, target, call.client))
-        except (FormatError, BackendUnsupported) as error:
+        except (FormatError, BackendUnsupported, Outdated) as error:
             raise Conflict(_reason(error)) from error
         return _redirect(303, path, query | {"done": action.name, "count": str(count)})
 

@@ -71,6 +71,7 @@ class AsyncLocalQueueRepository(AsyncQueueRepository):
     delete_dead_letters = awaited(LocalQueueRepository.delete_dead_letters)
     peek = awaited(LocalQueueRepository.peek)
     release = awaited(LocalQueueRepository.release)
+    make_due = awaited(LocalQueueRepository.make_due)
     rewrite = awaited(LocalQueueRepository.rewrite)
     delete = awaited(LocalQueueRepository.delete)
     purge = awaited(LocalQueueRepository.purge)

@@ -73,6 +73,9 @@ class LocalQueueOperations(Protocol):
     def release(self, tx: Transaction, id: int) -> bool:
         """Make a message visible now, whichever worker has it. Returns whether it exists."""
 
+    def make_due(self, tx: Transaction, ids: Sequence[int]) -> int:
+        """Make those of these messages available now that are delayed. Returns their number."""
+
     def rewrite(self, tx: Transaction, id: int, payload_type: str, payload_data: str) -> bool:
         """Change a message that waits for its first delivery. Returns whether there was one."""
 

@@ -164,6 +164,11 @@ def release(tx: Transaction, id: int) -> bool:
     return tx.change(statements.RELEASE, id=id) > 0 or tx.row(statements.EXISTS, id=id) is not None
 
 
+def make_due(tx: Transaction, ids: Sequence[int]) -> int:
+    """Make those of these messages available now that are delayed. Returns their number."""
+    return tx.change(statements.MAKE_DUE, **chosen(ids))
+
+
 def rewrite(tx: Transaction, id: int, payload_type: str, payload_data: str) -> bool:
     """Change a message that waits for its first delivery. Returns whether there was one."""
     return tx.change(statements.REWRITE, id=id, payload_type=payload_type, payload_data=payload_data) > 0

@@ -188,6 +188,13 @@ RELEASE = Statement(f"""
      WHERE id = CAST(:id AS bigint) AND visible_at > {SERVER_MILLISECONDS} AND {LIMIT_LOCK_WAIT}
 """)
 
+MAKE_DUE = Statement(f"""
+    UPDATE {{messages}} SET visible_at = {SERVER_MILLISECONDS}, ready = true WHERE id = ANY (ARRAY(
+      SELECT id FROM {{messages}}
+       WHERE {is_chosen("id")} AND visible_at > {SERVER_MILLISECONDS}
+         AND (receipt_handle IS NULL OR NOT {_IS_HELD}) AND {LIMIT_LOCK_WAIT} ORDER BY id FOR UPDATE))
+""")
+
 DELETE = Statement(f"DELETE FROM {{messages}} WHERE id = CAST(:id AS bigint) AND {LIMIT_LOCK_WAIT}")
 
 # If another program has copied a dead letter to the queue, its id is in use, and the new dead letter gets another one.

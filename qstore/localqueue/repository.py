@@ -216,6 +216,14 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         """
         return self._database.write(self._operations.release, check_id("id", id))
 
+    def make_due(self, ids: Iterable[int]) -> int:
+        """End the delay of these messages. Returns how many were delayed.
+
+        Unlike `release`, it never takes a message from a worker.
+        """
+        checked = [check_id("id", id) for id in check_list("ids", ids, "ids")]
+        return self._database.write(self._operations.make_due, checked)
+
     def rewrite(self, id: int, payload: Payload) -> bool:
         """Give a message another payload. It keeps its place and its delay.
 

@@ -182,6 +182,12 @@ def release(tx: Transaction, id: int) -> bool:
     return True
 
 
+def make_due(tx: Transaction, ids: Sequence[int]) -> int:
+    """Make those of these messages available now that are delayed. Returns their number."""
+    now = milliseconds(tx.now())
+    return sum(tx.change(statements.MAKE_DUE, first=first, last=last, now=now) for first, last in ranges(ids))
+
+
 def rewrite(tx: Transaction, id: int, payload_type: str, payload_data: str) -> bool:
     """Change a message that waits for its first delivery. Returns whether there was one."""
     return tx.change(statements.REWRITE, id=id, payload_type=payload_type, payload_data=payload_data) > 0

@@ -142,6 +142,11 @@ FORGET_OUTDATED = Statement("""
 
 RELEASE = Statement("UPDATE {messages} SET visible_at = :now WHERE id = :id AND visible_at > :now")
 
+MAKE_DUE = Statement(f"""
+    UPDATE {{messages}} SET visible_at = :now WHERE id BETWEEN :first AND :last AND visible_at > :now
+      AND (receipt_handle IS NULL OR NOT {_IS_HELD.replace(":id", "{messages}.id")})
+""")
+
 DELETE = Statement("DELETE FROM {messages} WHERE id = :id")
 
 # If another program has copied a dead letter to the queue, its id is in use, and the new dead letter gets another one.

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, ClassVar, TypeVar, TypeVarTuple
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar, Literal, TypeVar, TypeVarTuple
 
 from typing_extensions import override
 
@@ -16,6 +16,7 @@ from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import CountAvailable, EndableWait, Wait
 from qstore.backends.sql import Rider
+from qstore.queues.locks import MessageState, lock_dead_letters, lock_message
 from qstore.repository import AsyncRepository, OperationsT, Repository, awaited
 from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_text, seconds
 
@@ -77,6 +78,27 @@ class QueueRepository(Repository[OperationsT]):
         """
         at_most = check_int("at_most", at_most, at_least=1, at_most=HIGHEST_INTEGER)
         return self._database.read(self._count_ready, self._database.dialect, at_most)
+
+    def _change_if(self, name: Literal["release", "delete"], id: int, expected: MessageState) -> MessageState | None:
+        """Run an operation only if the message has this state. Returns the state that it had, or None if it is gone."""
+
+        def change(tx: Transaction) -> MessageState | None:
+            with tx.atomic():
+                if (found := lock_message(tx, self._database.dialect, self._key, id)) == expected:
+                    getattr(self._operations, name)(tx, id)
+                return found
+
+        return self._database.write(change)
+
+    def _change_dead(self, name: Literal["redrive", "delete_dead_letters"], ids: Sequence[int], dead_by: float) -> int:
+        """Run an operation on those dead letters that were already dead at an epoch second. Returns their number."""
+
+        def change(tx: Transaction) -> int:
+            with tx.atomic():
+                locked = lock_dead_letters(tx, self._database.dialect, self._key, ids, dead_by)
+                return int(getattr(self._operations, name)(tx, locked))
+
+        return self._database.write(change)
 
     @staticmethod
     def _history(tx: Transaction, attempt: Attempt) -> Rider:

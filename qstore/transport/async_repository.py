@@ -89,5 +89,6 @@ class AsyncTransportRepository(AsyncQueueRepository, Generic[EventT]):
     delete_dead_letters = awaited(TransportRepository[EventT].delete_dead_letters)
     peek = awaited(TransportRepository[EventT].peek)
     release = awaited(TransportRepository[EventT].release)
+    make_due = awaited(TransportRepository[EventT].make_due)
     rewrite = awaited(TransportRepository[EventT].rewrite)
     delete = awaited(TransportRepository[EventT].delete)

@@ -85,6 +85,9 @@ class TransportOperations(Protocol):
     def release(self, tx: Transaction, seq: int) -> bool:
         """Make a message available now, whichever worker has it. Returns whether it exists."""
 
+    def make_due(self, tx: Transaction, seqs: Sequence[int]) -> int:
+        """Make those of these messages available now that are delayed. Returns their number."""
+
     def rewrite(self, tx: Transaction, seq: int, event: str) -> bool:
         """Change a message that waits for its first delivery. Returns whether there was one."""
 

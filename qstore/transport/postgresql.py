@@ -222,6 +222,11 @@ def release(tx: Transaction, seq: int) -> bool:
     return tx.change(statements.RELEASE, seq=seq) > 0 or bool(tx.rows(HOLDERS, seqs=[seq]))
 
 
+def make_due(tx: Transaction, seqs: Sequence[int]) -> int:
+    """Make those of these messages available now that are delayed. Returns their number."""
+    return tx.change(statements.MAKE_DUE, **chosen(seqs))
+
+
 def rewrite(tx: Transaction, seq: int, event: str) -> bool:
     """Change a message that waits for its first delivery. Returns whether there was one."""
     return tx.change(statements.REWRITE, seq=seq, event=event) > 0

@@ -19,6 +19,7 @@ from qstore.backends.sql import (
     SERVER_NOW,
     Statement,
 )
+from qstore.queues.ids import is_chosen
 from qstore.queues.peeking import messages_in_ranges
 from qstore.transport.postgresql_leases import HAS_LEASE, HAVE_LEASES, HAVE_SAME_LEASE
 
@@ -319,6 +320,17 @@ RELEASE = Statement(f"""
        WHERE {_IS_GROUP} AND g.head = CAST(:seq AS bigint) AND g.until >= {SERVER_NOW}
       RETURNING g.head)
     UPDATE {{messages}} SET locked_by = NULL, lock_expiry = NULL WHERE seq = (SELECT head FROM g)
+""")
+
+MAKE_DUE = Statement(f"""
+    WITH g AS (
+      UPDATE {{groups}} SET holder = NULL, until = NULL, parked_until = 0 WHERE group_id = ANY (ARRAY(
+        SELECT group_id FROM {{groups}}
+         WHERE group_id = ANY (ARRAY(SELECT group_id FROM {{messages}} WHERE {is_chosen("seq")}))
+           AND {is_chosen("head")} AND holder = '__parked__' AND until >= {SERVER_NOW} AND {LIMIT_LOCK_WAIT}
+         ORDER BY group_id FOR NO KEY UPDATE))
+      RETURNING head)
+    UPDATE {{messages}} SET locked_by = NULL, lock_expiry = NULL WHERE seq = ANY (ARRAY(SELECT head FROM g))
 """)
 
 # Changes the group also if another message is in flight: then a claim that is running at the same time cannot claim

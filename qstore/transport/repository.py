@@ -232,6 +232,14 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         """
         return self._database.write(self._operations.release, check_id("seq", seq))
 
+    def make_due(self, seqs: Iterable[int]) -> int:
+        """End the delay of these messages. Returns how many were delayed.
+
+        Unlike `release`, it never takes a message from a worker.
+        """
+        checked = [check_id("seq", seq) for seq in check_list("seqs", seqs, "seqs")]
+        return self._database.write(self._operations.make_due, checked)
+
     def rewrite(self, seq: int, event: EventT) -> bool:
         """Give a message another event. It keeps its place in its group.
 

@@ -197,6 +197,12 @@ def release(tx: Transaction, seq: int) -> bool:
     return tx.change(statements.RELEASE, seq=seq, now=now) > 0 or tx.row(statements.GROUP, seq=seq) is not None
 
 
+def make_due(tx: Transaction, seqs: Sequence[int]) -> int:
+    """Make those of these messages available now that are delayed. Returns their number."""
+    now = tx.now()
+    return sum(tx.change(statements.MAKE_DUE, first=first, last=last, now=now) for first, last in ranges(seqs))
+
+
 def rewrite(tx: Transaction, seq: int, event: str) -> bool:
     """Change a message that waits for its first delivery. Returns whether there was one."""
     return tx.change(statements.REWRITE, seq=seq, event=event) > 0

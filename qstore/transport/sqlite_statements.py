@@ -206,6 +206,11 @@ COUNT_RELEASED = Statement(f"""
 """)
 RELEASE = Statement(f"UPDATE {{messages}} SET locked_by = NULL, lock_expiry = NULL WHERE {_HELD}")
 
+MAKE_DUE = Statement(f"""
+    UPDATE {{messages}} SET locked_by = NULL, lock_expiry = NULL
+      WHERE seq BETWEEN :first AND :last AND locked_by = '{PARKED}' AND lock_expiry >= :now
+""")
+
 GROUP = Statement("SELECT CAST(group_id AS BLOB) FROM {messages} WHERE seq = :seq")
 
 DELETE = Statement("DELETE FROM {messages} WHERE seq = :seq")

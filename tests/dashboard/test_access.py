@@ -27,7 +27,8 @@ def every_action(queue: LocalQueueRepository) -> list[tuple[str, dict[str, Any]]
     dead, taken = add(queue, dead="timeout"), add(queue)
     queue.pause("incident")
     on_dead = [(action, fields) for action in ("redrive", "delete-dead") for fields in ({"id": dead}, {"up_to": dead})]
-    return [*on_dead, ("release", {"id": taken}), ("delete", {"id": taken}), ("pause", {"note": "x"}), ("resume", {})]
+    shown = {"id": taken, "state": "in flight", "attempt": 1}
+    return [*on_dead, ("release", shown), ("delete", shown), ("pause", {"note": "x"}), ("resume", {})]
 
 
 @both

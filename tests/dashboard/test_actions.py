@@ -22,8 +22,8 @@ def try_each_action(app: Any, queue: Any, target: Any) -> None:
         ("redrive", {"id": first}),
         ("delete-dead", {"id": second}),
         ("redrive", {"reason": "time", "up_to": third}),
-        ("release", {"id": released}),
-        ("delete", {"id": deleted}),
+        ("release", {"id": released, "state": "in flight", "attempt": 1}),
+        ("delete", {"id": deleted, "state": "in flight", "attempt": 1}),
         ("pause", {"note": "incident"}),
     ]
     for action, fields in forms:
@@ -32,7 +32,7 @@ def try_each_action(app: Any, queue: Any, target: Any) -> None:
     assert contents(target, name) == {"messages": ready, "dead": [fourth], "pauses": ["incident"]}
     assert act(app, "delete-dead", name, up_to=fourth).location == "./?done=delete-dead&count=1"
     assert act(app, "resume", name).location == "./?done=resume&count=1"
-    assert act(app, "delete", name, id=deleted).location == "./?done=delete&count=0"
+    assert act(app, "delete", name, id=deleted, state="in flight", attempt=1).status_code == 409
     assert contents(target, name) == {"messages": ready, "dead": [], "pauses": []}
 
 
@@ -83,7 +83,7 @@ def test_a_bad_form_changes_nothing(create: Any, queue: LocalQueueRepository, tm
         "up_to=9&reason=": "reason: expected at least 1 byte",
         "up_to=9&kind=": "kind: expected at least 1 byte",
         "up_to=9&reason=%ff": "expected UTF-8",
-        "up_to=9&older_than=7": "a duration with a unit",
+        "up_to=9&older_than=soon": "found 'soon'",
         "up_to=": "up_to: expected the id",
         "up_to=9&id=1": "found both",
         "id=one": "found 'one'",
@@ -115,15 +115,15 @@ def test_a_bulk_action_that_fails_midway_says_how_many_it_has_changed(
     create: Any, queue: LocalQueueRepository, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     *_, last = (add(queue, dead="timeout") for _ in range(3))
-    redrive = LocalQueueRepository.redrive
+    change = LocalQueueRepository._change_dead
 
-    def failing(self: LocalQueueRepository, ids: list[int]) -> int:
+    def failing(self: LocalQueueRepository, name: Any, ids: list[int], dead_by: float) -> int:
         if last in ids:
             raise StoreBusy("locked")
-        return redrive(self, ids)
+        return change(self, name, ids, dead_by)
 
     monkeypatch.setattr(actions, "BATCH", 2)
-    monkeypatch.setattr(LocalQueueRepository, "redrive", failing)
+    monkeypatch.setattr(LocalQueueRepository, "_change_dead", failing)
     response = act(create(), "redrive", "localqueue", up_to=last)
     assert response.status_code == 503
     assert "Stopped after 2 were returned to the queue" in text_of(response)

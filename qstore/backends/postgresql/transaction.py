@@ -87,7 +87,7 @@ class PostgreSQLTransaction(ConnectionTransaction):
     @override
     @contextmanager
     def atomic(self) -> Iterator[None]:
-        if not self.is_own:
+        if not self.is_own or self._is_atomic:
             yield
             return
         self.execute("BEGIN ISOLATION LEVEL READ COMMITTED")

@@ -22,15 +22,18 @@ def confirm(visit: Visit) -> str:
         raise InvalidInput("action", f"expected one of {', '.join(_ACTIONS)}, found {short_repr(action)}")
     listing = url("queue", name=queue) if action == "delete" else url("dead-letters", filters, queue=queue)
     values: dict[str, Any] = {"action": action, "queue": queue, "filters": filters, "message": None}
+    counted_at = round(visit.view.browse.now().timestamp() * 1e6)
     if action == "delete" or "id" in visit.args:
         id = integer(visit, "id")
         message = visit.view.browse.message(queue, id)
         if message is None or (message["state"] == "dead") == (action == "delete"):
             noun = "message" if action == "delete" else "dead letter"
             raise NotFound(f"The queue {queue} no longer has the {noun} {id}. Nothing was changed.")
-        values |= {"message": message, "fields": {"id": id}, "back": listing}
+        shown = {"counted_at": counted_at}
+        if action == "delete":
+            shown = {"state": message["state"], "attempt": message["attempt"]}
+        values |= {"message": message, "fields": {"id": id, **shown}, "back": listing}
         return render("confirm.html", visit, "confirm", cancel=url("message", queue=queue, id=id), **values)
-    counted_at = round(visit.view.browse.now().timestamp() * 1e6)
     matches = visit.view.browse.dead_matches(queue, **dead_filters(visit.view.browse, queue, visit.args))
     values |= {"matches": matches, "fields": {**filters, "up_to": matches.up_to, "counted_at": counted_at}}
     return render("confirm.html", visit, "confirm", cancel=listing, back=url("dead-letters", queue=queue), **values)
