@@ -37,7 +37,7 @@ from qstore.explore.sql_views import define_in_queries
 from qstore.explore.summary import Summary, as_html, as_text, summarise_each
 from qstore.formats import FORMATS, LOCALKV_V2
 from qstore.mounting import mount
-from qstore.stores import LOCALKV, LOCALQUEUE, TRANSPORT
+from qstore.stores import LOCALKV, LOCALQUEUE, QUEUES, TRANSPORT
 from qstore.validation import Seconds, check_int
 
 
@@ -148,7 +148,7 @@ class View(FrameMethods, ChartMethods):
         queue: str | None = None,
         reason: str | None = None,
         kind: str | None = None,
-        older_than: Seconds | datetime | None = None,
+        older_than: Seconds | str | datetime | None = None,
         exact_reason: str | None = None,
     ) -> DeadLetters:
         """Choose dead letters of one queue, to count them or to get their ids. This needs no library.
@@ -206,8 +206,9 @@ class View(FrameMethods, ChartMethods):
         min_priority: int = 0,
         capped: bool = False,
     ) -> Explanation:
-        """Explain what a group or message is waiting for, or when a key expires. `seq`: transport, `id`: localqueue.
+        """Explain what a group or message is waiting for, or when a key expires.
 
+        `seq`: a message of a transport. `id`: one of the queue that `queue` names, or else of a localqueue, if any.
         `queue`: needed if several queues have this group or message. `min_priority`: the value that your workers pass
         to `claim`. `capped`: count at most 10,000 groups that come first, which is quicker in a large transport.
         """
@@ -220,6 +221,10 @@ class View(FrameMethods, ChartMethods):
         if group_id is not None:
             readers = self._choose(TRANSPORT.name, queue)
             return _explain(readers, lambda it: explain_group(it, group_id, min_priority, capped=capped))
+        if id is not None and {each.place.store for each in self._choose(None, queue)} & set(QUEUES) == {
+            TRANSPORT.name
+        }:
+            seq = id
         if seq is not None:
             readers = self._choose(TRANSPORT.name, queue)
             return _explain(readers, lambda it: explain_message(it, seq, min_priority, capped=capped))
