@@ -18,6 +18,11 @@ from qstore.transfer.reading import binary_format
 _MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 
 
+def duration(meaning: str) -> Any:
+    """Return an option whose text is for `parse_seconds`."""
+    return typer.Option(help=f"{meaning}: seconds, or a duration such as 5m.", metavar="DURATION")
+
+
 def stdin(field: str) -> IO[bytes]:
     """Return the standard input, for an argument that is `-`."""
     if sys.stdin is None:

@@ -17,6 +17,7 @@ from sqlalchemy.exc import DBAPIError
 
 from qstore import View, open_view
 from qstore.backends.database.errors import in_one_line
+from qstore.cli.input import duration
 from qstore.cli.output import (
     MOST_ROWS,
     Json,
@@ -37,6 +38,7 @@ from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput, QstoreError
 from qstore.escaping import escape
 from qstore.explore.doctor import doctor as examine
+from qstore.explore.durations import parse_seconds
 from qstore.explore.explain.explanation import count_dead_letters
 from qstore.explore.summary import HEADINGS, Summary, cells
 from qstore.stores import LOCALKV, LOCALQUEUE, QUEUES, TRANSPORT
@@ -129,7 +131,7 @@ def _raise_errors(found: list[Summary], place: str, prefix: str | None, schema: 
 
 def watch(
     place: Place,
-    every: Annotated[float, typer.Option(help="Seconds between two updates.", min=0.05)] = 1.0,
+    every: Annotated[str, duration("The time between two updates")] = "1",
     count: Annotated[int | None, typer.Option(help="Stop after this number of updates.", min=1)] = None,
     queue: Queue = None,
     json: Json = False,
@@ -137,11 +139,12 @@ def watch(
     schema: Schema = None,
 ) -> None:
     """Show the output of `stats` and update it. Press Ctrl-C to stop."""
-    if not every <= LONGEST_PAUSE:  # also NaN
-        raise InvalidInput("--every", f"expected at most {LONGEST_PAUSE:,} seconds, found {every}")
+    pause = parse_seconds("--every", every)
+    if not 0.05 <= pause <= LONGEST_PAUSE:  # also NaN
+        raise InvalidInput("--every", f"expected at least 0.05 and at most {LONGEST_PAUSE:,} seconds, found {pause}")
     found: list[Summary] = []
     with viewing(place, queue, prefix, schema) as view, suppress(KeyboardInterrupt):
-        updates = _updates(view, every, count)
+        updates = _updates(view, pause, count)
         if json:
             for found, _ in updates:
                 print_json({"at": time.time(), "stores": _as_json(view, found)})
@@ -150,7 +153,7 @@ def watch(
             with Live(console=screen, auto_refresh=False) as live:
                 for found, before in updates:
                     paused = (escape(describe_pause(each)) for each in _pauses(view, found).values())
-                    live.update(Group(_summary_table(found, screen.width, before, every), *paused), refresh=True)
+                    live.update(Group(_summary_table(found, screen.width, before, pause), *paused), refresh=True)
             if not screen.is_terminal:
                 typer.echo()
     _raise_errors(found, place, prefix, schema)
@@ -227,7 +230,7 @@ def explain(
     place: Place,
     group: Annotated[str | None, typer.Argument(help="A group of the transport.")] = None,
     seq: Annotated[int | None, typer.Option(help="A message of the transport, by its seq.")] = None,
-    id: Annotated[int | None, typer.Option(help="A message of the queue, by its id.")] = None,
+    id: Annotated[int | None, typer.Option(help="A message, by its id. For an ordered queue, add --queue.")] = None,
     key: Annotated[str | None, typer.Option(help="A key.")] = None,
     min_priority: Annotated[int, typer.Option(help="The min_priority that your workers pass to claim.")] = 0,
     queue: Queue = None,

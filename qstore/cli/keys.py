@@ -11,11 +11,12 @@ import typer
 
 from qstore import LocalKvRepository, open_view
 from qstore.backends.urls import of_store
-from qstore.cli.input import read_bytes
+from qstore.cli.input import duration, read_bytes
 from qstore.cli.messages import Create
 from qstore.cli.output import Json, Place, Prefix, Schema, echo, naming_of, print_json, stdout
 from qstore.cli.repositories import open_repository
 from qstore.discovery import mounted_in
+from qstore.explore.durations import parse_seconds
 from qstore.localkv.repository import LARGEST_VALUE
 from qstore.stores import LOCALKV
 
@@ -66,9 +67,7 @@ def put(
     place: Place,
     key: Key,
     value: Annotated[str, typer.Argument(help="The value as text. Pass - to read bytes from stdin.")],
-    ttl: Annotated[
-        float | None, typer.Option(help="Seconds until the key expires. By default, it never expires.")
-    ] = None,
+    ttl: Annotated[str | None, duration("Let the key expire after this time")] = None,
     if_not_exists: Annotated[
         bool, typer.Option("--if-not-exists", help="Write only if the key does not exist.")
     ] = False,
@@ -79,9 +78,10 @@ def put(
     schema: Schema = None,
 ) -> None:
     """Write a key. Exit code 1 if the condition of --if-not-exists or --if-version is not met."""
+    seconds = None if ttl is None else parse_seconds("--ttl", ttl)
     data = read_bytes("VALUE", LARGEST_VALUE) if value == "-" else value.encode(errors="surrogateescape")
     with open_repository(LocalKvRepository, place, prefix, schema, create=create) as store:
-        written = store.put(key, data, ttl=ttl, if_not_exists=if_not_exists, **_condition(if_version))
+        written = store.put(key, data, ttl=seconds, if_not_exists=if_not_exists, **_condition(if_version))
     if json:
         print_json({"key": key, "written": written})
     elif not written:

@@ -7,11 +7,12 @@ from typing import Annotated, Any
 import typer
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository
-from qstore.cli.input import confirm, parse_json, read_text
+from qstore.cli.input import confirm, duration, parse_json, read_text
 from qstore.cli.output import Json, Place, Prefix, Queue, Schema, echo, json_line, print_json, stdout
 from qstore.cli.repositories import open_repository
 from qstore.discovery import display_target
 from qstore.errors import InvalidInput, UndecodablePayload
+from qstore.explore.durations import parse_seconds
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.stores import LOCALQUEUE
 
@@ -36,7 +37,7 @@ def send(
     as_json: Annotated[
         bool, typer.Option("--as-json", help="Parse the payload as JSON, and store the result.")
     ] = False,
-    delay: Annotated[float, typer.Option(help="Seconds after which the message can be received.")] = 0,
+    delay: Annotated[str, duration("The time after which the message can be received")] = "0",
     create: Create = False,
     queue: Queue = None,
     json: Json = False,
@@ -44,11 +45,12 @@ def send(
     schema: Schema = None,
 ) -> None:
     """Send a message to the queue, and print its id."""
+    seconds = parse_seconds("--delay", delay)
     if payload == "-":
         payload = read_text("PAYLOAD", LARGEST_PAYLOAD, most=LARGEST_SENT, is_json=as_json)
     value = parse_json("PAYLOAD", payload) if as_json else payload
     with open_repository(LocalQueueRepository, place, prefix, schema, queue=queue, create=create) as repository:
-        sent = repository.send(value, delay=delay)
+        sent = repository.send(value, delay=seconds)
         print_json({"id": sent}) if json else typer.echo(sent)
 
 
@@ -80,10 +82,8 @@ def publish(
 def receive(
     place: Place,
     most: Annotated[int, typer.Option("-n", help="The maximum number of messages.")] = 1,
-    visibility: Annotated[
-        float, typer.Option(help="Seconds until a message that was not acked is delivered again.")
-    ] = 30.0,
-    wait: Annotated[float, typer.Option(help="Seconds to wait for a message if there is none.")] = 0.0,
+    visibility: Annotated[str, duration("The time until a message that was not acked is delivered again")] = "30",
+    wait: Annotated[str, duration("How long to wait for a message if there is none")] = "0",
     and_ack: Annotated[bool, typer.Option("--ack", help="Ack each message after it is printed.")] = False,
     queue: Queue = None,
     json: Json = False,
@@ -92,8 +92,9 @@ def receive(
 ) -> None:
     """Receive messages from the queue, and print their receipt handles and payloads. Exit code 1 if there are none."""
     output = stdout()
+    timeout, seconds = parse_seconds("--visibility", visibility), parse_seconds("--wait", wait)
     with open_repository(LocalQueueRepository, place, prefix, schema, queue=queue) as repository:
-        found = repository.receive(most, visibility_timeout=visibility, wait=wait)
+        found = repository.receive(most, visibility_timeout=timeout, wait=seconds)
         for message in found:
             try:
                 payload: Any = message.payload

@@ -143,7 +143,7 @@ def test_attempts_are_read_in_pages(night: View, monkeypatch: pytest.MonkeyPatch
 def test_wrong_filters_are_refused(night: View) -> None:
     cases: list[tuple[dict[str, Any], str]] = [
         ({"since": NOW.replace(tzinfo=None)}, "with a time zone"),
-        ({"since": "12h"}, "seconds, a timedelta or an aware datetime"),
+        ({"since": "noon"}, "seconds or a duration"),
         ({"outcome": "dead"}, "dead-lettered"),
         ({"failed": "no"}, "bool"),
         ({"queue": "mails"}, "one of .*app_mails"),

@@ -109,7 +109,7 @@ def test_filter_that_matches_nothing_changes_nothing(place: Path, option: tuple[
 
 
 def test_unclear_choice_is_refused(place: Path) -> None:
-    for options in (("--reason", ""), ("--kind", ""), ("--older-than", "0"), (1, "--kind", "mail"), ("--count",)):
+    for options in (("--reason", ""), ("--kind", ""), ("--older-than", "soon"), (1, "--kind", "mail"), ("--count",)):
         with pytest.raises(AssertionError, match="InvalidInput"):
             run("dead-letters", place, *options, "--delete", "--yes")
     assert len(left(place)) == 5

@@ -98,7 +98,7 @@ class FrameMethods(ABC):
         chunk: int | None = None,
         reason: str | None = None,
         kind: str | None = None,
-        older_than: Seconds | None = None,
+        older_than: Seconds | str | None = None,
     ) -> Any:
         """Return the dead letters of the transport in order of `seq`. See `messages` and `dead_letters`."""
         readers = [narrowed(each, reason, kind, older_than) for each in self._choose(TRANSPORT.name, queue)]
@@ -113,7 +113,7 @@ class FrameMethods(ABC):
         chunk: int | None = None,
         reason: str | None = None,
         kind: str | None = None,
-        older_than: Seconds | None = None,
+        older_than: Seconds | str | None = None,
     ) -> Any:
         """Return the dead letters of the queue in order of `id`. See `messages` and `dead_letters`."""
         readers = [narrowed(each, reason, kind, older_than) for each in self._choose(LOCALQUEUE.name, queue)]

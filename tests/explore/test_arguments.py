@@ -1,0 +1,42 @@
+"""Durations and ids mean the same in each command and in views."""
+
+import pytest
+
+from qstore import Event, InvalidInput, LocalKvRepository, LocalQueueRepository, TransportRepository, open_view
+from qstore.explore.durations import parse_duration
+from tests.explore.test_operators import run
+
+
+def test_a_duration_is_seconds_or_has_units():
+    assert [parse_duration("since", text) for text in ("90", "0.5", "5m", "1h30m")] == [90, 0.5, 300, 5400]
+    for text in ("", "soon", "-1", "nan", "1h30"):
+        with pytest.raises(InvalidInput, match="since: expected"):
+            parse_duration("since", text)
+
+
+@pytest.mark.parametrize("hour", ["3600", "1h"])
+def test_options_and_views_take_both_forms(tmp_path, hour):
+    LocalQueueRepository.open(tmp_path).close()
+    LocalKvRepository.open(tmp_path).close()
+    run("send", tmp_path, "later", "--delay", hour)
+    run("send", tmp_path, "now")
+    run("receive", tmp_path, "--visibility", hour, "--wait", hour)
+    run("kv", "put", tmp_path, "a", "b", "--ttl", hour)
+    run("watch", tmp_path, "--every", hour, "--count", 1)
+    run("dead-letters", tmp_path, "--older-than", hour)
+    with open_view(tmp_path) as view:
+        assert [round(each.total_seconds() / 600) for each in view.queue(since=hour)["lease_left"]] == [6, 6]
+        assert view.keys()["expires_at"].notna().all()
+        assert len(view.dead_queue(older_than=hour)) == 0
+
+
+def test_explain_takes_the_id_of_an_ordered_message(tmp_path):
+    with TransportRepository.open(tmp_path, name="orders") as orders:
+        id = orders.publish("ada", Event(kind="charge", data={}))
+    with open_view(tmp_path) as view:
+        assert view.explain(id=id).state == "ready"
+    LocalQueueRepository.open(tmp_path).close()
+    with open_view(tmp_path) as view:
+        assert view.explain(id=id, queue="orders").state == "ready"
+        assert view.explain(id=id).state == "absent"
+    assert "is the head of its group" in run("explain", tmp_path, "--id", id, "--queue", "orders")
