@@ -9,7 +9,8 @@ from tests.explore.test_operators import run
 
 def test_a_duration_is_seconds_or_has_units():
     assert [parse_duration("since", text) for text in ("90", "0.5", "5m", "1h30m")] == [90, 0.5, 300, 5400]
-    for text in ("", "soon", "-1", "nan", "1h30"):
+    assert [parse_duration("since", text) for text in ("90s", "2 min", "1.5d", "2w")] == [90, 120, 129_600, 1_209_600]
+    for text in ("", "9" * 400 + "d", "-1h", "1M", "5ms", "soon", "-1", "nan", "1h30"):
         with pytest.raises(InvalidInput, match="since: expected"):
             parse_duration("since", text)
 

@@ -12,7 +12,6 @@ from typer.testing import CliRunner
 
 from qstore import Event, InvalidInput, LocalQueueRepository, open_view
 from qstore.cli import app
-from qstore.explore.durations import parse_duration
 from tests.backends import ManualClock, backend_of, parameters
 from tests.explore.looking import view_of
 from tests.explore.test_operators import run
@@ -117,11 +116,3 @@ def test_unclear_choice_is_refused(place: Path) -> None:
 
 def test_error_for_an_id_out_of_range_names_the_argument(place: Path) -> None:
     assert str(CliRunner().invoke(app, ["dead-letters", str(place), str(2**63 + 1)]).exception).startswith("ID: ")
-
-
-def test_durations_have_units() -> None:
-    texts = ("90s", "30m", "1.5h", "2 h 5 min", "7d", "2w")
-    assert [parse_duration("--since", text) for text in texts] == [90, 1800, 5400, 7500, 604_800, 1_209_600]
-    for text in ("", "12", "-1h", "1M", "5ms", "9" * 400 + "d"):
-        with pytest.raises(InvalidInput, match="--since"):
-            parse_duration("--since", text)
