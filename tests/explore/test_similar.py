@@ -32,7 +32,7 @@ def test_which_errors_are_similar(one, other, are_similar):
 
 
 def test_an_error_with_ids_is_the_most_frequent_one(empty_engine, monkeypatch):
-    monkeypatch.setattr("qstore.dashboard.checkup.doctor", lambda *_, **__: [])
+    monkeypatch.setattr("qstore.dashboard.checkup.examine", lambda *_, **__: [])
     monkeypatch.setattr("qstore.explore.browse.listing.MOST_REASONS", 1)
 
     class Base(DeclarativeBase):
