@@ -61,7 +61,8 @@ def test_an_error_with_ids_is_the_most_frequent_one(empty_engine, monkeypatch):
             ]
         assert len(view.dead_letters().by_reason()) == 4
     with browsing(empty_engine) as visit:
-        assert "503 for order" in visit("./").text
+        assert f"3 of them with: {pattern}" in visit("./").text
         assert sorted(visit(visit("failures").link(pattern)).ids) == [3, 4, 5]
         assert "“RuntimeError: 503 for order ” 3 " in visit("dead-letters").text
     assert pattern in run("dead-letters", empty_engine.url.render_as_string(hide_password=False), "--count")
+    assert any(pattern in str(finding) for finding in qstore.doctor(empty_engine))

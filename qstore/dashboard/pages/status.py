@@ -23,7 +23,7 @@ class Status:
     workers: list[dict[str, Any]]
     hour: Hour
     errors: list[dict[str, Any]]
-    """The most frequent ones of the last hour. `error` is the pattern of similar ones."""
+    """The most frequent ones of the last hour."""
 
     @property
     def name(self) -> str:
@@ -47,7 +47,7 @@ def read_statuses(view: View, now: datetime, queue: str | None = None) -> list[S
     recorded = {name for source in view.activity.sources(queue) for name in source.names.values()}
     pauses = {each["queue"]: each for each in view.activity.pauses(queue=queue)}
     workers, minutes = view.activity.workers(queue=queue), view.browse.minutes(queue)
-    errors = [each | {"error": each["pattern"]} for each in view.browse.errors(queue, most=50)]
+    errors = view.browse.errors(queue, most=50)
     return [
         Status(
             places[counts.name],

@@ -48,7 +48,7 @@ def failures(facts: Facts) -> Iterator[Problem]:
     last = max([each["last"] for each in errors] + facts.failing_minutes)
     is_problem = facts.since(last) < RECENT and failed >= max(MANY_FAILURES, LARGE_SHARE * (failed + facts.succeeded))
     what, error = f"{failed:,} attempt{'' if failed == 1 else 's'} failed in the last hour", ""
-    if errors and (error := errors[0]["error"] or ""):
+    if errors and (error := errors[0]["pattern"]):
         what += " with:" if errors[0]["count"] == failed else f", {errors[0]['count']:,} of them with:"
     yield Problem("failures", what, quote=error, is_hint=not is_problem)
 
