@@ -66,7 +66,8 @@ class FormatError(QstoreError):
 
     code = "BINDING_SETUP_FAILED"
 
-    def __init__(self, message: str, *, found: str, supported: str, target: str) -> None:
+    def __init__(self, message: str, *, found: str, supported: str, target: str, is_absent: bool = False) -> None:
+        self.is_absent = is_absent
         self.reason = f"{message} (found: {found}; supported: {supported})"
         super().__init__(f"{target}: {self.reason}")
         self.found = found

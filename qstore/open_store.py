@@ -184,7 +184,11 @@ def _dispose(opening: asyncio.Future[Engine]) -> None:
 
 def _missing_store_error(instead: str, store: str, target: str) -> FormatError:
     return FormatError(
-        "the store does not exist, and create=False", found=instead, supported=FORMATS[store].marker, target=target
+        "the store does not exist, and create=False",
+        found=instead,
+        supported=FORMATS[store].marker,
+        target=target,
+        is_absent=True,
     )
 
 

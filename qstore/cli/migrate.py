@@ -18,7 +18,7 @@ from qstore.backends.postgresql.engine import connected
 from qstore.backends.sqlite.probe import on_turso
 from qstore.backends.urls import is_directory
 from qstore.cli.databases import Options, open_databases
-from qstore.cli.output import Json, Place, Prefix, Queue, Schema, naming_of, print_json, with_name
+from qstore.cli.output import Json, Place, Prefix, Queue, Schema, naming_of, print_json
 from qstore.discovery import list_stores
 from qstore.errors import InvalidInput
 from qstore.formats import ALL_FORMATS, formats_of, revisions_by_id
@@ -125,9 +125,9 @@ def check(options: Options, json: bool) -> None:
     This reads all messages.
     """
     wrong = [
-        with_name(sentence, naming, names)
+        fault.with_name(names)
         for engine, naming, stores, names in open_databases(options)
-        for sentence in migrations.check(engine, naming=naming, stores=stores)
+        for fault in migrations.list_faults(engine, naming, stores)
     ]
     if json:
         print_json(wrong)

@@ -88,12 +88,6 @@ def naming_of(prefix: str | None, schema: str | None) -> Naming | None:
     return None if prefix is None and schema is None else Naming(prefix or "qstore_", schema)
 
 
-def with_name(sentence: str, naming: Naming, names: dict[str, str]) -> str:
-    """Let a sentence of `migrate` begin with the name of its store. `names`: those of a naming, by their kind."""
-    store, colon, rest = sentence.removeprefix(f"queue {naming.queue}, ").partition(": ")
-    return f"{names[store]}{colon}{rest}" if store in names else sentence
-
-
 def shell_commands(command: str, place: str, prefix: str | None, schema: str | None) -> str:
     """Return `qstore` commands that the user can paste, from their arguments with PLACE. Never contains a password."""
     options = {"prefix": prefix, "schema": schema}

@@ -83,7 +83,7 @@ def open_repository(
             try:
                 repository = kind.open(_target(place), create=bool(create), **named)  # type: ignore[attr-defined]  # all repositories have it
             except FormatError as error:
-                if create or not error.found.startswith("no "):
+                if create or not error.is_absent:
                     raise
                 raise FormatError(
                     "the store does not exist" + ("; pass --create to create it" if create is False else ""),

@@ -14,7 +14,7 @@ from rich.progress import track
 
 from qstore import migrate, transfer
 from qstore.cli.input import stdin
-from qstore.cli.output import Json, Place, Prefix, Queue, Schema, echo, naming_of, print_json, stdout, with_name
+from qstore.cli.output import Json, Place, Prefix, Queue, Schema, echo, naming_of, print_json, stdout
 from qstore.discovery import choose_queue, open_stores
 from qstore.errors import InvalidInput, QstoreError
 
@@ -63,12 +63,14 @@ def repair(place: Place, queue: Queue = None, json: Json = False, prefix: Prefix
     with ExitStack() as closing:
         stores = open_stores(place, closing, read_only=False, field="target", naming=naming)
         for found in stores if queue is None else [choose_queue(stores, queue, "--queue")]:
-            done = migrate.repair(found.engine, naming=found.naming, stores=(found.store,))
+            done = migrate.make_repairs(found.engine, found.naming, (found.store,))
             if json:
-                print_json({"store": found.store, **found.label, "repaired": list(done)})
+                print_json({"store": found.store, **found.label, "repaired": list(map(str, done))})
                 continue
-            for line in done or (f"{found.store}: nothing to repair",):
-                echo(with_name(line, found.naming, {found.store: found.name}))
+            for line in [each.with_name({found.store: found.name}) for each in done] or [
+                f"{found.name}: nothing to repair"
+            ]:
+                echo(line)
 
 
 def export(

@@ -18,7 +18,7 @@ from qstore.deprecated import store_of, version_location
 from qstore.errors import FormatError, InvalidInput
 from qstore.formats import ALL_FORMATS, FORMATS, Revision, revisions_by_id, supported_markers
 from qstore.migrate.activity import refuse_misplaced, with_activity
-from qstore.migrate.faults import faults_of
+from qstore.migrate.faults import Note, faults_of
 from qstore.migrate.goals import load_runner, prepare_downgrade, upgrade_stores
 from qstore.migrate.lock import run_locked
 from qstore.migrate.parts import (
@@ -149,14 +149,19 @@ def check(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | N
 
     This reads all messages, to compare the side tables with them.
     """
+    return tuple(map(str, list_faults(bind, naming, stores)))
+
+
+def list_faults(bind: Bind, naming: Naming | None, stores: Iterable[str] | None) -> list[Note]:
+    """Return the records behind the sentences of `check`."""
     parts = parts_of(bind, naming, stores)
 
-    def look(connection: Connection) -> Iterator[str]:
+    def look(connection: Connection) -> Iterator[Note]:
         for each, chosen in parts.items():
             meant = with_activity(connection, each, chosen, by_default=stores is None)
-            yield from (_about(each, str(wrong)) for store in meant for wrong in faults_of(connection, each, store))
+            yield from (wrong for store in meant for wrong in faults_of(connection, each, store))
 
-    return tuple(_read(bind, next(iter(parts)), look))
+    return _read(bind, next(iter(parts)), look)
 
 
 def repair(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> tuple[str, ...]:
@@ -164,12 +169,17 @@ def repair(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | 
 
     Returns one sentence for each change. Everything happens in one transaction.
     """
+    return tuple(map(str, make_repairs(bind, naming, stores)))
 
-    def work(connection: Connection, naming: Naming, chosen: Sequence[str]) -> list[str]:
+
+def make_repairs(bind: Bind, naming: Naming | None, stores: Iterable[str] | None) -> list[Note]:
+    """Repair the stores, and return the records behind the sentences of `repair`."""
+
+    def work(connection: Connection, naming: Naming, chosen: Sequence[str]) -> list[Note]:
         chosen = with_activity(connection, naming, chosen, by_default=stores is None)
-        return [_about(naming, done) for store in chosen for done in repair_store(connection, naming, store)]
+        return [Note(naming, store, done) for store in chosen for done in repair_store(connection, naming, store)]
 
-    return tuple(done for part in _change(bind, parts_of(bind, naming, stores), work) for done in part)
+    return [done for part in _change(bind, parts_of(bind, naming, stores), work) for done in part]
 
 
 def stamp(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> None:
@@ -255,11 +265,6 @@ def _change(bind: Bind, parts: Parts, work: Callable[[Connection, Naming, Sequen
     """Call `work` for each naming, all in one transaction."""
     first = next(iter(parts))
     return run_locked(bind, first, parts[first], lambda it: [work(it, *part) for part in parts.items()])
-
-
-def _about(naming: Naming, sentence: str) -> str:
-    """Add the name of its queue to a sentence about a store."""
-    return sentence if naming.queue is None else f"queue {naming.queue}, {sentence}"
 
 
 def _read(bind: Bind, naming: Naming, look: Callable[[Connection], Iterable[T]]) -> list[T]:

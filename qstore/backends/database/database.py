@@ -272,6 +272,7 @@ def missing_tables_error(connection: Connection, context: StoreContext) -> Qstor
         " call qstore.migrate.upgrade() with the same naming. If the tables have other names, pass"
         " naming=Naming(prefix), or use the object that mount() returned",
         found=found,
+        is_absent=bool(absent),
         supported=ALL_FORMATS[names.store].marker,
         target=display_name(connection.engine),
     )

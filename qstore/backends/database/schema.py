@@ -91,20 +91,20 @@ def repair_store(connection: Connection, naming: Naming, store: str) -> list[str
     done = []
     if (state := correct_version_table(connection, naming, store)).exists:
         if state.revision != state.noted:
-            done.append(f"{store}: recorded {state.revision} in the version table, which had {state.noted}")
+            done.append(f"recorded {state.revision} in the version table, which had {state.noted}")
         if state.leftovers:
-            done.append(f"{store}: removed {', '.join(sorted(state.leftovers))}")
+            done.append(f"removed {', '.join(sorted(state.leftovers))}")
         create_tables(connection, naming, lost := lost_revisions(state))
         later = {naming.name(store, table) for table in later_tables(lost)}
         if created := create_missing(connection, naming, store) | later:
-            done.append(f"{store}: created {', '.join(sorted(created))}")
+            done.append(f"created {', '.join(sorted(created))}")
         if restore := ALL_FORMATS[store].schemas[connection.dialect.name].restore:
             what, statement = restore
             if connection.exec_driver_sql(naming.of(store).render(statement)).all():
-                done.append(f"{store}: {what}")
+                done.append(what)
         if differences := count_differences(connection, naming, store):
             _rebuild(connection, naming, store)
-            done.append(f"{store}: rebuilt the side tables, which differed from the messages in {differences}")
+            done.append(f"rebuilt the side tables, which differed from the messages in {differences}")
     return done
 
 

@@ -131,7 +131,9 @@ class StoreFile:
 
     def nothing_to_read_error(self) -> FormatError:
         """The error for a read-only engine on a missing file."""
-        return FormatError("there is nothing to read", found="no file", supported="a SQLite database", target=self.path)
+        return FormatError(
+            "there is nothing to read", found="no file", supported="a SQLite database", target=self.path, is_absent=True
+        )
 
     def identify(self) -> None:
         """Accept the file that exists now, and no other file later."""

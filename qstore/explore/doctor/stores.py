@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator
 from dataclasses import replace
 
+from qstore import migrate
 from qstore.backends.database.dialects import has_one_writer
 from qstore.backends.database.errors import display_name
 from qstore.backends.database.inspection import find_earlier_naming, inspect_activity
@@ -24,7 +25,6 @@ from qstore.explore.view import View
 from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
 from qstore.formats.postgresql import ids_behind
-from qstore.migrate.faults import faults_with_activity
 from qstore.naming import NATIVE, SERVER
 from qstore.stores import ACTIVITY, QUEUES
 
@@ -49,11 +49,9 @@ def _check_store(view: View, place: StoreLocation) -> Iterator[Problem]:
         what = "the file is fine; qstore adds its side tables when it first opens it"
         yield Problem("new to qstore", what, is_hint=True)
     else:
-        with place.reading() as connection:
-            faults = faults_with_activity(connection, place.naming, place.store)
         commands = {"repair": f"repair PLACE{_which(place)}", "upgrade": upgrade, None: ""}
-        for fault in faults:
-            what = fault.what if fault.store == place.store else str(fault)
+        for fault in migrate.list_faults(place.bind, place.naming, (place.store,)):
+            what = fault.what if fault.store in (place.store, None) else str(fault)
             yield Problem("not whole", what, command=commands[fault.remedy])
     if (state := place.state()).missing:
         return  # the following checks need all tables
