@@ -220,11 +220,13 @@ def test_texts_in_charts_are_no_formulas(night: View) -> None:
     assert legend(ax)[0].startswith("_$")
 
 
-def test_rare_errors_share_a_colour(tmp_path: Path) -> None:
+def test_similar_errors_are_one_series_and_rare_ones_share_a_colour(tmp_path: Path) -> None:
     LocalQueueRepository.open(tmp_path).close()
-    write(tmp_path / "localqueue.sqlite", ActivityAttempt, [attempt("localqueue", 0, error=f"{n}") for n in range(9)])
+    errors = [*"abcdefgh", "no order 17", "no order 18"]
+    write(tmp_path / "localqueue.sqlite", ActivityAttempt, [attempt("localqueue", 0, error=it) for it in errors])
     with open_view(tmp_path) as view:
-        assert legend(chart(view, "plot_failures"))[5:] == ["5 (1)", "other errors (3)"]
+        first, *_, sixth, rest = legend(chart(view, "plot_failures"))
+    assert [first, sixth, rest] == ["no order … (2)", "e (1)", "other errors (3)"]
 
 
 def test_empty_charts_say_why(night: View) -> None:

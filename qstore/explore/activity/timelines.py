@@ -12,6 +12,7 @@ from sqlalchemy import BigInteger, ColumnElement, case, cast, extract, func, lit
 from qstore.explore.activity import attempts_with, totals_of_kind
 from qstore.explore.activity.tables import ATTEMPTS, TOTALS, Source, Table, utc
 from qstore.explore.rows.filters import Since, check_since
+from qstore.explore.rows.similar import joined, similar_groups
 from qstore.validation import check_choice
 
 STEPS = (60, 300, 900, 3_600, 6 * 3_600, 86_400, 7 * 86_400)
@@ -104,10 +105,24 @@ def failures(sources: Sequence[Source], kind: str | None, since: Since | None, b
         for source, (period, queue, count) in window.by_period([name], func.count()):
             _add(window.timeline, source.name_of(queue), period, count)
         return window.timeline
+    if by == "error":
+        return _by_similar_errors(window, name)
     largest = window.largest(name, func.count())
     window.timeline.series.update({value: {} for value in largest})
     for _, (period, value, count) in window.by_period([case((name.in_(largest), name))], func.count()):
         _add(window.timeline, value, period, count)
+    return window.timeline
+
+
+def _by_similar_errors(window: _Window, error: ColumnElement[str]) -> Timeline:
+    rows = [
+        {"period": period, "error": text, "count": count}
+        for _, (period, text, count) in window.by_period([error], func.count())
+    ]
+    for place, group in enumerate(similar_groups(sorted(rows, key=lambda row: row["error"]), "error")):
+        name = joined(group, "error")["pattern"] if place < MOST_SERIES else None
+        for row in group:
+            _add(window.timeline, name, row["period"], row["count"])
     return window.timeline
 
 
