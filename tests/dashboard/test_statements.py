@@ -13,7 +13,7 @@ pytestmark = pytest.mark.usefixtures("without_doctor")
 
 MOST = 12
 
-NEEDS_MORE = {"queue?name=orders&group=a": 16}
+NEEDS_MORE = {"queue?name=orders&group=a": 15}
 """A comment in the code of each of these pages says why."""
 
 ADDRESSES = [

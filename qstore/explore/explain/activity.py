@@ -52,7 +52,8 @@ def with_activity(reader: Reader, found: Explanation) -> Explanation:
         life = situation.describe_life(worker)
         sentences.append(f"The worker {life}." if "holder" in found.data else f"The last worker seen with it: {life}.")
         data |= {"worker_id": worker.worker_id, "worker_is_alive": worker.is_alive, "worker_seen_at": worker.seen_at}
-    if state in ("ready", "delayed") and (unknown := unknown_among(situation, [kind_of_message(reader, id)])):
+    has_kinds = state in ("ready", "delayed") and situation.known_kinds is not None
+    if has_kinds and (unknown := unknown_among(situation, [kind_of_message(reader, id)])):
         sentences.append(f"No worker knows this kind, {short_repr(unknown[0])}: start one that has imported its task.")
         data["unknown_kind"] = unknown[0]
     elif state == "ready" and situation.pause is None:
