@@ -7,7 +7,7 @@ import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from sqlalchemy import URL, create_engine
+from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, sessionmaker
 
 import qstore
@@ -43,14 +43,14 @@ def until(condition):
 class App:
     """An application with an hourly schedule. Its clock starts half an hour after a tick, some hours ago."""
 
-    def __init__(self, engine, error=None, **options):
+    def __init__(self, engine, error=None, *, has_clock=True, every=HOUR, **options):
         class Base(DeclarativeBase):
             pass
 
         self.engine, self.now = engine, (time.time() // HOUR - 4.5) * HOUR
-        self.tasks = qstore.Tasks(Base, queues=["reports"], clock=lambda: self.now)
+        self.tasks = qstore.Tasks(Base, queues=["reports"], clock=(lambda: self.now) if has_clock else None)
 
-        @self.tasks.task(name="backup", every=HOUR, **options)
+        @self.tasks.task(name="backup", every=every, **options)
         def backup() -> None:
             if error:
                 raise error
@@ -75,14 +75,10 @@ class App:
         until(lambda: (tick := self.view.browse.schedules()[0]["last_tick"]) and now - tick.timestamp() < HOUR)
 
 
-@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.slow)])
-def engine(request, tmp_path):
-    with ExitStack() as closing:
-        url: str | URL = f"sqlite:///{tmp_path}/shop.sqlite"
-        if request.param == "postgres":
-            closing.callback(postgres.drop, url := postgres.database())
-        closing.callback((engine := create_engine(url)).dispose)
-        yield engine
+@pytest.fixture
+def engine(tmp_path):
+    yield (engine := create_engine(f"sqlite:///{tmp_path}/shop.sqlite"))
+    engine.dispose()
 
 
 def test_a_schedule_without_a_worker_is_a_problem_until_a_worker_catches_up(engine):
@@ -121,6 +117,20 @@ def test_a_schedule_whose_call_is_not_done_is_a_problem(engine, error, why):
     assert why in unfinished.sentence
     assert ("skips its ticks" in unfinished.sentence) == (not isinstance(error, qstore.Reject))
     assert (unfinished.message_id, unfinished.is_hint) == (1, False)
+
+
+@pytest.mark.slow
+def test_schedules_are_checked_on_postgres_with_the_clock_of_the_server(monkeypatch):
+    with ExitStack() as closing:
+        closing.callback(postgres.drop, url := postgres.database())
+        closing.callback((engine := create_engine(url)).dispose)
+        app = App(engine, has_clock=False, every=0.2)
+        app.tasks.repository(engine, "reports").pause()
+        with app.working():
+            until(lambda: any(each["last_tick"] != each["last_sent"] for each in app.view.browse.schedules()))
+        assert "because the queue is paused" in found(engine)["unfinished schedule"].sentence
+        monkeypatch.setattr("qstore.explore.rules.schedules.LATE", 0.01)
+        until(lambda: "missed schedule" in found(engine))
 
 
 @pytest.mark.parametrize("store", [qstore.LocalQueueRepository, qstore.TransportRepository])
