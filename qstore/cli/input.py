@@ -19,8 +19,8 @@ _MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_
 
 
 def duration(meaning: str) -> Any:
-    """Return an option whose text is for `parse_seconds`."""
-    return typer.Option(help=f"{meaning}: seconds, or a duration such as 5m.", metavar="DURATION")
+    """Return an option whose value is for `parse_seconds`."""
+    return typer.Option(help=f"{meaning}: seconds, or a duration such as 5m.", metavar="DURATION", parser=str)
 
 
 def stdin(field: str) -> IO[bytes]:

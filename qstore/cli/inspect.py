@@ -131,7 +131,7 @@ def _raise_errors(found: list[Summary], place: str, prefix: str | None, schema: 
 
 def watch(
     place: Place,
-    every: Annotated[str, duration("The time between two updates")] = "1",
+    every: Annotated[float, duration("The time between two updates")] = 1.0,
     count: Annotated[int | None, typer.Option(help="Stop after this number of updates.", min=1)] = None,
     queue: Queue = None,
     json: Json = False,
@@ -139,7 +139,7 @@ def watch(
     schema: Schema = None,
 ) -> None:
     """Show the output of `stats` and update it. Press Ctrl-C to stop."""
-    pause = parse_seconds("--every", every)
+    pause = parse_seconds("--every", str(every))
     if not 0.05 <= pause <= LONGEST_PAUSE:  # also NaN
         raise InvalidInput("--every", f"expected at least 0.05 and at most {LONGEST_PAUSE:,} seconds, found {pause}")
     found: list[Summary] = []

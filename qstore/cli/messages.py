@@ -37,7 +37,7 @@ def send(
     as_json: Annotated[
         bool, typer.Option("--as-json", help="Parse the payload as JSON, and store the result.")
     ] = False,
-    delay: Annotated[str, duration("The time after which the message can be received")] = "0",
+    delay: Annotated[float, duration("The time after which the message can be received")] = 0.0,
     create: Create = False,
     queue: Queue = None,
     json: Json = False,
@@ -45,7 +45,7 @@ def send(
     schema: Schema = None,
 ) -> None:
     """Send a message to the queue, and print its id."""
-    seconds = parse_seconds("--delay", delay)
+    seconds = parse_seconds("--delay", str(delay))
     if payload == "-":
         payload = read_text("PAYLOAD", LARGEST_PAYLOAD, most=LARGEST_SENT, is_json=as_json)
     value = parse_json("PAYLOAD", payload) if as_json else payload
@@ -82,8 +82,8 @@ def publish(
 def receive(
     place: Place,
     most: Annotated[int, typer.Option("-n", help="The maximum number of messages.")] = 1,
-    visibility: Annotated[str, duration("The time until a message that was not acked is delivered again")] = "30",
-    wait: Annotated[str, duration("How long to wait for a message if there is none")] = "0",
+    visibility: Annotated[float, duration("The time until a message that was not acked is delivered again")] = 30.0,
+    wait: Annotated[float, duration("How long to wait for a message if there is none")] = 0.0,
     and_ack: Annotated[bool, typer.Option("--ack", help="Ack each message after it is printed.")] = False,
     queue: Queue = None,
     json: Json = False,
@@ -92,7 +92,7 @@ def receive(
 ) -> None:
     """Receive messages from the queue, and print their receipt handles and payloads. Exit code 1 if there are none."""
     output = stdout()
-    timeout, seconds = parse_seconds("--visibility", visibility), parse_seconds("--wait", wait)
+    timeout, seconds = parse_seconds("--visibility", str(visibility)), parse_seconds("--wait", str(wait))
     with open_repository(LocalQueueRepository, place, prefix, schema, queue=queue) as repository:
         found = repository.receive(most, visibility_timeout=timeout, wait=seconds)
         for message in found:
