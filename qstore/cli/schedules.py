@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from datetime import datetime
+from functools import partial
 from typing import Annotated, Any
 
 import typer
+from sqlalchemy import Engine
 from sqlalchemy.util import greenlet_spawn
 
 from qstore.cli.output import Json, clock_time, console, echo, print_json, table
 from qstore.cli.work import find_worker
+from qstore.errors import InvalidInput, short_repr
 from qstore.repository import engine_behind
 from qstore.tasks.schedules import Ticker
 from qstore.worker import AsyncWorker, Worker
@@ -28,18 +32,24 @@ def schedules(
     target: Annotated[
         str, typer.Argument(help="The worker, as for `qstore work`.", metavar="MODULE:WORKER", show_default=False)
     ],
+    run: Annotated[
+        str | None, typer.Option(help="Send the call of this schedule now. This moves no tick.", metavar="NAME")
+    ] = None,
     json: Json = False,
 ) -> None:
-    """List the schedules of a worker, with their last and next tick. This changes nothing.
+    """List the schedules of a worker, with their last and next tick. Or run one now.
 
     If the next tick is in the past, no worker has run since then.
     """
     with closing(asyncio.Runner()) as runner:
         worker = find_worker(target, runner)
-        rows = runner.run(greenlet_spawn(_listed, worker)) if isinstance(worker, AsyncWorker) else _listed(worker)
+        work = partial(_listed, worker) if run is None else partial(_run_now, worker, run)
+        rows = runner.run(greenlet_spawn(work)) if isinstance(worker, AsyncWorker) else work()
     if json:
         for row in rows:
             print_json(row)
+    elif run is not None:
+        echo(f"{run}: sent the call {rows[0]['ref']}")
     elif rows:
         console().print(table(_HEADINGS, [_cells(row) for row in rows], left=_HEADINGS))
     else:
@@ -47,15 +57,29 @@ def schedules(
 
 
 def _listed(worker: Worker | AsyncWorker) -> list[dict[str, Any]]:
-    rows = []
-    engines = [engine_behind(settings.queue) for settings in worker.all_settings]
+    with _tickers(worker) as tickers:
+        return sorted((row for each, engine in tickers for row in each.listed(engine)), key=lambda row: row["name"])
+
+
+def _run_now(worker: Worker | AsyncWorker, name: str) -> list[dict[str, Any]]:
+    with _tickers(worker) as tickers:
+        known = {row["name"]: (each, engine) for each, engine in tickers for row in each.listed(engine)}
+        if name not in known:
+            expected = f"one of {', '.join(sorted(known))}" if known else "a worker with schedules"
+            raise InvalidInput("--run", f"expected {expected}, found {short_repr(name)}")
+        ticker, engine = known[name]
+        sent = ticker.run_now(engine, name)
+    return [{"name": name, "ref": f"{sent.queue}:{sent.id}"}]
+
+
+@contextmanager
+def _tickers(worker: Worker | AsyncWorker) -> Iterator[list[tuple[Ticker, Engine]]]:
+    queues = [(settings.periodic, engine_behind(settings.queue)) for settings in worker.all_settings]
     try:
-        for settings, engine in zip(worker.all_settings, engines, strict=True):
-            rows += [row for each in settings.periodic if isinstance(each, Ticker) for row in each.listed(engine)]
+        yield [(each, engine) for periodic, engine in queues for each in periodic if isinstance(each, Ticker)]
     finally:
-        for engine in engines:
+        for _, engine in queues:
             engine.dispose()  # an async connection must be closed while its event loop runs
-    return sorted(rows, key=lambda row: row["name"])
 
 
 def _cells(row: dict[str, Any]) -> tuple[str, ...]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import time
 from collections.abc import Callable, Mapping
@@ -18,6 +19,7 @@ from sqlalchemy.orm import Session
 
 from qstore.backends.database.errors import in_one_line
 from qstore.errors import InvalidInput, InvalidType, QstoreError, StoreBusy, short_repr
+from qstore.tasks.sending.message import Sent
 from qstore.tasks.timetable import Cron, Interval, timetable
 from qstore.validation import Seconds, check_text
 from qstore.worker.reports import log
@@ -25,6 +27,9 @@ from qstore.write_session import write_session
 
 KEY_PREFIX = "qstore:schedule:"
 """With the name of a schedule, the key of its `State` in the localkv."""
+
+MESSAGE_PREFIX = "qstore:schedule-message:"
+"""With the name of a schedule, the key of its `StoredMessage`."""
 
 LONGEST_NAME = 256
 """Bytes of UTF-8."""
@@ -60,6 +65,36 @@ class State(BaseModel, extra="allow"):
     last_sent: SentTick | None = None
 
 
+class StoredMessage(BaseModel):
+    """The message of a schedule in the localkv, so that it can be sent without the application's code."""
+
+    queue: str
+    group: str | None
+    """None unless the queue is ordered."""
+    message: dict[str, Any]
+    """Without the times, which each send adds."""
+    expires: float | None = None
+    last_run: SentTick | None = None
+    """The latest message that was sent on request. Its `tick` is the time of the request."""
+
+    @classmethod
+    def read(cls, stored: bytes | None) -> StoredMessage | None:
+        """Decode the value of the key. None if it has another one, which the next worker replaces."""
+        try:
+            return None if stored is None else cls.model_validate(json.loads(stored))
+        except ValueError:
+            return None
+
+    def after_run(self, sent: Sent, now: float) -> StoredMessage:
+        """Return this with a message that was sent on request."""
+        run = SentTick(queue=sent.queue, id=sent.id, tick=datetime.fromtimestamp(now, UTC))
+        return self.model_copy(update={"last_run": run})
+
+    def encoded(self) -> bytes:
+        """Return the value of the key."""
+        return self.model_dump_json().encode()
+
+
 @dataclass(frozen=True, slots=True)
 class Schedule:
     """A task that is sent at each tick of a timetable."""
@@ -73,6 +108,23 @@ class Schedule:
     def key(self) -> str:
         """The key in the localkv."""
         return KEY_PREFIX + self.name
+
+    @property
+    def message_key(self) -> str:
+        """The key of the message in the localkv."""
+        return MESSAGE_PREFIX + self.name
+
+    def message(self, old: StoredMessage | None) -> StoredMessage:
+        """Return the message as this process sends it, with the last run of the stored one."""
+        outgoing = self.task.message(self.arguments)
+        [(group, fields)] = outgoing.calls
+        return StoredMessage(
+            queue=self.task.queue,
+            group=group if outgoing.options.is_ordered else None,
+            message=fields,
+            expires=getattr(self.task, "expires", None),
+            last_run=old.last_run if old else None,
+        )
 
     def state(self, stored: bytes | None) -> State:
         """Decode the value of the key."""
@@ -149,11 +201,11 @@ class Ticker:
     def __call__(self, engine: Engine) -> float:
         """Send the ticks that are due. Returns the seconds until the next look."""
         pause = LONGEST_PAUSE if self._tasks.clock is None else PAUSE_WITH_CLOCK
-        now, states = self._read(engine)
+        now, schedules, stored = self._read(engine)
         began = time.monotonic()
-        for schedule, stored in states:
+        for schedule in schedules:
             try:
-                self._look(engine, schedule, schedule.state(stored), now)
+                self._look(engine, schedule, stored, now)
             except StoreBusy as error:  # the other schedules would wait just as long
                 log(logging.INFO, "schedule %s: trying again soon: %s", schedule.name, in_one_line(error))
                 return min(pause, PAUSE_AFTER_CONFLICT)
@@ -165,38 +217,56 @@ class Ticker:
 
     def listed(self, engine: Engine) -> list[dict[str, Any]]:
         """Describe the schedules, with their last and next tick. The next tick is in the past if it is overdue."""
-        now, states = self._read(engine)
+        now, schedules, stored = self._read(engine)
         return [
             {
                 "name": schedule.name,
                 "task": schedule.task.name,
                 "queue": self._queue,
                 "definition": str(schedule.timetable),
-                "last_tick": (state := schedule.state(stored)).last_tick,
+                "last_tick": (state := schedule.state(stored.get(schedule.key))).last_tick,
                 "last_sent": state.last_sent and state.last_sent.tick,
                 "next_tick": schedule.due(state, now) or schedule.timetable.around(max(now, state.last_tick or now))[1],
             }
-            for schedule, stored in states
+            for schedule in schedules
         ]
 
-    def _read(self, engine: Engine) -> tuple[datetime, list[tuple[Schedule, bytes | None]]]:
-        """Return the store's time, and the schedules of the queue with their stored states."""
+    def run_now(self, engine: Engine, name: str) -> Sent:
+        """Send the message of a schedule. This moves no tick, and holds none back."""
+        schedule = self._schedules.registered[name]
+        with write_session(engine) as session:
+            localkv = self._tasks.localkv(session)
+            value, now = localkv.get(schedule.message_key), localkv.now()
+            outgoing = schedule.task.message(schedule.arguments, scheduled_for=datetime.fromtimestamp(now, UTC))
+            sent: Sent = outgoing.send(session)
+            stored = StoredMessage.read(value) or schedule.message(None)
+            localkv.compare_and_set(schedule.message_key, value, stored.after_run(sent, now).encoded())
+        return sent
+
+    def _read(self, engine: Engine) -> tuple[datetime, list[Schedule], dict[str, bytes]]:
+        """Return the store's time, the schedules of the queue, and the values of their keys."""
         schedules = [each for each in tuple(self._schedules.registered.values()) if each.task.queue == self._queue]
         if not schedules:
-            return datetime.now(UTC), []
+            return datetime.now(UTC), [], {}
         localkv = self._tasks.localkv(engine)
-        stored = localkv.get_many([each.key for each in schedules])
-        return datetime.fromtimestamp(localkv.now(), UTC), [(each, stored.get(each.key)) for each in schedules]
+        stored = localkv.get_many([key for each in schedules for key in (each.key, each.message_key)])
+        return datetime.fromtimestamp(localkv.now(), UTC), schedules, stored
 
-    def _look(self, engine: Engine, schedule: Schedule, state: State, now: datetime) -> None:
+    def _look(self, engine: Engine, schedule: Schedule, stored: dict[str, bytes], now: datetime) -> None:
         """Write only if there is a reason. Old and new workers must not take turns in storing their definitions."""
-        if schedule.name in self._announced:
+        state, is_announced = schedule.state(stored.get(schedule.key)), schedule.name in self._announced
+        if is_announced:
             is_new = str(schedule.timetable) not in state.first_seen
         else:
             is_new = schedule.described(state, now) != state
-        if is_new or schedule.due(state, now):
+        if is_due := is_new or schedule.due(state, now):
             while not self._advance(engine, schedule):
                 pass  # another worker was faster, perhaps with another definition
+        old = StoredMessage.read(stored.get(schedule.message_key))
+        if is_due or not is_announced or old is None:
+            message = schedule.message(old).encoded()
+            if message != stored.get(schedule.message_key):
+                self._tasks.localkv(engine).put(schedule.message_key, message)
         self._announced.add(schedule.name)
 
     def _advance(self, engine: Engine, schedule: Schedule) -> bool:

@@ -20,7 +20,9 @@ from sqlalchemy import URL, Column, Engine, MetaData, String, Table, create_engi
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
-from qstore import InvalidInput, Tasks, current_message
+from qstore import InvalidInput, Tasks, current_message, open_view
+from qstore.discovery import choose_queue
+from qstore.explore.schedules import run_now
 from tests import command
 from tests.concurrency.processes import Child, Ready
 from tests.databases import empty_database
@@ -393,6 +395,43 @@ def test_no_tick_is_handled_twice_although_workers_are_killed(dialect: str, tmp_
         assert len(waiting) <= 1
 
 
+@BOTH_DATABASES
+@pytest.mark.parametrize("queue", ["default", "ordered"])
+def test_stored_message_is_sent_without_the_application(dialect: str, queue: str, tmp_path: Path) -> None:
+    with empty_database(dialect, tmp_path / "app.db") as engine:
+        app = Version(engine, None, cron="@yearly", queue=queue)
+        app.tasks.schedule(app.report, name="one", cron="@yearly", arguments={"customer": UUID(int=7)})
+        view = open_view(engine)
+        place = choose_queue(view.places, queue)
+        with pytest.raises(InvalidInput, match="Start a worker"):
+            run_now(engine, place, "one")
+        app.look()
+        before = view.browse.schedules()
+        assert [(each["can_run"], each["last_call"], each["last_outcome"]) for each in before] == [
+            (True, None, None)
+        ] * 2
+
+        sent = run_now(engine, place, "one")
+        one, report = view.browse.schedules()
+        assert (one["last_call"]["id"], one["last_outcome"], one["last_tick"]) == (sent.id, "queued", None)
+        assert (one["next_tick"], report) == (before[0]["next_tick"], before[1])
+        fields = json.loads(view.browse.messages(queue).rows[0]["payload"])
+        assert (fields["data"]["customer"], "sent_at" in fields) == (str(UUID(int=7)), queue == "ordered")
+        assert len(app.handle()) == 1
+
+
+def test_old_and_new_workers_do_not_take_turns_in_storing_the_message(deploy: Deploy) -> None:
+    def queue() -> Any:
+        return json.loads(old.tasks.localkv(old.engine).get("qstore:schedule-message:report"))["queue"]
+
+    old = deploy(every=60)
+    deploy(every=60, queue="ordered")
+    old.look()
+    assert queue() == "ordered"
+    old.look("2027-01-04 00:01:00")
+    assert queue() == "default"
+
+
 APPLICATION = """
 from sqlalchemy import MetaData, create_engine
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
@@ -431,4 +470,10 @@ def test_command_lists_the_last_and_the_next_tick(tmp_path: Path, clock: SetCloc
         assert "never" in shown[1]
         assert "2027-01-04 00:02:00 (skipped)" in shown[2]
         assert command.qstore("schedules", "shop:other", cwd=tmp_path).stdout == "shop:other has no schedules\n"
+        assert command.lines("schedules", "shop:async_worker", "--run", "nightly", cwd=tmp_path) == [
+            {"name": "nightly", "ref": "default:2"}
+        ]
+        ran = command.qstore("schedules", "shop:worker", "--run", "report", cwd=tmp_path)
+        assert ran.stdout == "report: sent the call default:3\n"
+        assert app.handle() == ["04 00:01", "04 00:04", "04 00:04"]
         assert app.stored() == stored

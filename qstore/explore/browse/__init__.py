@@ -165,7 +165,9 @@ class Browse:
         """Return the schedules that workers have stored, also those that the application no longer has.
 
         Each has `name`, `task`, `queue`, `definition`, `last_tick`, `last_sent`, `next_tick` (in the past if it is
-        overdue), and whether it `has_worker` that is alive.
+        overdue), and whether it `has_worker` that is alive. `can_run`: a worker has stored its message. `last_call`:
+        `queue`, `id` and `sent_at` of its latest call, or None. `last_outcome`: the state of this call, or None if
+        nothing is known.
         """
         readers, found = self._choose(None, None), []
         alive = [worker for worker in self._activity.workers() if worker["is_alive"]]
@@ -174,8 +176,17 @@ class Browse:
             for schedule in stored_schedules(reader):
                 queue = names.get(schedule["queue"], schedule["queue"])
                 has_worker = any(schedule["name"] in each["schedules"] and queue in each["queues"] for each in alive)
-                found.append(schedule | {"queue": queue, "has_worker": has_worker})
+                outcome = None
+                if (call := schedule["last_call"]) and call["queue"] in names:
+                    call["queue"] = names[call["queue"]]
+                    outcome = self._state_of_call(call["queue"], call["id"])
+                found.append(schedule | {"queue": queue, "has_worker": has_worker, "last_outcome": outcome})
         return found
+
+    def _state_of_call(self, queue: str, id: int) -> str | None:
+        if message := self.message(queue, id):
+            return {"dead": "dead", "in flight": "running"}.get(message["state"], "queued")
+        return "succeeded" if self._activity.attempts(queue=queue, message_id=id, failed=False, limit=1) else None
 
     def _queue(self, name: str) -> Reader:
         return self._choose(None, check_text("queue", name))[0]

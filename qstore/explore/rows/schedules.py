@@ -17,7 +17,7 @@ from qstore.explore.rows.filters import start_of
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.statements import PAGE, pages_of
 from qstore.stores import LOCALKV
-from qstore.tasks.schedules import KEY_PREFIX, Schedule, State
+from qstore.tasks.schedules import KEY_PREFIX, MESSAGE_PREFIX, Schedule, SentTick, State, StoredMessage
 from qstore.tasks.timetable import Cron, Interval, from_definition
 
 
@@ -57,7 +57,7 @@ class StoredSchedule:
 
 def stored_schedules(reader: Reader) -> list[dict[str, Any]]:
     """Describe each schedule of a localkv."""
-    now = start_of(reader, 0)
+    now, messages = start_of(reader, 0), dict(_messages(reader))
     return [
         {
             "name": each.name,
@@ -67,6 +67,8 @@ def stored_schedules(reader: Reader) -> list[dict[str, Any]]:
             "last_tick": _in_utc(each.state.last_tick),
             "last_sent": _in_utc(each.state.last_sent.tick if each.state.last_sent else None),
             "next_tick": each.next_tick(now),
+            "can_run": messages.get(each.name) is not None,
+            "last_call": _last_call(each.state, messages.get(each.name)),
         }
         for each in _read(reader)
     ]
@@ -89,6 +91,19 @@ def _read(reader: Reader) -> Iterator[StoredSchedule]:
                 state = State.model_validate_json(bytes(value))
                 ticks = from_definition(state.definition)
             yield StoredSchedule(as_text(key).removeprefix(KEY_PREFIX), state, ticks)
+
+
+def _messages(reader: Reader) -> Iterator[tuple[str, StoredMessage | None]]:
+    for rows in pages_of("keys", reader, "bytes", MESSAGE_PREFIX, PAGE):
+        for key, _, _, value, *_ in rows:
+            yield as_text(key).removeprefix(MESSAGE_PREFIX), StoredMessage.read(bytes(value))
+
+
+def _last_call(state: State, message: StoredMessage | None) -> dict[str, Any] | None:
+    """Return the later one of the last tick's call and the last call on request."""
+    calls: list[SentTick] = [each for each in (message and message.last_run, state.last_sent) if each]
+    last = max(calls, key=lambda each: each.tick, default=None)
+    return None if last is None else {"queue": last.queue, "id": last.id, "sent_at": _in_utc(last.tick)}
 
 
 def _in_utc(time: datetime | None) -> datetime | None:
