@@ -22,7 +22,7 @@ from qstore.escaping import escape
 from qstore.explore import frames
 from qstore.explore.activity import Activity
 from qstore.explore.browse import Browse
-from qstore.explore.browse.dead_letters import DeadLetters, narrowed
+from qstore.explore.browse.dead_letters import DeadLetters
 from qstore.explore.charts.methods import ChartMethods
 from qstore.explore.engine import has_views
 from qstore.explore.explain.activity import with_activity
@@ -30,7 +30,7 @@ from qstore.explore.explain.explanation import Explanation
 from qstore.explore.explain.localqueue import explain_queued
 from qstore.explore.explain.transport import explain_group, explain_key, explain_message
 from qstore.explore.frames.methods import FrameMethods
-from qstore.explore.rows.filters import check_id
+from qstore.explore.rows.filters import check_id, narrowed
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import KINDS
 from qstore.explore.sql_views import define_in_queries

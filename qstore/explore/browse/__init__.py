@@ -14,9 +14,8 @@ from qstore.explore.activity.failures import frequent_errors, page_of_failures
 from qstore.explore.activity.tables import TOTALS, names_of
 from qstore.explore.browse import listing
 from qstore.explore.browse.counts import count_queue
-from qstore.explore.browse.dead_letters import narrowed
 from qstore.explore.rows import states
-from qstore.explore.rows.filters import Since, check_id, check_since, start_of
+from qstore.explore.rows.filters import Since, check_id, check_since, narrowed, start_of
 from qstore.explore.rows.limits import Count, Counts, Matches, Page
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.schedules import stored_schedules

@@ -3,48 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Any
 
 from qstore.backends.database.dialects import has_one_writer
 from qstore.explore import frames
 from qstore.explore.rows.columns import Column, Rows, to_dicts
-from qstore.explore.rows.filters import Since, check_id, check_since, start_of
-from qstore.explore.rows.message_kinds import has_kind
+from qstore.explore.rows.filters import check_id
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.similar import joined, similar_groups
 from qstore.explore.rows.statements import fetch
 from qstore.explore.rows.states import microseconds
-from qstore.validation import HIGHEST_INTEGER, check_int, check_text
+from qstore.validation import HIGHEST_INTEGER, check_int
 
 BATCH = 1000
 """Dead letters that one transaction returns or deletes. Other writers get their turn between two batches."""
 
 _COUNTED = (Column("reason", "text"), Column("count", "integer"), Column("first", "instant"), Column("last", "instant"))
-
-
-def narrowed(
-    reader: Reader, reason: str | None, kind: str | None, older_than: Since | None, exact_reason: str | None = None
-) -> Reader:
-    """Return a reader of only the dead letters that match all filters.
-
-    An empty `reason` is refused: it would match everything, and is probably a variable that was not set.
-    """
-    conditions: list[str] = []
-    values: dict[str, object] = {}
-    if reason is not None:
-        conditions.append(f"{'instr' if has_one_writer(reader.place.engine.dialect) else 'strpos'}(reason, :part) > 0")
-        values["part"] = check_text("reason", reason)
-    if exact_reason is not None:
-        conditions.append("reason = :reason")
-        values["reason"] = check_text("exact_reason", exact_reason, or_empty=True)
-    if kind is not None:
-        values["kind"] = check_text("kind", kind)
-        conditions.append(has_kind(reader))
-    if (age := check_since(older_than, "older_than")) is not None:
-        values["before"] = reader.to_store_time(start_of(reader, age).timestamp())
-        conditions.append("dead_at <= :before")
-    return replace(reader, conditions=tuple(conditions), values=values)
 
 
 class DeadLetters:

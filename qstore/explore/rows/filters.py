@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
 from sqlalchemy import ColumnElement, func
 
+from qstore.backends.database.dialects import has_one_writer
 from qstore.errors import InvalidInput, InvalidType
 from qstore.explore.durations import parse_duration
 from qstore.explore.rows import states
+from qstore.explore.rows.message_kinds import has_kind
 from qstore.explore.rows.reading import Reader
 from qstore.validation import HIGHEST_INTEGER, Seconds, check_choice, check_int, check_text, seconds
 
@@ -62,6 +65,30 @@ def of_localqueue(reader: Reader, state: str | None, since: Since | None) -> Rea
     if (ago := check_since(since)) is not None:
         reader = reader.where("enqueued_at >= :since", since=reader.to_store_time(start_of(reader, ago).timestamp()))
     return reader
+
+
+def narrowed(
+    reader: Reader, reason: str | None, kind: str | None, older_than: Since | None, exact_reason: str | None = None
+) -> Reader:
+    """Return a reader of only the dead letters that match all filters.
+
+    An empty `reason` is refused: it would match everything, and is probably a variable that was not set.
+    """
+    conditions: list[str] = []
+    values: dict[str, object] = {}
+    if reason is not None:
+        conditions.append(f"{'instr' if has_one_writer(reader.place.engine.dialect) else 'strpos'}(reason, :part) > 0")
+        values["part"] = check_text("reason", reason)
+    if exact_reason is not None:
+        conditions.append("reason = :reason")
+        values["reason"] = check_text("exact_reason", exact_reason, or_empty=True)
+    if kind is not None:
+        values["kind"] = check_text("kind", kind)
+        conditions.append(has_kind(reader))
+    if (age := check_since(older_than, "older_than")) is not None:
+        values["before"] = reader.to_store_time(start_of(reader, age).timestamp())
+        conditions.append("dead_at <= :before")
+    return replace(reader, conditions=tuple(conditions), values=values)
 
 
 def start_of(reader: Reader, since: float | datetime) -> datetime:
