@@ -31,7 +31,10 @@ _RELEASE = """Make a message available at once, whichever worker has it. Exit co
 Use this if the worker no longer runs, or wait until its lease ends. If the worker still runs, the message may be
 handled twice.
 """
-_DELETE = "Delete a message, whichever worker has it. Exit code 1 if it does not exist."
+_DELETE = """Delete a message, whichever worker has it. Exit code 1 if it does not exist.
+
+A handler that runs goes on, and the next message of its group does not wait for it. `qstore cancel` stops a task.
+"""
 
 
 def add_to(app: typer.Typer) -> None:
@@ -55,10 +58,11 @@ def _command(done: Literal["released", "deleted"]) -> Callable[..., None]:
         naming = naming_of(prefix, schema)
         with open_view(place, naming=naming) as view:
             chosen = only_queue(meant_by_prefix(chosen_queues(view, store, queue), naming))
+            is_handled = done == "deleted" and _is_handled(view, chosen, id)
             with open_repository(chosen.kind.repository, place, prefix, schema, queue=chosen.name) as repository:
                 found = repository.release(id) if done == "released" else repository.delete(id)
             if json:
-                print_json({"id": id, done: found, **chosen.label})
+                print_json({"id": id, done: found, **chosen.label} | ({"in_flight": True} if is_handled else {}))
             else:
                 message: dict[str, Any] = {chosen.kind.key: id}
                 why = view.explain(**message, queue=chosen.name)
@@ -69,11 +73,30 @@ def _command(done: Literal["released", "deleted"]) -> Callable[..., None]:
                     typer.echo(f"message {id} {done}")
                 elif why.state != "dead":
                     typer.echo(f"there is no message {id}", err=True)
+                if found and is_handled:
+                    echo_lines(_still_runs(chosen), err=True)
                 if why.state in ("dead", "behind"):
                     echo_lines(sentence, shell_commands(command, place, prefix, schema), err=not found)
         raise typer.Exit(0 if found else 1)
 
     return change
+
+
+def _is_handled(view: View, queue: StoreLocation, id: int) -> bool:
+    """Whether a message is in flight, and its worker is not known to be gone."""
+    message = view.browse.message(queue.name, id)
+    if message is None or message["state"] != "in flight":
+        return False
+    return bool(view.explain(id=id, queue=queue.name, capped=True).data.get("worker_is_alive", True))
+
+
+def _still_runs(queue: StoreLocation) -> str:
+    beside = ", and the next message of its group can now run beside it" if queue.kind.has_groups else ""
+    waits = ", and lets its group wait until it has ended" if queue.kind.has_groups else ""
+    return (
+        f"A worker had this message. Its handler still runs{beside}.\n"
+        f"For a task, use `qstore cancel` in place of `delete`: it stops the task{waits}."
+    )
 
 
 def chosen_queues(

@@ -78,6 +78,20 @@ def test_message_of_a_worker_that_hangs_is_released(place: Path) -> None:
     assert transport.claim("worker").attempt == 2
 
 
+def test_delete_says_that_the_handler_of_the_message_still_runs(place: Path) -> None:
+    transport, queue = use(place, TransportRepository), use(place, LocalQueueRepository)
+    transport.publish_many([("order-17", Event(kind="placed"))] * 3)
+    transport.claim("worker", 3600)
+    assert run("delete", place, 3, "--store", "transport") == "message 3 deleted\n"
+    said = run("delete", place, 1, "--store", "transport")
+    assert "Its handler still runs, and the next message of its group can now run beside it" in said
+    assert "qstore cancel" in said
+    queue.send("text")
+    queue.receive(visibility_timeout=3600)
+    said = run("delete", place, 1, "--store", "localqueue", "--json")
+    assert json.loads(said) == {"id": 1, "deleted": True, "in_flight": True}
+
+
 def test_dead_letters_are_shown_with_their_reasons_and_returned_to_the_queue(place: Path) -> None:
     transport, queue = use(place, TransportRepository), use(place, LocalQueueRepository)
     transport.publish("order-17", Event(kind="placed"))
