@@ -1,6 +1,15 @@
 """The activity store: attempts, totals, workers and pauses (`activity.v1`)."""
 
-from qstore.activity.records import Attempt, Pause, Presence, RunningMessage, Total
+from qstore.activity.records import Attempt, EndedCall, Pause, Presence, RunningMessage, Total
 from qstore.activity.repository import ActivityRepository, AsyncActivityRepository
 
-__all__ = ["ActivityRepository", "AsyncActivityRepository", "Attempt", "Pause", "Presence", "RunningMessage", "Total"]
+__all__ = [
+    "ActivityRepository",
+    "AsyncActivityRepository",
+    "Attempt",
+    "EndedCall",
+    "Pause",
+    "Presence",
+    "RunningMessage",
+    "Total",
+]

@@ -18,6 +18,7 @@ class Dialect(dict[str, Statement]):
 
     `<ago :name>`: the time that is `dialect.ago(tx, seconds)` before the store's. `<minute>`: the present minute.
     `<time :name>`: a time that a statement has returned. `<bounded>`: a true condition that limits the wait for locks.
+    `<epoch :name>`: the time `dialect.time(seconds)`.
     `<in> (query)`: compares with the rows of a query. `<skip locked>`: leaves out rows that others have locked.
     `<row id>`: the database's own address of a row. `<successes up to :id>`: a condition that uses their index.
     """
@@ -36,6 +37,10 @@ class Dialect(dict[str, Statement]):
         """Return the value for `<ago :name>`."""
         return float(seconds) if self.is_server else as_text(tx.now() - seconds)
 
+    def time(self, seconds: float | None) -> Any:
+        """Return the value for `<epoch :name>`."""
+        return seconds if self.is_server or seconds is None else as_text(seconds)
+
     def minute(self, tx: Transaction) -> dict[str, str]:
         """Return the parameters of `<minute>`."""
         return {} if self.is_server else {"minute": as_text(tx.now() // 60 * 60)}
@@ -44,7 +49,7 @@ class Dialect(dict[str, Statement]):
 class _SQLite(Dialect):
     is_server = False
     _replacements = {  # noqa: RUF012  never changed
-        r"<(?:ago|time) (:\w+)>": r"\1",
+        r"<(?:ago|epoch|time) (:\w+)>": r"\1",
         "<minute>": ":minute",
         "<bounded>": "1 = 1",
         "<in>": "IN",
@@ -59,6 +64,7 @@ class _PostgreSQL(Dialect):
     _replacements = {  # noqa: RUF012  never changed
         # In a SELECT, the time is computed once, and can be looked up in an index.
         r"<ago (:\w+)>": rf"(SELECT to_timestamp({SERVER_NOW} - CAST(\1 AS double precision)))",
+        r"<epoch (:\w+)>": r"to_timestamp(CAST(\1 AS double precision))",
         r"<time (:\w+)>": r"CAST(\1 AS timestamptz)",
         "<minute>": f"(SELECT to_timestamp(floor({SERVER_NOW} / 60) * 60))",
         "<bounded>": LIMIT_LOCK_WAIT,

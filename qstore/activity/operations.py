@@ -7,10 +7,11 @@ from collections.abc import Sequence
 from functools import cache
 from operator import itemgetter
 
+from qstore.activity import revision
 from qstore.activity.dialects import DIALECTS, Dialect, as_datetime, as_text, read_time
 from qstore.activity.records import Pause
 from qstore.activity.rows import Values
-from qstore.backends.database.transaction import Transaction
+from qstore.backends.database.transaction import StoreContext, Transaction
 from qstore.backends.sql import SERVER_NOW, BatchStatement, Rider
 from qstore.errors import FormatError
 from qstore.naming import Names
@@ -18,14 +19,6 @@ from qstore.repository import READ_TIME
 
 ALIVE = 60
 """Seconds for which a worker counts as alive after it was last seen."""
-
-_TABLES = ("attempts", "totals", "workers", "pauses")
-
-_EXISTS_ON_SERVER = "SELECT " + " AND ".join(f"to_regclass('{{{table}}}') IS NOT NULL" for table in _TABLES)
-
-_EXISTS_IN_FILE = f"""
-    SELECT count(*) = {len(_TABLES)} FROM sqlite_master
-     WHERE type = 'table' AND lower(name) IN ({", ".join(f":{table}" for table in _TABLES)})"""
 
 _COLUMNS = (
     "queue",
@@ -42,23 +35,31 @@ _COLUMNS = (
 
 _values_of = itemgetter(*_COLUMNS)
 
-_INSERT_ATTEMPT = f"INSERT INTO {{attempts}} (started_at, {', '.join(_COLUMNS)})"
 
-_RECORD_IN_FILE = BatchStatement(f"{_INSERT_ATTEMPT} VALUES <rows>", row=f"(?{', ?' * len(_COLUMNS)})")
+class _Inserts:
+    """The statements that add attempts, with or without the columns of `activity.v1.1`."""
 
-_INSERT_ONE = f"""{_INSERT_ATTEMPT}
+    def __init__(self, *, with_call: bool) -> None:
+        columns = ("started_at", *_COLUMNS, *(("data", "sent_at") if with_call else ()))
+        insert = f"INSERT INTO {{attempts}} ({', '.join(columns)})"
+        self.one = f"""{insert}
     SELECT <ago :started_at>, CAST(:queue AS text), CAST(:message_id AS bigint), CAST(:group_id AS text),
            CAST(:kind AS text), CAST(:attempt AS bigint), CAST(:outcome AS text), CAST(:worker_id AS text),
            CAST(:duration AS double precision), CAST(:error AS text), CAST(:traceback AS text)"""
-
-_RECORD = f"{_INSERT_ONE} WHERE <bounded>"
-
-_RECORD_ON_SERVER = f"""{_INSERT_ATTEMPT}
+        if with_call:
+            self.one += ", CAST(:data AS text), <epoch :sent_at>"
+        self.bounded = f"{self.one} WHERE <bounded>"
+        self.in_file = BatchStatement(f"{insert} VALUES <rows>", row=f"({', '.join('?' * len(columns))})")
+        self.on_server = f"""{insert}
     SELECT to_timestamp({SERVER_NOW} - duration), {", ".join(_COLUMNS)}
+           {", data, to_timestamp(sent_at)" if with_call else ""}
       FROM json_to_recordset(CAST(CAST(:rows AS text) AS json)) AS r (
            queue text, message_id bigint, group_id text, kind text, attempt bigint, outcome text, worker_id text,
-           duration double precision, error text, traceback text)
+           duration double precision, error text, traceback text, data text, sent_at double precision)
      WHERE <bounded>"""
+
+
+_PLAIN, _WITH_CALL = _Inserts(with_call=False), _Inserts(with_call=True)
 
 _INSERT_TOTAL = "INSERT INTO {totals} (minute, queue, kind, succeeded, failed, total_duration, longest_duration"
 
@@ -121,35 +122,42 @@ _RESUME_FILE = "DELETE FROM {pauses}"
 
 def exists(tx: Transaction, sql: Dialect) -> bool:
     """Whether the database has all tables of the store. This reads only the catalog."""
-    if sql.is_server:
-        return bool(tx.rows(sql[_EXISTS_ON_SERVER])[0][0])
-    names = tx.context.names
-    tables = {table: names.naming.name(names.store, table).lower() for table in _TABLES}
-    return bool(tx.rows(sql[_EXISTS_IN_FILE], **tables)[0][0])
+    return revision.look(tx, sql).store
+
+
+def _inserts(tx: Transaction, sql: Dialect, rows: Sequence[Values], context: StoreContext | None = None) -> _Inserts:
+    has_call = any(row["data"] is not None or row["sent_at"] is not None for row in rows)
+    return _WITH_CALL if has_call and revision.last_found(tx, sql, context).calls else _PLAIN
 
 
 def record(tx: Transaction, sql: Dialect, row: Values) -> None:
     """Add an attempt that ends now."""
-    tx.change(sql[_RECORD], started_at=sql.ago(tx, row["duration"]), **row)
+    binds = {**row, "started_at": sql.ago(tx, row["duration"]), "sent_at": sql.time(row["sent_at"])}
+    tx.change(sql[_inserts(tx, sql, [row]).bounded], **binds)
 
 
-def rider(names: Names, row: Values) -> Rider:
-    """Return what adds an attempt that ends now, as a part of the ack of its message."""
-    return Rider(_insert_one(names), {**row, "started_at": row["duration"]})
+def rider(tx: Transaction, context: StoreContext, row: Values) -> Rider:
+    """Return what adds an attempt that ends now, as a part of the ack of its message in the transaction `tx`."""
+    inserts = _inserts(tx, DIALECTS["postgresql"], [row], context)
+    return Rider(_insert_one(context.names, inserts), {**row, "started_at": row["duration"]})
 
 
 @cache
-def _insert_one(names: Names) -> str:
-    return names.render(DIALECTS["postgresql"][_INSERT_ONE].text)
+def _insert_one(names: Names, inserts: _Inserts) -> str:
+    return names.render(DIALECTS["postgresql"][inserts.one].text)
 
 
 def record_many(tx: Transaction, sql: Dialect, rows: Sequence[Values]) -> None:
     """Add attempts that end now."""
+    inserts = _inserts(tx, sql, rows)
     if sql.is_server:
-        tx.change(sql[_RECORD_ON_SERVER], rows=json.dumps(rows))
+        tx.change(sql[inserts.on_server], rows=json.dumps(rows))
         return
     now = tx.now()
-    tx.batch(_RECORD_IN_FILE, [(as_text(now - row["duration"]), *_values_of(row)) for row in rows])
+    values = [(as_text(now - row["duration"]), *_values_of(row)) for row in rows]
+    if inserts is _WITH_CALL:
+        values = [(*each, row["data"], sql.time(row["sent_at"])) for each, row in zip(values, rows, strict=True)]
+    tx.batch(inserts.in_file, values)
 
 
 def add_totals(tx: Transaction, sql: Dialect, rows: Sequence[Values]) -> None:

@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import cache
 from typing import NamedTuple
 
+from qstore.activity import revision
 from qstore.activity.counting import FAILURES, SUCCESSES, Counts, Position, newest_beyond
 from qstore.activity.dialects import Dialect
 from qstore.activity.operations import ALIVE, HAS_SUCCESSOR
@@ -59,6 +60,10 @@ _DELETE_TOTALS = f"""
     DELETE FROM {{totals}} WHERE <bounded> AND <row id> <in> (
       SELECT <row id> FROM {{totals}} WHERE minute < <ago :oldest> ORDER BY minute {_BATCH} <skip locked>)"""
 
+_DELETE_CALLS = f"""
+    DELETE FROM {{calls}} WHERE <bounded> AND <row id> <in> (
+      SELECT <row id> FROM {{calls}} WHERE kept_until <= <ago :now> ORDER BY kept_until {_BATCH} <skip locked>)"""
+
 _DELETE_WORKERS = f"""
     DELETE FROM {{workers}} WHERE <bounded> AND worker_id <in> (
       SELECT worker_id FROM {{workers}} AS w
@@ -75,6 +80,8 @@ def prune(tx: Transaction, sql: Dialect, queue: Queue, history: float | None, co
     deleted = _delete(tx, sql, ids)
     oldest = sql.ago(tx, RETENTION)
     deleted += tx.change(sql[_DELETE_TOTALS], oldest=oldest, batch=BATCH)
+    if revision.has_calls(tx, sql):
+        deleted += tx.change(sql[_DELETE_CALLS], now=sql.ago(tx, 0), batch=BATCH)
     replaced, alive = sql.ago(tx, WORKER_RETENTION), sql.ago(tx, ALIVE)
     return deleted + tx.change(
         sql[_DELETE_WORKERS], oldest=oldest, replaced=replaced, alive=alive, most=MOST_WORKERS, batch=BATCH

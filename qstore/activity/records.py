@@ -8,13 +8,16 @@ from datetime import datetime
 
 OUTCOMES = ("succeeded", "failed", "dead-lettered")
 
+ENDED_STATES = ("succeeded", "cancelled", "expired")
+
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
     """An attempt to handle a message, which has just ended after `duration` seconds.
 
     `outcome`: `succeeded`, `failed` or `dead-lettered`. The store keeps the first line of `error`, and at most 16 KiB
-    of `traceback`.
+    of `traceback`. `data` (the arguments of a call as a JSON object) and `sent_at` (epoch seconds) are kept if the
+    database has the revision `activity.v1.1`.
     """
 
     queue: str
@@ -27,6 +30,28 @@ class Attempt:
     duration: float
     error: str | None = None
     traceback: str | None = None
+    data: str | None = None
+    sent_at: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class EndedCall:
+    """A call that has just ended, and that stays known for `keep` seconds.
+
+    `state`: `succeeded`, `cancelled` or `expired`. `data` and `sent_at`: as in `Attempt`. `was_running`: a worker had
+    the message when it was cancelled.
+    """
+
+    queue: str
+    message_id: int
+    kind: str | None
+    group_id: str | None
+    state: str
+    data: str | None
+    attempts: int
+    sent_at: float | None
+    keep: float
+    was_running: bool = False
 
 
 @dataclass(frozen=True, slots=True)

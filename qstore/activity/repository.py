@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, ClassVar, Protocol
 
-from qstore.activity import operations, pruning, rows
+from qstore.activity import calls as ended
+from qstore.activity import operations, pruning, revision, rows
 from qstore.activity.counting import Counts
 from qstore.activity.dialects import DIALECTS, Dialect
-from qstore.activity.records import Attempt, Pause, Presence, Total
+from qstore.activity.records import Attempt, EndedCall, Pause, Presence, Total
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.aio.database import open_database
 from qstore.backends.binds import Bind
@@ -57,14 +58,29 @@ class ActivityRepository(Repository[Any]):
         """
         return self._database.read(operations.exists, self._sql)
 
+    def has_calls(self) -> bool:
+        """Whether the database has the revision `activity.v1.1`. While it is missing, this looks once a minute."""
+        return self._database.read(revision.has_calls, self._sql)
+
+    def require_calls(self) -> None:
+        """FormatError, which names the command to run, if the database lacks the revision `activity.v1.1`."""
+        return self._database.read(revision.require_calls, self._sql, str(self._database))
+
     def record(self, attempt: Attempt) -> None:
         """Add an attempt that has just ended."""
-        return self._database.delete_row(operations.record, self._sql, rows.of_attempt(attempt))
+        row = rows.of_attempt(attempt)
+        if not self._context.found and (row["data"], row["sent_at"]) != (None, None):  # it begins with a read
+            return self._database.write(operations.record, self._sql, row)
+        return self._database.delete_row(operations.record, self._sql, row)
 
     def record_many(self, attempts: Iterable[Attempt]) -> None:
         """Add attempts that have just ended, in one transaction."""
         checked = [rows.of_attempt(attempt) for attempt in check_list("attempts", attempts, "Attempt")]
         return self._database.write(operations.record_many, self._sql, checked)
+
+    def note_ended(self, calls: Iterable[EndedCall]) -> None:
+        """Add or replace calls that have just ended. FormatError as in `require_calls`."""
+        return self._database.write(ended.note_ended, self._sql, rows.of_ended(calls), str(self._database))
 
     def add_totals(self, totals: Iterable[Total]) -> None:
         """Add to the totals of the present minute, in one transaction."""
@@ -87,8 +103,17 @@ class ActivityRepository(Repository[Any]):
         """Return the pauses, by the names of their queues."""
         return self._database.read(operations.paused, self._sql, self._only_queue)
 
+    def paused_and_cancelled(self, queue: str, lowest_id: int, highest_id: int) -> tuple[dict[str, Pause], set[int]]:
+        """Return the pauses, and the ids in a range of a queue's calls that were cancelled while they ran.
+
+        This is one statement. Without the revision `activity.v1.1`, there are no such calls.
+        """
+        queue = rows.check_name("queue", queue)
+        ids = rows.check_id("lowest_id", lowest_id), rows.check_id("highest_id", highest_id)
+        return self._database.read(ended.paused_and_cancelled, self._sql, queue, ids, self._only_queue)
+
     def prune(self, queue: AnyQueue, *, history: Seconds | None = None) -> int:
-        """Delete a small batch of old attempts of a queue, and of old totals and workers. Returns their number.
+        """Delete a small batch of old attempts of a queue, and of old calls, totals and workers. Returns their number.
 
         `queue`: the repository of a queue in the same mount or file. `history`: seconds for which its successes are
         kept. With None, they are only limited in number, so that they stay for a worker that has a history.
@@ -116,13 +141,17 @@ class AsyncActivityRepository(AsyncRepository):
         super().__init__(ActivityRepository(open_database(bind, naming, STORE, clock)))
 
     exists = awaited(ActivityRepository.exists)
+    has_calls = awaited(ActivityRepository.has_calls)
+    require_calls = awaited(ActivityRepository.require_calls)
     record = awaited(ActivityRepository.record)
     record_many = awaited(ActivityRepository.record_many)
+    note_ended = awaited(ActivityRepository.note_ended)
     add_totals = awaited(ActivityRepository.add_totals)
     note_backlog = awaited(ActivityRepository.note_backlog)
     note_worker = awaited(ActivityRepository.note_worker)
     note_stopped = awaited(ActivityRepository.note_stopped)
     paused = awaited(ActivityRepository.paused)
+    paused_and_cancelled = awaited(ActivityRepository.paused_and_cancelled)
     prune = awaited(ActivityRepository.prune)
 
 
@@ -132,5 +161,6 @@ def context_beside(queue: StoreContext) -> StoreContext:
         context = StoreContext(queue.naming.parent or queue.naming, STORE, queue.clock)
         context.move_to_schema(queue.names.naming.schema)
         context.write_to_store = queue.write_to_store  # a session chooses the engine of the queue
+        context.found = queue.found
         queue.activity = context
     return queue.activity

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from qstore.activity.records import OUTCOMES, Attempt, Presence, RunningMessage, Total
+from qstore.activity.records import ENDED_STATES, OUTCOMES, Attempt, EndedCall, Presence, RunningMessage, Total
 from qstore.errors import InvalidType
 from qstore.validation import HIGHEST_INTEGER, check_choice, check_int, check_list, check_text, seconds
 
@@ -22,6 +22,11 @@ HIGHEST_COUNT = 2**31 - 1
 
 _LOWEST_ID = -HIGHEST_INTEGER - 1
 
+_LATEST_SENT_AT = 200_000_000_000
+"""Epoch seconds, well before the year 10000, which a datetime cannot hold."""
+
+_LONGEST_KEEP = 100 * 365 * 86_400.0
+
 _GAP = "…"
 
 Values = dict[str, Any]
@@ -32,6 +37,11 @@ def check_name(field: str, name: str) -> str:
     return check_text(field, name, at_most=LONGEST_NAME)
 
 
+def check_id(field: str, id: int) -> int:
+    """Check the id of a message."""
+    return check_int(field, id, at_least=_LOWEST_ID, at_most=HIGHEST_INTEGER)
+
+
 def of_attempt(attempt: Attempt) -> Values:
     """Return the values of a row in `attempts`."""
     if not isinstance(attempt, Attempt):
@@ -39,7 +49,7 @@ def of_attempt(attempt: Attempt) -> Values:
     error = _storable("error", attempt.error, LONGEST_ERROR)
     return {
         "queue": check_text("queue", attempt.queue, at_most=LONGEST_NAME),
-        "message_id": check_int("message_id", attempt.message_id, at_least=_LOWEST_ID, at_most=HIGHEST_INTEGER),
+        "message_id": check_id("message_id", attempt.message_id),
         "group_id": _storable("group_id", attempt.group_id),
         "kind": _storable("kind", attempt.kind),
         "attempt": check_int("attempt", attempt.attempt, at_least=0, at_most=HIGHEST_INTEGER),
@@ -48,7 +58,40 @@ def of_attempt(attempt: Attempt) -> Values:
         "duration": seconds("duration", attempt.duration),
         "error": error and error.strip().partition("\n")[0].rstrip(),
         "traceback": _storable("traceback", attempt.traceback, LONGEST_TRACEBACK),
+        "data": _storable("data", attempt.data, HIGHEST_INTEGER),
+        "sent_at": _sent_at(attempt.sent_at),
     }
+
+
+def of_ended(calls: Iterable[EndedCall]) -> list[Values]:
+    """Return the values of rows in `calls`: the last entry for each call, in the order in which all lock the rows."""
+    rows: dict[tuple[str, int], Values] = {}
+    for call in check_list("calls", calls, "EndedCall"):
+        if not isinstance(call, EndedCall):
+            raise InvalidType.of("calls", call, "an EndedCall")
+        queue, id = check_name("queue", call.queue), check_id("message_id", call.message_id)
+        rows[queue, id] = {
+            "queue": queue,
+            "message_id": id,
+            "kind": _storable("kind", call.kind),
+            "group_id": _storable("group_id", call.group_id),
+            "state": check_choice("state", call.state, ENDED_STATES),
+            "data": _storable("data", call.data, HIGHEST_INTEGER),
+            "attempts": check_int("attempts", call.attempts, at_least=0, at_most=HIGHEST_INTEGER),
+            "sent_at": _sent_at(call.sent_at),
+            "keep": min(seconds("keep", call.keep), _LONGEST_KEEP),
+            "was_running": bool(call.was_running),
+        }
+    return [rows[key] for key in sorted(rows)]
+
+
+def _sent_at(time: float | None) -> float | None:
+    """Return None for a number that is no time. It comes from a message, which any program can have written."""
+    if time is None:
+        return None
+    if not isinstance(time, (int, float)):
+        raise InvalidType.of("sent_at", time, "epoch seconds or None")
+    return float(time) if 0 <= time <= _LATEST_SENT_AT else None
 
 
 def of_totals(totals: Iterable[Total]) -> list[Values]:
@@ -89,7 +132,7 @@ def _of_running(message: RunningMessage) -> Values:
         raise InvalidType.of("messages", message, "a RunningMessage")
     return {
         "queue": check_name("queue", message.queue),
-        "id": check_int("id", message.id, at_least=_LOWEST_ID, at_most=HIGHEST_INTEGER),
+        "id": check_id("id", message.id),
         "kind": _storable("kind", message.kind),
         "duration": seconds("duration", message.duration),
     }

@@ -26,6 +26,7 @@ __all__ = [
     "Schema",
     "formats_by_marker",
     "formats_of",
+    "later_columns",
     "later_tables",
     "newest",
     "revisions_by_id",
@@ -80,6 +81,11 @@ def revisions_up_to(last: Revision | None) -> tuple[Revision, ...]:
 def later_tables(revisions: Iterable[Revision]) -> list[str]:
     """The names of the tables that revisions add to a format."""
     return [table.name for revision in revisions for table in revision.tables]
+
+
+def later_columns(store: str, table: str) -> set[str]:
+    """The names of the columns that revisions add to a table of a store."""
+    return {column.name for revision in REVISIONS[store] for name, column in revision.columns if name == table}
 
 
 def table_names(store: str) -> set[str]:

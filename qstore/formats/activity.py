@@ -1,5 +1,7 @@
 """`activity.v1`: attempts, totals, workers and pauses of the queues of a mount or of a native file."""
 
+from sqlalchemy import BigInteger, Boolean, Column, DateTime, Index, MetaData, Table, Text, text
+
 from qstore.formats.format import Format, Schema
 from qstore.formats.revision import Revision
 
@@ -88,4 +90,41 @@ ACTIVITY = Format(
     },
 )
 
-REVISIONS = (Revision("activity.v1", ACTIVITY),)
+_TIME = DateTime(timezone=True)
+
+V1_1 = Revision(
+    "activity.v1.1",
+    ACTIVITY,
+    tables=(
+        Table(
+            "calls",
+            MetaData(),
+            Column("queue", Text, primary_key=True),
+            Column("message_id", BigInteger, primary_key=True, autoincrement=False),
+            Column("kind", Text),
+            Column("group_id", Text),
+            Column("state", Text, nullable=False),
+            Column("data", Text),
+            Column("attempts", BigInteger, nullable=False),
+            Column("sent_at", _TIME),
+            Column("finished_at", _TIME, nullable=False),
+            Column("kept_until", _TIME, nullable=False),
+            Column("was_running", Boolean, nullable=False),
+            Index("idx_calls_kept", "kept_until"),
+            Index(
+                "idx_calls_running",
+                "message_id",
+                sqlite_where=text("was_running"),
+                postgresql_where=text("was_running"),
+            ),
+        ),
+    ),
+    columns=(("attempts", Column("data", Text)), ("attempts", Column("sent_at", _TIME))),
+)
+"""What is known about calls. `data` is the JSON object of a call's arguments, or NULL if they are not kept.
+
+`calls` has the calls that were cancelled or have expired, and those that have succeeded while their result is kept.
+Workers of 0.2.0 name the columns of `attempts` that they write, so they leave the new ones NULL.
+"""
+
+REVISIONS = (Revision("activity.v1", ACTIVITY), V1_1)

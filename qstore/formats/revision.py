@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
+from typing import Any
 
-from sqlalchemy import Dialect, MetaData, Table
+from sqlalchemy import Column, Dialect, MetaData, Table
 from sqlalchemy.schema import CreateIndex, CreateTable
 
 from qstore.formats.format import Format
@@ -15,7 +17,7 @@ from qstore.naming import Naming
 class Revision:
     """An entry in a store's list of revisions, with a script in `migrations`. A released one never changes.
 
-    A revision that only adds tables of qstore keeps the format, and is named after its marker: `localqueue.v1.3`.
+    A revision that only adds tables or columns of qstore keeps the format, and is named after it: `activity.v1.1`.
     """
 
     id: str
@@ -23,18 +25,33 @@ class Revision:
     """The format that the store has after this revision."""
     tables: tuple[Table, ...] = ()
     """The tables that the revision adds, the same on every dialect. The names of their indexes begin with `idx_`."""
+    columns: tuple[tuple[str, Column[Any]], ...] = ()
+    """The columns that it adds to earlier tables, each with the name of its table. They allow NULL."""
 
     @property
     def store(self) -> str:
         """The name of the store."""
         return self.format.store
 
+    def table(self, name: str, naming: Naming) -> Table:
+        """One of the revision's tables with its name in a database, for queries."""
+        table = next(table for table in self.tables if table.name == name)
+        return table.to_metadata(MetaData(), name=naming.name(self.store, name), schema=naming.schema)  # type: ignore[arg-type]  # None is allowed
+
+    def add_columns(self, naming: Naming, dialect: Dialect, existing: Collection[tuple[str, str]] = ()) -> list[str]:
+        """The statements that add the columns. `existing`: tables and columns to leave out, since SQLite cannot."""
+        names, unless = naming.of(self.store), "" if dialect.name == "sqlite" else " IF NOT EXISTS"
+        return [
+            f"ALTER TABLE {names[table]} ADD COLUMN{unless} {column.name} {column.type.compile(dialect)}"
+            for table, column in self.columns
+            if (table, column.name) not in existing
+        ]
+
     def create_tables(self, naming: Naming, dialect: Dialect) -> list[str]:
         """The statements that create the tables and their indexes, unless they exist."""
         statements: list[CreateTable | CreateIndex] = []
         for table in self.tables:
-            name = naming.name(self.store, table.name)
-            named = table.to_metadata(MetaData(), name=name, schema=naming.schema)  # type: ignore[arg-type]  # None is allowed
+            named = self.table(table.name, naming)
             statements.append(CreateTable(named, if_not_exists=True))
             for index in sorted(named.indexes, key=lambda index: str(index.name)):
                 index.name = naming.name(self.store, str(index.name))  # type: ignore[assignment]  # it takes any text

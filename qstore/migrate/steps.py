@@ -20,7 +20,7 @@ from alembic import op
 from alembic.runtime.migration import MigrationContext
 from sqlalchemy import Connection, inspect, text
 
-from qstore.backends.database.inspection import inspect_store
+from qstore.backends.database.inspection import existing_columns, inspect_store
 from qstore.backends.database.schema import create_missing, create_tables
 from qstore.errors import InvalidInput
 from qstore.formats import ACTIVITY, REVISIONS, Format, later_tables, revisions_by_id
@@ -99,20 +99,26 @@ class Migration:
             self.complete(fmt)
 
     def create_tables(self, id: str) -> None:
-        """Create the tables of a revision, unless they exist."""
+        """Create the tables and columns of a revision, unless they exist."""
         revision = revisions_by_id()[id]
         if self.connection is None:
+            self._execute(revision.add_columns(self.naming, self.context.dialect))
             self._execute(revision.create_tables(self.naming, self.context.dialect))
         elif revision in inspect_store(self.connection, self.naming, revision.store).lacking:
             create_tables(self.connection, self.naming, [revision])
 
     def drop_tables(self, id: str) -> None:
-        """Drop the tables of a revision. InvalidInput if rows would be lost without `drop_data`."""
+        """Drop the tables and columns of a revision. InvalidInput if rows would be lost without `drop_data`."""
         revision = revisions_by_id()[id]
         if revision.format.marker not in self.undone:  # otherwise `drop_store` decides about all tables
             tables = later_tables([revision])
             self._refuse_loss(id, self.count_rows(revision.store, tables))
             self._drop(revision.store, tables)
+            columns = {(table, column.name) for table, column in revision.columns}
+            if self.connection is not None:
+                columns = existing_columns(self.connection, self.naming, revision)
+            names = self.naming.of(revision.store)
+            self._execute(f"ALTER TABLE {names[table]} DROP COLUMN {column}" for table, column in sorted(columns))
 
     def drop_store(self, fmt: Format) -> None:
         """Drop all tables of a store. InvalidInput if rows would be lost without `drop_data`.

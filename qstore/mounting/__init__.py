@@ -308,4 +308,5 @@ def _renewed(context: StoreContext, clock: Clock) -> StoreContext:
     """Return a context of the same store with a clock."""
     renewed = StoreContext(context.naming, context.names.store, clock)
     renewed.write_to_store = context.write_to_store
+    renewed.found = context.found
     return renewed

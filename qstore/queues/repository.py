@@ -103,7 +103,7 @@ class QueueRepository(Repository[OperationsT]):
     @staticmethod
     def _history(tx: Transaction, attempt: Attempt) -> Rider:
         """Return the part of an ack's statement that records an attempt."""
-        return operations.rider(context_beside(tx.context).names, rows.of_attempt(attempt))
+        return operations.rider(tx, context_beside(tx.context), rows.of_attempt(attempt))
 
     def _to_prune(self) -> pruning.Queue:
         return pruning.Queue(self.name, self._context.names, self._key)

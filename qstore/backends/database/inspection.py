@@ -19,6 +19,7 @@ from qstore.formats import (
     Revision,
     Schema,
     formats_of,
+    later_columns,
     newest,
     revisions_by_id,
     revisions_up_to,
@@ -45,7 +46,7 @@ class StoreState:
     leftovers: frozenset[str]
     """The tables, indexes, triggers and columns of the revision `*.v1.1` that `*.v1.2` removes."""
     lacking: tuple[Revision, ...]
-    """The revisions up to the newest one of which a table is missing. The store works without their features."""
+    """The revisions up to the newest one that lack a table or column. The store works without their features."""
     format: Format
     """The format that the marker names, or else that of the columns. The default one if the store does not exist."""
 
@@ -135,6 +136,12 @@ def has_native_queue(connection: Connection) -> bool:
     return any(found >= set(fmt.columns["messages"]) for fmt in FORMATS.values() if fmt.is_queue)
 
 
+def existing_columns(connection: Connection, naming: Naming, revision: Revision) -> set[tuple[str, str]]:
+    """Return those columns of a revision that exist, each with its table."""
+    found = _Inspection(connection, naming, revision.store, None)
+    return {(table, column.name) for table, column in revision.columns if column.name in found.columns(table)}
+
+
 class _Inspection:
     def __init__(self, connection: Connection, naming: Naming, store: str, target: str | None) -> None:
         self.connection, self.names = connection, naming.of(store)
@@ -160,7 +167,7 @@ class _Inspection:
             if found := self.columns(name):
                 old = found & self.old_columns(name)
                 leftovers |= {f"{self.name(name)}.{column}" for column in old}
-                missing_extras |= self.missing_columns(name, found - old)
+                missing_extras |= self.missing_columns(name, found - old - later_columns(self.names.store, name))
                 tables.add(name)
         own_tables = tables & self.format.columns.keys()
         if self.names.naming.native and marker is None and own_tables <= {"meta"}:
@@ -203,7 +210,8 @@ class _Inspection:
         return fitting
 
     def has_tables_of(self, revision: Revision) -> bool:
-        return all(self.columns(table.name) for table in revision.tables)
+        has_columns = all(column.name in self.columns(table) for table, column in revision.columns)
+        return has_columns and all(self.columns(table.name) for table in revision.tables)
 
     def old_columns(self, table: str) -> set[str]:
         """The columns that only the revision `*.v1.1` has added to a table."""
@@ -268,7 +276,7 @@ class _Inspection:
             for fmt in FORMATS.values():  # the same upgrade can complete a queue that lacks its messages
                 known.update(table_names(fmt.store) - {"messages"} if fmt.is_queue else ())
         if self.format.is_queue and set(ACTIVITY.tables) <= set(self.tables):
-            known.update(ACTIVITY.tables)
+            known.update(table_names(ACTIVITY.store))
         others = {name for name in (*self.tables, *self.views) if name.lower() not in known}
         if others := {name for name in others if not name.startswith(TURSO_INTERNAL)}:
             reason = (

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from sqlalchemy import Connection, column, table, update
 
 from qstore.backends.database.errors import display_name
-from qstore.backends.database.inspection import StoreState, find_earlier_naming, inspect_store
+from qstore.backends.database.inspection import StoreState, existing_columns, find_earlier_naming, inspect_store
 from qstore.errors import FormatError
 from qstore.formats import ALL_FORMATS, Revision, later_tables, revisions_by_id, revisions_up_to
 from qstore.naming import Naming
@@ -43,9 +43,11 @@ def create_missing(connection: Connection, naming: Naming, store: str) -> frozen
 
 
 def create_tables(connection: Connection, naming: Naming, revisions: Iterable[Revision]) -> None:
-    """Create the tables that later revisions add, unless they exist."""
+    """Create the tables and columns that later revisions add, unless they exist."""
     for revision in revisions:
-        for statement in revision.create_tables(naming, connection.dialect):
+        existing = existing_columns(connection, naming, revision) if revision.columns else ()
+        columns = revision.add_columns(naming, connection.dialect, existing)
+        for statement in (*columns, *revision.create_tables(naming, connection.dialect)):
             connection.exec_driver_sql(statement)
 
 
@@ -94,9 +96,9 @@ def repair_store(connection: Connection, naming: Naming, store: str) -> list[str
             done.append(f"recorded {state.revision} in the version table, which had {state.noted}")
         if state.leftovers:
             done.append(f"removed {', '.join(sorted(state.leftovers))}")
+        created = create_missing(connection, naming, store)
         create_tables(connection, naming, lost := lost_revisions(state))
-        later = {naming.name(store, table) for table in later_tables(lost)}
-        if created := create_missing(connection, naming, store) | later:
+        if created := created | {naming.name(store, table) for table in later_tables(lost)}:
             done.append(f"created {', '.join(sorted(created))}")
         if restore := ALL_FORMATS[store].schemas[connection.dialect.name].restore:
             what, statement = restore

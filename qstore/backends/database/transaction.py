@@ -45,6 +45,7 @@ class StoreContext:
         "activity",
         "checked_dialect",
         "clock",
+        "found",
         "locked_due",
         "max_payload",
         "names",
@@ -84,6 +85,8 @@ class StoreContext:
         """The context of a queue's activity store, once it was used."""
         self.pruned_up_to: dict[str, Any] = {}
         """In the activity store: for each queue, the old failure after which `prune` goes on. A hint."""
+        self.found: dict[tuple[object, str | None], Any] = {}
+        """What was last found of the activity store, by `Transaction.database_key` and schema."""
 
     def on(self, bind: Engine | Connection) -> StoreContext:
         """Return the context of the store on an engine or connection, whose `schema_translate_map` can move it."""
@@ -146,6 +149,11 @@ class Transaction(ABC):
     def is_lost(self) -> bool:
         """Whether the connection was closed by an error."""
         return False
+
+    @property
+    def database_key(self) -> object:
+        """Tells the engines apart that share a context. None for the connections that qstore has opened."""
+        return None
 
     @abstractmethod
     def for_guest(self, context: StoreContext) -> Transaction:
@@ -218,6 +226,11 @@ class ConnectionTransaction(Transaction):
         self.last_group = None
         self.is_own = is_own
         self._connection = connection
+
+    @property
+    @override
+    def database_key(self) -> object:
+        return getattr(self._connection, "dialect", None)  # each engine has its own
 
     @override
     def for_guest(self, context: StoreContext) -> Transaction:

@@ -14,6 +14,7 @@ from qstore.backends.database.dialects import has_one_writer
 from qstore.clock import Clock, milliseconds
 from qstore.discovery import StoreLocation
 from qstore.explore.rows import states
+from qstore.formats import later_columns
 from qstore.stores import ACTIVITY, LOCALKV
 
 VERSIONS = "kv.version"
@@ -62,7 +63,10 @@ class Reader:
         place = self.place
         found = Reader(StoreLocation(place.bind, place.mount, ACTIVITY.name, columns=place.columns), self.clock)
         with found.connected() as reader:
-            is_complete = all(reader._columns(table) == set(all_) for table, all_ in ACTIVITY.format.columns.items())
+            is_complete = all(
+                reader._columns(table) - later_columns(ACTIVITY.name, table) == set(all_)
+                for table, all_ in ACTIVITY.format.columns.items()
+            )
         return found if is_complete else None
 
     def _columns(self, table: str) -> set[str]:

@@ -1,0 +1,75 @@
+"""Finds out whether a database has the revision `activity.v1.1`, and remembers it."""
+
+from __future__ import annotations
+
+from time import monotonic
+from typing import NamedTuple
+
+from qstore.activity.dialects import Dialect
+from qstore.backends.database.transaction import StoreContext, Transaction
+from qstore.errors import FormatError
+from qstore.formats import ACTIVITY, later_tables
+from qstore.formats.activity import V1_1
+
+LOOK_AGAIN = 60.0
+"""Seconds for which a missing revision is taken to be still missing."""
+
+_TABLES = (*ACTIVITY.tables, *later_tables([V1_1]))
+
+_EXIST_ON_SERVER = "SELECT " + ", ".join(f"to_regclass(CAST(:{table} AS text)) IS NOT NULL" for table in _TABLES)
+
+_EXIST_IN_FILE = f"""
+    SELECT {", ".join(f"max(lower(name) = :{table})" for table in _TABLES)} FROM sqlite_master WHERE type = 'table'"""
+
+
+class Found(NamedTuple):
+    """What a database had of the activity store, and when."""
+
+    store: bool
+    calls: bool
+    at: float
+
+
+def look(tx: Transaction, sql: Dialect, context: StoreContext | None = None) -> Found:
+    """Read the catalog. `context`: that of the activity store, if the transaction belongs to a queue."""
+    context = context or tx.context
+    names = context.names
+    if sql.is_server:
+        exist = tx.rows(sql[_EXIST_ON_SERVER], **{table: names[table] for table in _TABLES})[0]
+    else:
+        tables = {table: names.naming.name(names.store, table).lower() for table in _TABLES}
+        exist = tx.rows(sql[_EXIST_IN_FILE], **tables)[0]
+    found = Found(all(exist[: len(ACTIVITY.tables)]), all(exist), monotonic())
+    context.found[tx.database_key, names.naming.schema] = found
+    return found
+
+
+def last_found(tx: Transaction, sql: Dialect, context: StoreContext | None = None) -> Found:
+    """Return what the last look has found. This runs a statement only if there was none."""
+    context = context or tx.context
+    return context.found.get((tx.database_key, context.names.naming.schema)) or look(tx, sql, context)
+
+
+def has_calls(tx: Transaction, sql: Dialect) -> bool:
+    """Whether the database has the revision. While it is missing, this looks again once a minute."""
+    found = last_found(tx, sql)
+    return found.calls or (monotonic() - found.at >= LOOK_AGAIN and look(tx, sql).calls)
+
+
+def require_calls(tx: Transaction, sql: Dialect, target: str) -> None:
+    """FormatError if the database lacks the revision. `target`: the name of the database in the error."""
+    if last_found(tx, sql).calls or (found := look(tx, sql)).calls:
+        return
+    remedy = "Run `qstore migrate upgrade PLACE --store activity`"
+    if not tx.context.naming.native:
+        mount = "" if found.store else 'add "activity" to the argument `stores` of mount(), and '
+        remedy += (
+            f". If your application's revisions have created the queue, {mount}run `alembic revision --autogenerate`"
+            " and `alembic upgrade head`"
+        )
+    raise FormatError(
+        f"calls are kept in the revision {V1_1.id} of the activity store, which this database lacks. {remedy}",
+        found=ACTIVITY.marker if found.store else "no activity store",
+        supported=V1_1.id,
+        target=target,
+    )
