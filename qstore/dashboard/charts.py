@@ -1,8 +1,8 @@
-"""The numbers of the last hour, as the geometry of bar charts. The templates draw them in SVG."""
+"""Numbers over time, as the geometry of bar charts. The templates draw them in SVG."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
@@ -53,16 +53,12 @@ class Hour:
         return max(each.backlog or 0 for each in self.minutes)
 
     def attempt_bars(self) -> tuple[str, str]:
-        """Return the SVG paths of the successes and of the failures. Failures are at the bottom of each bar."""
-        most = self.most_attempts
-        failed = [_height(each.failed, most) for each in self.minutes]
-        succeeded = [_height(each.succeeded, most) for each in self.minutes]
-        return _bars(succeeded, failed), _bars(failed)
+        """Return the SVG paths of the successes and of the failures."""
+        return attempt_bars([each.succeeded for each in self.minutes], [each.failed for each in self.minutes])
 
     def backlog_bars(self) -> str:
         """Return the SVG path of the backlog."""
-        most = self.largest_backlog
-        return _bars([_height(each.backlog or 0, most) for each in self.minutes])
+        return bars([each.backlog or 0 for each in self.minutes])
 
 
 def last_hour(rows: Iterable[Mapping[str, Any]], queue: str, now: datetime) -> Hour:
@@ -77,11 +73,24 @@ def last_hour(rows: Iterable[Mapping[str, Any]], queue: str, now: datetime) -> H
     return Hour([known.get(start) or Minute(start) for start in starts])
 
 
-def _height(value: int, most: int) -> float:
+def attempt_bars(succeeded: Sequence[int], failed: Sequence[int]) -> tuple[str, str]:
+    """Return the SVG paths of the successes and of the failures. Failures are at the bottom of each bar."""
+    most = max(map(sum, zip(succeeded, failed, strict=True)))
+    upper, lower = ([_height(count, most) for count in counts] for counts in (succeeded, failed))
+    return _path(upper, lower), _path(lower)
+
+
+def bars(values: Sequence[float]) -> str:
+    """Return the SVG path of one bar for each value."""
+    most = max(values)
+    return _path([_height(value, most) for value in values])
+
+
+def _height(value: float, most: float) -> float:
     return max(value / most * (HEIGHT - _LEAST_HEIGHT), _LEAST_HEIGHT) if value else 0
 
 
-def _bars(heights: list[float], bases: list[float] | None = None) -> str:
+def _path(heights: list[float], bases: list[float] | None = None) -> str:
     """Return a path with one bar in each unit of width."""
     return "".join(
         f"M{x}.1 {HEIGHT - base:.1f}h.8v-{height:.1f}h-.8z"

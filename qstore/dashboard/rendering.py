@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 from collections.abc import Mapping
@@ -32,6 +33,8 @@ CAN_BE_EMPTY = ("exact_reason", "key")
 
 _QUOTED_VALUES = re.compile(r"(\[parameters: |Failing row contains |\bKey \(.*?\)=|\binput_value=).*", re.DOTALL)
 """SQLAlchemy, PostgreSQL and pydantic add values to their errors. These often come from a payload."""
+
+_BEFORE_ARGUMENTS = re.compile(r'\{[^{}]*"data": ?(?=\{)')
 
 
 def render(template: str, visit: Visit, address: str, /, now: datetime | None = None, **values: object) -> str:
@@ -100,6 +103,17 @@ def _allowed(context: Context, text: str) -> str:
     return allowed(context.get("visit"), text)
 
 
+def _arguments(payload: str) -> str:
+    """Return the arguments in the payload of a call, which can be cut. Any other payload is returned whole."""
+    if not (start := _BEFORE_ARGUMENTS.match(payload)):
+        return payload
+    rest = payload[start.end() :]
+    try:
+        return rest[: json.JSONDecoder(parse_int=str).raw_decode(rest)[1]]
+    except ValueError:
+        return f"{rest}…"
+
+
 def _one_line(text: str) -> str:
     return " ".join(text.split())
 
@@ -150,6 +164,7 @@ _TEMPLATES = Environment(
 _TEMPLATES.globals["url"] = url
 _TEMPLATES.filters.update(
     allowed=_allowed,
+    arguments=_arguments,
     commands=_commands,
     counted=counted,
     cut=_cut,

@@ -25,6 +25,8 @@ ADDRESSES = [
     "message?queue=mails&id=1",
     "message?queue=mails&id=2",
     "message?queue=orders&id=2",
+    "tasks",
+    "task?name=placed&span=14d",
     "failures",
     "failures?error=order",
     "dead-letters",

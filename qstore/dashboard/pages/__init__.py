@@ -9,6 +9,7 @@ from qstore.dashboard.pages.failures import dead_letters, failures
 from qstore.dashboard.pages.keys import key, keys
 from qstore.dashboard.pages.overview import overview
 from qstore.dashboard.pages.queues import message, queue
+from qstore.dashboard.pages.tasks import task, tasks
 from qstore.dashboard.pages.workers import schedules, workers
 from qstore.dashboard.rendering import error_page
 from qstore.dashboard.visit import Visit
@@ -17,6 +18,8 @@ PAGES: dict[str, Callable[[Visit], str]] = {
     "": overview,
     "queue": queue,
     "message": message,
+    "tasks": tasks,
+    "task": task,
     "failures": failures,
     "dead-letters": dead_letters,
     "workers": workers,

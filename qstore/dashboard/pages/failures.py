@@ -24,7 +24,7 @@ def failures(visit: Visit) -> str:
         "failures",
         page=page,
         dead_reason=_dead_reason(visit, page) if "error" in args else None,
-        errors=[] if is_search else [_with_search(visit, each) for each in view.browse.errors(queue)],
+        errors=[] if is_search else [with_search(visit, each) for each in view.browse.errors(queue)],
         has_activity=bool(view.activity.sources(queue)),
     )
 
@@ -49,7 +49,8 @@ def dead_letters(visit: Visit) -> str:
     )
 
 
-def _with_search(visit: Visit, error: dict[str, Any]) -> dict[str, Any]:
+def with_search(visit: Visit, error: dict[str, Any]) -> dict[str, Any]:
+    """Add the `search` that finds the failures of a group of errors."""
     return error | {"search": next(shared_parts(allowed(visit, error["pattern"])), "")}
 
 

@@ -1,0 +1,98 @@
+"""The list of all tasks, and the page of one."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
+
+from qstore.dashboard.charts import attempt_bars, bars
+from qstore.dashboard.pages.arguments import required
+from qstore.dashboard.pages.failures import with_search
+from qstore.dashboard.rendering import render
+from qstore.dashboard.visit import Visit
+from qstore.explore.charts.task_figures import Figures, by_period, by_task, errors_of, records_waits
+from qstore.validation import check_choice, check_text
+
+MOST_ERRORS = 20
+
+ORDERS = ("name", "succeeded", "failed", "mean_duration", "longest_duration", "mean_wait", "longest_wait")
+
+
+class Span(NamedTuple):
+    """The time that a page covers: `bars` periods of `step` seconds, of which the last is not over yet."""
+
+    label: str
+    step: int
+    bars: int
+    step_label: str
+    axis: tuple[str, str]
+
+    def starts(self, now: datetime) -> list[datetime]:
+        """Return the start of each period."""
+        last = datetime.fromtimestamp(now.timestamp() // self.step * self.step, UTC)
+        return [last - timedelta(seconds=ago * self.step) for ago in reversed(range(self.bars))]
+
+
+SPANS = {
+    "1h": Span("hour", 60, 60, "minute", ("1 h ago", "30 min ago")),
+    "1d": Span("day", 1_800, 48, "30 minutes", ("24 h ago", "12 h ago")),
+    "14d": Span("14 days", 21_600, 56, "6 hours", ("14 d ago", "7 d ago")),
+}
+
+
+def tasks(visit: Visit) -> str:
+    """List the tasks that have run, or that a living worker has, sorted by a column."""
+    view, span, now = visit.view, _span(visit), visit.view.browse.now()
+    order, sources = check_choice("sort", visit.args.get("sort", "name"), ORDERS), view.activity.sources(None)
+    found = by_task(sources, span.starts(now)[0])
+    for worker in view.activity.workers():
+        for name in (worker["is_alive"] and worker["kinds"]) or ():
+            found.setdefault(name, Figures())
+    rows = sorted(found.items())
+    if order != "name":
+        rows.sort(key=lambda row: -1 if (figure := getattr(row[1], order)) is None else figure, reverse=True)
+    return render(
+        "tasks.html",
+        visit,
+        "tasks",
+        now=now,
+        spans=SPANS,
+        span=span,
+        order=order,
+        rows=rows,
+        has_activity=bool(sources),
+        records_waits=all(map(records_waits, sources)),
+    )
+
+
+def task(visit: Visit) -> str:
+    """Show the figures of a task, how they have changed, and its errors."""
+    name, span, now = check_text("name", required(visit, "name")), _span(visit), visit.view.browse.now()
+    sources, starts, total = visit.view.activity.sources(None), span.starts(now), Figures()
+    known = by_period(sources, name, starts[0], span.step)
+    periods = [known.get(start) or Figures() for start in starts]
+    for each in periods:
+        total.add(each)
+    errors = errors_of(sources, name, starts[0])
+    return render(
+        "task.html",
+        visit,
+        "task",
+        now=now,
+        name=name,
+        spans=SPANS,
+        span=span,
+        total=total,
+        periods=list(zip(starts, periods, strict=True)),
+        attempt_bars=attempt_bars([each.succeeded for each in periods], [each.failed for each in periods]),
+        duration_bars=bars([each.mean_duration or 0 for each in periods]),
+        wait_bars=bars([each.mean_wait or 0 for each in periods]),
+        errors=[with_search(visit, each) for each in errors[:MOST_ERRORS]],
+        other_errors=sum(each["count"] for each in errors[MOST_ERRORS:]),
+        has_activity=bool(sources),
+        records_waits=all(map(records_waits, sources)),
+    )
+
+
+def _span(visit: Visit) -> Span:
+    return SPANS[check_choice("span", visit.args.get("span", "1h"), SPANS)]

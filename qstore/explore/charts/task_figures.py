@@ -1,0 +1,134 @@
+"""Counts, durations, waiting times and errors of tasks. The database adds them up, and no library is needed."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+
+from sqlalchemy import BigInteger, ColumnElement, DateTime, Float, cast, column, extract, func, literal_column, select
+
+from qstore.backends.database.dialects import has_one_writer
+from qstore.explore.activity.tables import ATTEMPTS, TOTALS, Record, Source, utc
+from qstore.explore.rows import limits
+from qstore.explore.rows.similar import joined, similar_groups
+
+_SENT_AT = column("sent_at", DateTime(timezone=True))
+
+
+@dataclass(slots=True)
+class Figures:
+    """The attempts of a task, or of one period of it. Times are seconds, and None if nothing was measured."""
+
+    succeeded: int = 0
+    failed: int = 0
+    total_duration: float = 0
+    longest_duration: float | None = None
+    waits: int = 0
+    """The first attempts in the history whose call has a time of sending."""
+    total_wait: float = 0
+    longest_wait: float | None = None
+    queues: set[str] = field(default_factory=set)
+
+    @property
+    def attempts(self) -> int:
+        """The number of all attempts."""
+        return self.succeeded + self.failed
+
+    @property
+    def mean_duration(self) -> float | None:
+        """How long an attempt took."""
+        return self.total_duration / self.attempts if self.attempts else None
+
+    @property
+    def mean_wait(self) -> float | None:
+        """How long a call waited between its `send` and its first attempt."""
+        return self.total_wait / self.waits if self.waits else None
+
+    def add(self, other: Figures) -> None:
+        """Include the attempts of other figures."""
+        for name in ("succeeded", "failed", "total_duration", "waits", "total_wait"):
+            setattr(self, name, getattr(self, name) + getattr(other, name))
+        for name in ("longest_duration", "longest_wait"):
+            known = (value for each in (self, other) if (value := getattr(each, name)) is not None)
+            setattr(self, name, max(known, default=None))
+        self.queues |= other.queues
+
+
+def records_waits(source: Source) -> bool:
+    """Whether the activity store has the revision with which attempts know when their call was sent."""
+    return source.reader.has("attempts.sent_at")
+
+
+def by_task(sources: Sequence[Source], start: datetime) -> dict[str, Figures]:
+    """Add up the attempts of each task since a full minute."""
+    found = defaultdict[str, Figures](Figures)
+    for source in sources:
+        for task, figures in (*_totals(source, start, TOTALS.c.kind), *_waits(source, start, ATTEMPTS.c.kind)):
+            if task:
+                found[task].add(figures)
+    return dict(found)
+
+
+def by_period(sources: Sequence[Source], task: str, start: datetime, step: int) -> dict[datetime, Figures]:
+    """Add up the attempts of one task for each period of `step` seconds that has some."""
+    found = defaultdict[datetime, Figures](Figures)
+    for source in sources:
+        totals = _totals(source, start, _period(TOTALS.c.minute, step), TOTALS.c.kind == task)
+        waits = _waits(source, start, _period(ATTEMPTS.c.started_at, step), ATTEMPTS.c.kind == task)
+        for period, figures in (*totals, *waits):
+            found[utc(period)].add(figures)
+    return dict(found)
+
+
+def errors_of(sources: Sequence[Source], task: str, start: datetime) -> list[Record]:
+    """Count the newest failures of a task by their error, the most frequent first. Similar errors count as one."""
+    columns, found = ATTEMPTS.c, list[Record]()
+    has_failed = columns.outcome != literal_column("'succeeded'")  # a parameter would not match the partial index
+    for source in sources:
+        failures = source.select(ATTEMPTS, columns.error, columns.started_at)
+        failures = failures.where(has_failed, columns.kind == task, columns.started_at >= start)
+        error, time = failures.order_by(columns.started_at.desc()).limit(limits.CAP).subquery().c
+        figures = func.count().label("count"), func.min(time).label("first"), func.max(time).label("last")
+        found += source.records(select(*[error, *figures]).group_by(error))
+    found.sort(key=lambda each: each["last"], reverse=True)
+    return [joined(group, "error") for group in similar_groups(found, "error")]
+
+
+def _totals(
+    source: Source, start: datetime, key: ColumnElement[Any], *conditions: ColumnElement[bool]
+) -> Iterator[tuple[Any, Figures]]:
+    totals = TOTALS.c
+    sums = (func.sum(each) for each in (totals.succeeded, totals.failed, totals.total_duration))
+    query = source.select(TOTALS, key, totals.queue, *sums, func.max(totals.longest_duration))
+    query = query.where(totals.minute >= start, totals.succeeded + totals.failed > 0, *conditions)
+    for value, queue, succeeded, failed, total, longest in source.rows(query.group_by(*_KEY_AND_QUEUE)):
+        yield value, Figures(int(succeeded), int(failed), total, longest, queues={source.name_of(queue)})
+
+
+def _waits(
+    source: Source, start: datetime, key: ColumnElement[Any], *conditions: ColumnElement[bool]
+) -> Iterator[tuple[Any, Figures]]:
+    if not records_waits(source):
+        return
+    attempts = ATTEMPTS.c
+    wait: ColumnElement[Any] = cast(extract("epoch", attempts.started_at - _SENT_AT), Float)
+    if has_one_writer(source.reader.place.engine.dialect):
+        wait = (func.julianday(attempts.started_at) - func.julianday(_SENT_AT)) * 86_400
+    # Without a worker, `started_at` is the time at which a lost attempt was noticed.
+    is_measured = attempts.attempt == 1, attempts.worker_id.is_not(None), _SENT_AT.is_not(None)
+    query = source.select(ATTEMPTS, key, attempts.queue, func.count(), func.sum(wait), func.max(wait))
+    query = query.where(attempts.started_at >= start, *is_measured, *conditions)
+    for value, queue, count, total, longest in source.rows(query.group_by(*_KEY_AND_QUEUE)):
+        waited = {"total_wait": max(total, 0), "longest_wait": max(longest, 0)}
+        yield value, Figures(waits=count, **waited, queues={source.name_of(queue)})
+
+
+# By position: PostgreSQL would not recognise an expression with parameters as the selected one.
+_KEY_AND_QUEUE = (literal_column("1", BigInteger), literal_column("2", BigInteger))
+
+
+def _period(time: ColumnElement[Any], step: int) -> ColumnElement[int]:
+    return cast(extract("epoch", time), BigInteger) // step * step
