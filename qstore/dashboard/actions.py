@@ -11,7 +11,7 @@ from typing import Any
 
 from qstore.backends.database.errors import hide_passwords, in_one_line
 from qstore.dashboard.reasons import FILTERS, dead_filters
-from qstore.dashboard.source import Reachable, repository_of
+from qstore.dashboard.source import Reachable, repository_of, writing_engine
 from qstore.discovery import choose_queue
 from qstore.errors import InvalidInput, QstoreError, short_repr
 from qstore.escaping import escape
@@ -19,6 +19,7 @@ from qstore.explore import View
 from qstore.explore.browse.dead_letters import BATCH
 from qstore.explore.rows.filters import check_id
 from qstore.explore.rows.states import LAST, OF_TRANSPORT
+from qstore.explore.schedules import run_now
 from qstore.queues.locks import MessageState
 from qstore.queues.repository import QueueRepository
 from qstore.validation import check_choice
@@ -30,6 +31,7 @@ _FIELDS = {
     "delete": ("id", "state", "attempt"),
     "pause": ("note",),
     "resume": (),
+    "run": ("schedule",),
 }
 """The fields of each action, besides `action` and `queue`. `state`, `attempt`, `counted_at`: what its page showed."""
 
@@ -76,9 +78,8 @@ class Action:
         """Make the change, and log it. Returns the number of messages that it has changed, or of queues."""
         count = 0
         try:
-            with repository_of(choose_queue(view.places, self.queue), target) as repository:
-                for changed in self._steps(view, repository):
-                    count += changed
+            for changed in self._steps(view, target):
+                count += changed
         except Exception as error:
             reason = hide_passwords(in_one_line(error))
             _log.warning("%s: failed after %d changed: %s", self._describe(client), count, escape(reason))
@@ -92,8 +93,18 @@ class Action:
         _log.info("%s: %d changed", self._describe(client), count)
         return count
 
-    def _steps(self, view: View, repository: QueueRepository[Any]) -> Iterator[int]:
+    def _steps(self, view: View, target: Reachable) -> Iterator[int]:
         """Run the transactions, and yield the count of each."""
+        queue = choose_queue(view.places, self.queue)
+        if self.name == "run":
+            with writing_engine(queue, target) as engine:
+                run_now(engine, queue, self.fields.get("schedule", ""))
+            yield 1
+        else:
+            with repository_of(queue, target) as repository:
+                yield from self._change_queue(view, repository)
+
+    def _change_queue(self, view: View, repository: QueueRepository[Any]) -> Iterator[int]:
         match self.name:
             case "pause":
                 repository.pause(self.fields.get("note", ""))

@@ -26,6 +26,7 @@ _DONE = {
     "delete": "Deleted {messages}.",
     "pause": "Paused the queue.",
     "resume": "Resumed the queue.",
+    "run": "Sent the call of the schedule. Its ticks stay as they are.",
 }
 
 CAN_BE_EMPTY = ("exact_reason", "key")

@@ -128,9 +128,18 @@ def repository_of(queue: StoreLocation, target: Reachable) -> Iterator[Any]:
         with kind.open(queue.engine.url, name=queue.queue, create=False) as repository:
             yield repository
     else:
-        engine = open_application(target if queue.engine.name == "postgresql" else queue.engine.url)
-        try:
-            with repository_of(queue, engine) as repository:
-                yield repository
-        finally:
-            engine.dispose()
+        with writing_engine(queue, target) as engine, repository_of(queue, engine) as repository:
+            yield repository
+
+
+@contextmanager
+def writing_engine(queue: StoreLocation, target: Reachable) -> Iterator[Engine]:
+    """Yield an engine that can write to the database of a mounted queue, which a view of the target has found."""
+    if isinstance(target, Engine):
+        yield target
+        return
+    engine = open_application(target if queue.engine.name == "postgresql" else queue.engine.url)
+    try:
+        yield engine
+    finally:
+        engine.dispose()

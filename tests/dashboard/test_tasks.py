@@ -78,3 +78,18 @@ def test_pages_speak_of_calls_only_where_tasks_can_be(shop, queue, tmp_path):
     with browsing(tmp_path) as visit:
         assert "MessageStateKind" in (text := visit("queue?name=localqueue").text)
         assert '{"kind":"welcome"' in text
+
+
+def test_a_call_waits_until_its_first_attempt(empty_engine):
+    shop = Shop(empty_engine)
+    now = shop.keys.now()
+    shop.activity.record_many(
+        Attempt("mails", id, None, task, attempt, "succeeded", "w", 0, sent_at=wait and now - wait)
+        for id, (task, attempt, wait) in enumerate(
+            [("a", 1, 7230), ("a", 2, 99_000), ("b", 1, 3630), ("b", 1, 18_030), ("b", 1, None), ("c", 1, 14_430)]
+        )
+    )
+    with browsing(empty_engine) as visit:
+        assert names(visit("tasks?sort=mean_wait")) == ["c", "b", "a"]
+        assert names(visit("tasks?sort=longest_wait")) == ["b", "c", "a"]
+        assert "Mean wait3 h 0 min Longest wait5 h 0 min" in visit("task?name=b").text
