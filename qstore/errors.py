@@ -168,3 +168,19 @@ class UndecodablePayload(QstoreError):
 
 class BackendUnsupported(QstoreError):
     """The database or driver, or its version, does not support this. The message says what you need."""
+
+
+class NotFinished(QstoreError, TimeoutError):
+    """A call has no result yet, because it is still queued or running."""
+
+
+class CallFailed(QstoreError):
+    """A call has no result. `state`: `dead`, `cancelled` or `expired`. `error`: that of its last failed attempt."""
+
+    def __init__(self, message: str, *, state: str, error: str | None) -> None:
+        super().__init__(message)
+        self.state, self.error = state, error
+
+
+class NoResult(QstoreError):
+    """No result of the call is kept, or the call is unknown, or it is one of another task."""

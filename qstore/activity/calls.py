@@ -41,8 +41,6 @@ _PAUSED_AND_CANCELLED = """
      WHERE was_running AND state = 'cancelled'
        AND message_id BETWEEN CAST(:lowest_id AS bigint) AND CAST(:highest_id AS bigint)"""
 
-_OF_QUEUE = f"{_PAUSED_AND_CANCELLED} AND queue = CAST(:queue AS text)"
-
 
 def note_ended(tx: Transaction, sql: Dialect, rows: Sequence[Values], target: str) -> None:
     """Add or replace calls that end now. `target`: the name of the database in an error."""
@@ -60,14 +58,11 @@ def note_ended(tx: Transaction, sql: Dialect, rows: Sequence[Values], target: st
 
 
 def paused_and_cancelled(
-    tx: Transaction, sql: Dialect, queue: str, ids: tuple[int, int], only_queue: str | None
-) -> tuple[dict[str, Pause], set[int]]:
-    """Return the pauses, and the ids in a range of the calls that were cancelled while they ran."""
+    tx: Transaction, sql: Dialect, ids: tuple[int, int], only_queue: str | None
+) -> tuple[dict[str, Pause], set[tuple[str, int]]]:
+    """Return the pauses, and the calls in a range of ids that were cancelled while they ran."""
     if not revision.has_calls(tx, sql):
         return operations.paused(tx, sql, only_queue), set()
-    if tx.context.naming.native:  # it has one queue, for which another process can use another name
-        rows = tx.rows(sql[_PAUSED_AND_CANCELLED], lowest_id=ids[0], highest_id=ids[1])
-    else:
-        rows = tx.rows(sql[_OF_QUEUE], lowest_id=ids[0], highest_id=ids[1], queue=queue)
+    rows = tx.rows(sql[_PAUSED_AND_CANCELLED], lowest_id=ids[0], highest_id=ids[1])
     pauses = [Pause(only_queue or name, reason, read_time(at)) for name, reason, at, id in rows if id is None]
-    return {each.queue: each for each in pauses}, {id for *_, id in rows if id is not None}
+    return {each.queue: each for each in pauses}, {(only_queue or name, id) for name, *_, id in rows if id is not None}

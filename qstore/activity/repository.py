@@ -103,14 +103,13 @@ class ActivityRepository(Repository[Any]):
         """Return the pauses, by the names of their queues."""
         return self._database.read(operations.paused, self._sql, self._only_queue)
 
-    def paused_and_cancelled(self, queue: str, lowest_id: int, highest_id: int) -> tuple[dict[str, Pause], set[int]]:
-        """Return the pauses, and the ids in a range of a queue's calls that were cancelled while they ran.
+    def paused_and_cancelled(self, lowest_id: int, highest_id: int) -> tuple[dict[str, Pause], set[tuple[str, int]]]:
+        """Return the pauses, and the queue and id of each call in a range that was cancelled while it ran.
 
         This is one statement. Without the revision `activity.v1.1`, there are no such calls.
         """
-        queue = rows.check_name("queue", queue)
         ids = rows.check_id("lowest_id", lowest_id), rows.check_id("highest_id", highest_id)
-        return self._database.read(ended.paused_and_cancelled, self._sql, queue, ids, self._only_queue)
+        return self._database.read(ended.paused_and_cancelled, self._sql, ids, self._only_queue)
 
     def prune(self, queue: AnyQueue, *, history: Seconds | None = None) -> int:
         """Delete a small batch of old attempts of a queue, and of old calls, totals and workers. Returns their number.

@@ -47,8 +47,8 @@ def receive(tx: Transaction, max_messages: int, visibility_timeout: int) -> list
     rows = _receive_lapsed(tx, binds, at_most=known) if known else []
     rows = rows or tx.rows(statements.RECEIVE, **binds) or _receive_expired(tx, binds)
     return [
-        ReceivedMessage(id, f"{id}:{receipt}", attempt, expired, payload_type.encode(), payload_data.encode())
-        for id, receipt, payload_type, payload_data, attempt, expired in rows
+        ReceivedMessage(id, f"{id}:{receipt}", attempt, expired, payload_type.encode(), payload_data.encode(), sent)
+        for id, receipt, payload_type, payload_data, attempt, expired, sent in rows
     ]
 
 

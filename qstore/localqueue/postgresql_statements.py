@@ -47,7 +47,7 @@ RECEIVE = Statement(f"""
        WHERE m.id = ANY (ARRAY(SELECT id FROM due))
       RETURNING m.id, m.receipt_handle, m.payload_type, m.payload_data, m.attempt, m.given_back, m.enqueued_at)
     SELECT r.id, r.receipt_handle, r.payload_type, r.payload_data, r.attempt,
-           r.attempt > 1 AND r.given_back <> r.attempt - 1 AS previous_lease_expired
+           r.attempt > 1 AND r.given_back <> r.attempt - 1 AS previous_lease_expired, r.enqueued_at
       FROM r ORDER BY r.enqueued_at, r.id
 """)
 
@@ -75,7 +75,7 @@ RECEIVE_LAPSED = Statement(f"""
        WHERE m.id = ANY (ARRAY(SELECT id FROM due))
       RETURNING m.id, m.receipt_handle, m.payload_type, m.payload_data, m.attempt, m.given_back, m.enqueued_at)
     SELECT r.id, r.receipt_handle, r.payload_type, r.payload_data, r.attempt,
-           r.attempt > 1 AND r.given_back <> r.attempt - 1 AS previous_lease_expired,
+           r.attempt > 1 AND r.given_back <> r.attempt - 1 AS previous_lease_expired, r.enqueued_at,
            (SELECT count(*) FROM lapsed) AS lapsed
       FROM r ORDER BY r.enqueued_at, r.id
 """)

@@ -12,7 +12,7 @@ from qstore.queues.records import QueuedMessage
 from qstore.serialization import as_text, decode_json
 
 
-@old_pickles(previous_lease_expired=False)
+@old_pickles(previous_lease_expired=False, _enqueued_at=None)
 @dataclass(frozen=True, slots=True)
 class ReceivedMessage:
     """A received message.
@@ -31,6 +31,7 @@ class ReceivedMessage:
     previous_lease_expired: bool
     _type: bytes = field(repr=False)
     _data: bytes = field(repr=False)
+    _enqueued_at: int | None = field(default=None, repr=False, compare=False)
 
     @property
     def payload_type(self) -> str:

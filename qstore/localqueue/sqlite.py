@@ -50,11 +50,11 @@ def receive(tx: Transaction, max_messages: int, visibility_timeout: int) -> list
     rows = tx.rows(statements.RECEIVE, visible_at=now + visibility_timeout, receipt=receipt, id=id)
     if not rows:
         raise _damaged_index_error(id)
-    [(payload_type, payload_data, attempt, given_back)] = rows
+    [(payload_type, payload_data, attempt, sent, given_back)] = rows
     if given_back is not None:
         tx.change(statements.FORGET_GIVEN_BACK, id=id)
     expired = attempt > 1 and not given_back
-    return [ReceivedMessage(id, f"{id}:{receipt}", attempt, expired, payload_type, payload_data)]
+    return [ReceivedMessage(id, f"{id}:{receipt}", attempt, expired, payload_type, payload_data, sent)]
 
 
 def _deliver_many(tx: Transaction, ids: Sequence[int], visible_at: int) -> list[ReceivedMessage]:
@@ -65,9 +65,9 @@ def _deliver_many(tx: Transaction, ids: Sequence[int], visible_at: int) -> list[
     for id in ids:
         if id not in rows:
             raise _damaged_index_error(id)
-        _, receipt, payload_type, payload_data, attempt = rows[id]
+        _, receipt, payload_type, payload_data, attempt, sent = rows[id]
         expired = attempt > 1 and given_back.get(id) != attempt - 1
-        received.append(ReceivedMessage(id, f"{id}:{receipt}", attempt, expired, payload_type, payload_data))
+        received.append(ReceivedMessage(id, f"{id}:{receipt}", attempt, expired, payload_type, payload_data, sent))
     return received
 
 

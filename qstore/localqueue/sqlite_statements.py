@@ -90,7 +90,7 @@ RECEIVE = Statement("""
     UPDATE {messages}
     SET visible_at = :visible_at, attempt = attempt + 1,
     receipt_handle = :receipt WHERE id = :id
-    RETURNING CAST(payload_type AS BLOB), CAST(payload_data AS BLOB), attempt,
+    RETURNING CAST(payload_type AS BLOB), CAST(payload_data AS BLOB), attempt, enqueued_at,
       (SELECT g.attempt >= 0 FROM {given_back} AS g WHERE g.id = :id AND abs(g.attempt) = {messages}.attempt - 1)
 """)
 
@@ -98,7 +98,7 @@ RECEIVE = Statement("""
 RECEIVE_MANY = BatchStatement("""
     UPDATE {messages} SET visible_at = ?, attempt = attempt + 1, receipt_handle = ? || lower(hex(randomblob(6)))
     WHERE id IN (<rows>)
-    RETURNING id, receipt_handle, CAST(payload_type AS BLOB), CAST(payload_data AS BLOB), attempt
+    RETURNING id, receipt_handle, CAST(payload_type AS BLOB), CAST(payload_data AS BLOB), attempt, enqueued_at
 """)
 
 TAKE_GIVEN_BACK = BatchStatement("DELETE FROM {given_back} WHERE id IN (<rows>) RETURNING id, attempt")

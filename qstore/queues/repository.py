@@ -16,6 +16,7 @@ from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import CountAvailable, EndableWait, Wait
 from qstore.backends.sql import Rider
+from qstore.queues import cancelling
 from qstore.queues.locks import MessageState, lock_dead_letters, lock_message
 from qstore.repository import AsyncRepository, OperationsT, Repository, awaited
 from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_text, seconds
@@ -99,6 +100,18 @@ class QueueRepository(Repository[OperationsT]):
                 return int(getattr(self._operations, name)(tx, locked))
 
         return self._database.write(change)
+
+    def _begin_writing(self) -> None:
+        """On SQLite, take the write lock for the caller's transaction, before it reads what it will change."""
+        if self._database.dialect == "sqlite":
+            self._database.write(lambda _: None)
+
+    def _lock(self, ids: Sequence[int]) -> list[cancelling.Locked]:
+        """Lock messages and dead letters until the caller's transaction ends."""
+        return self._database.write(cancelling.lock, self._database.dialect, self._key, ids)
+
+    def _leave_stub(self, id: int) -> None:
+        self._database.write(cancelling.leave_stub, self._database.dialect, id)
 
     @staticmethod
     def _history(tx: Transaction, attempt: Attempt) -> Rider:

@@ -2,7 +2,8 @@
 
 from qstore.tasks.defining.task import Task
 from qstore.tasks.registry import Tasks
-from qstore.tasks.running.calls import CurrentMessage, current_message
+from qstore.tasks.running.calls import current_message
+from qstore.tasks.running.current_message import CurrentMessage
 from qstore.tasks.running.in_tests import SentCall
 from qstore.tasks.sending import Sender, Sent
 

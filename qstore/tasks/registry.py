@@ -139,6 +139,8 @@ class Tasks:
         - `queue`: by default, the first one. `group`: in an ordered queue, the parameter whose argument is the group.
         - `max_attempts`, `retry_delay` (seconds, or a function of the attempt), `timeout`: replace those of the worker.
         - `retry_on`: the exceptions after which the task is tried again. Others make a dead letter at once.
+        - `keep_result`: seconds for which `result` gives the return value. `keep_arguments`: with False, a finished
+          call shows none. `expires`: seconds after which a call that is due no longer starts.
         - `cron`, `every`, `timezone`: a schedule, as in `schedule`.
         """
         if unknown := options.keys() - OPTIONS:

@@ -126,4 +126,4 @@ class Acks:
                 consumer.call_with_lease(succeeding(Queue.ack, [each]), each)
                 each.succeed()
             except STALE as error:  # the handler itself can have acked it
-                each.succeed() if error.is_gone else each.lose()
+                each.succeed() if error.is_gone and not self._report.is_cancelled(each) else each.lose()

@@ -1,4 +1,4 @@
-"""What a run knows about one activity store: whether it exists, and which queues are paused."""
+"""What a run knows about one activity store: whether it exists, which queues are paused, and what is cancelled."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 
 from qstore.backends.database.errors import in_one_line
 from qstore.errors import StoreBusy
+from qstore.worker.delivery import Delivery
 from qstore.worker.reports import log
 from qstore.worker.runtime import Runtime
 
@@ -37,6 +38,10 @@ class ActivityStatus:
         self._runtime, self.side = runtime, side
         self.exists = False
         self.paused: Collection[str] = ()
+        self.held: list[set[Delivery]] = []
+        """The messages that the run holds, for each queue."""
+        self.cancelled: Collection[tuple[str, int]] = ()
+        """The queue and the id of those that were cancelled."""
         self.looked_at = -math.inf
         """When the store has last answered a look."""
         self.next_look = self.outdated_at = -math.inf
@@ -59,7 +64,10 @@ class ActivityStatus:
         try:
             if not self._is_confirmed:
                 self.exists = self._is_confirmed = call(repository.exists)
-            self.paused = call(repository.paused) if self.exists else ()
+            if self.exists and (ids := [each.message.id for held in self.held for each in tuple(held)]):
+                self.paused, self.cancelled = call(repository.paused_and_cancelled, min(ids), max(ids))
+            else:
+                self.paused, self.cancelled = call(repository.paused) if self.exists else (), ()
             self.looked_at = time.monotonic()
         except Exception as error:  # noqa: BLE001  it is logged. Without the store, the claims report their own errors
             answers = not is_unavailable(error)

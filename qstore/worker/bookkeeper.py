@@ -1,4 +1,4 @@
-"""Keeps the activity store: it reads the pauses, writes totals, backlogs and presence, and deletes old rows.
+"""Keeps the activity store: it reads the pauses, writes progress, totals, backlogs and presence, and deletes old rows.
 
 It has its own thread or task and connections, so no lease waits.
 """
@@ -15,6 +15,7 @@ from typing import Any
 from qstore.activity.pruning import BATCH
 from qstore.activity.records import Total
 from qstore.errors import StoreBusy
+from qstore.worker import progress
 from qstore.worker.activity_status import ActivityStatus, is_unavailable
 from qstore.worker.lane import Lane
 from qstore.worker.presence import presence_of
@@ -43,6 +44,7 @@ class _Book:
     """What is left to do for one queue."""
 
     lane: Lane
+    progress: progress.ProgressWriter
     totals: list[Total] = field(default_factory=list)
     backlog: int | None = None
     """The last one that was written."""
@@ -53,7 +55,7 @@ class Bookkeeper:
     """Works for all queues of a run. Idle queues need no statements of their own."""
 
     def __init__(self, runtime: Runtime, lanes: Sequence[Lane]) -> None:
-        self._runtime, self._books = runtime, [_Book(lane) for lane in lanes]
+        self._runtime, self._books = runtime, [_Book(lane, progress.ProgressWriter(lane)) for lane in lanes]
         self._stores: dict[ActivityStatus, list[Lane]] = {}
         self._workers: dict[tuple[ActivityStatus, str], list[Lane]] = {}
         for lane in lanes:
@@ -62,7 +64,7 @@ class Bookkeeper:
         self._started = time.monotonic()
         histories = [lane.settings.history or math.inf for lane in lanes]
         self._pruning_interval = max(TOTALS_INTERVAL, min(IDLE_PRUNING_INTERVAL, *histories))
-        self._totals_at = self._presence_at = self._started
+        self._totals_at = self._presence_at = self._progress_at = self._started
         self._pruning_at, self._pruned = self._started + self._pruning_interval, 0
         self._unavailable: set[ActivityStatus] = set()
         """The stores that have not answered in this round. Each other call would wait just as long."""
@@ -77,6 +79,7 @@ class Bookkeeper:
                 self._look()
                 self._write_what_is_due()
                 wait = self._until_next_round()
+            self._write_progress()
             self._write_totals(is_last=True)
             self._write_presence(is_last=True)
             ends = time.monotonic() + LAST_PRUNING
@@ -97,6 +100,8 @@ class Bookkeeper:
         due = [activity.next_look for activity in self._stores]
         if any(activity.exists for activity in self._stores):
             due += self._totals_at, self._presence_at
+            if any(book.progress.has_work for book in self._books):
+                due.append(self._progress_at)
         return max(REST, min(due) - time.monotonic())
 
     def _look(self) -> None:
@@ -114,6 +119,8 @@ class Bookkeeper:
         now = time.monotonic()
         if not any(activity.exists for activity in self._stores):
             return
+        if now >= self._progress_at:
+            self._write_progress()
         if now >= self._presence_at:
             self._presence_at = now + PRESENCE_INTERVAL
             self._write_presence()
@@ -124,6 +131,12 @@ class Bookkeeper:
             self._pruning_at, self._pruned = now + self._pruning_interval, self._pruned + 1
             self._books[self._pruned % len(self._books)].has_old_rows = True
         self._prune()
+
+    def _write_progress(self) -> None:
+        for book in self._books:
+            if book.progress.has_work:
+                self._do(book.lane, "write progress", partial(book.progress.write, partial(self._write, book.lane)))
+                self._progress_at = time.monotonic() + progress.INTERVAL
 
     def _write_totals(self, *, is_last: bool = False) -> None:
         for book in self._books:

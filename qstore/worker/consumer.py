@@ -53,6 +53,8 @@ class Consumer:
         """Messages that were taken from their handlers, while these are still running."""
         self.stops_at = math.inf
         """When the grace period ends, after the worker was stopped."""
+        self.is_shutting_down = False
+        """Whether handlers should stop early. Not if the process is only replaced."""
         self.reached_at = -math.inf
         """When the last call has succeeded."""
         self._wait = EndableWait()
@@ -80,6 +82,12 @@ class Consumer:
         """Claim no more messages. `ends`: the end of the grace period. A signal handler can call this."""
         self.stops_at = min(ends, self.stops_at)
         self._wait.end()
+
+    def ask_handlers_to_stop(self) -> None:
+        """Let `should_stop` of the running handlers be true. A signal handler can call this."""
+        self.is_shutting_down = True
+        for delivery in tuple(self.held):
+            delivery.is_stopping = True
 
     @property
     def is_idle(self) -> bool:
@@ -133,8 +141,8 @@ class Consumer:
         self.call_with_lease(self.own.renew, delivery, seconds or self.visibility)
         delivery.postpone_renewal()
 
-    def settle(self, method: Callable[[Message, *Ts], None], delivery: Delivery, *args: *Ts) -> bool:
-        """Tell the store what happens to a message. Returns False if the worker has lost it.
+    def settle(self, method: Callable[[Message, *Ts], None], delivery: Delivery, *args: *Ts) -> bool | None:
+        """Tell the store what happens to a message. Returns False if the worker has lost it, and None if it is gone.
 
         While the store is not available, repeat the call until the lease expires or the grace period ends.
         """
@@ -144,7 +152,7 @@ class Consumer:
                 self.call_with_lease(method, delivery, *args)
                 return True
             except STALE as error:
-                return error.is_gone  # the handler itself can have acked it
+                return None if error.is_gone else False
             except TRANSIENT as error:
                 if time.monotonic() >= min(ends, self.stops_at):
                     log(logging.WARNING, "%s: the store is not available: %s", delivery, in_one_line(error))

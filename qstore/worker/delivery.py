@@ -7,9 +7,13 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from enum import Enum, auto
+from typing import Any
 
 from qstore.worker.message import Message
 from qstore.worker.rules import Rules
+
+Join = Callable[[Any], Any]
+"""Returns the sync repository of a store in a transaction that the worker has begun."""
 
 
 class State(Enum):
@@ -68,6 +72,14 @@ class Delivery:
         self.has_committed = False
         """Whether a handler with `atomic=False` has committed a write."""
         self._ended: float | None = None
+
+    is_cancelled = False
+    is_stopping = False
+    """Whether the worker shuts down."""
+    progress: tuple[str, bytes] | None = None
+    """The key and the value that the localkv should have while the handler runs."""
+    last_write: Callable[[Join], None] | None = None
+    """Runs in the transaction of the ack."""
 
     @property
     def duration(self) -> float:

@@ -38,6 +38,9 @@ class Handler:
     can_report_later = False
     """Whether the next handler of a thread may start before `on_event` has got the success of the previous one."""
 
+    localkv: Any = None
+    """The repository for the `progress` of its deliveries."""
+
     def known(self) -> Known | None:
         """Return the kinds and the schedules that the handler has. None if it takes any message."""
         return None
@@ -49,6 +52,14 @@ class Handler:
     def name_of(self, message: Message) -> str:  # noqa: ARG002  for subclasses
         """Return what advice calls the code for a message."""
         return f"the handler {self.label}"
+
+    def arguments_of(self, message: Message) -> str | None:  # noqa: ARG002  the same
+        """Return the JSON that the history keeps of a message that has succeeded."""
+        return None
+
+    def sent_at(self, message: Message) -> float | None:
+        """Return the epoch seconds at which a message was sent, if they are known."""
+        return message.enqueued_at
 
     def can_be_atomic(self, *, by_default: bool) -> bool:
         """Whether the session for some message can be atomic."""

@@ -11,6 +11,7 @@ from qstore.backends.database.errors import in_one_line
 from qstore.backends.postgresql.checkouts import Use, use_of_connections
 from qstore.errors import QstoreError
 from qstore.worker.acks import Acks
+from qstore.worker.cancellations import Cancellations
 from qstore.worker.consumer import Consumer
 from qstore.worker.current import session_of_attempt
 from qstore.worker.delivery import Delivery, State
@@ -59,6 +60,8 @@ class Handling:
         self._on_error = on_error
         self._settings, self._runtime, self._consumer, self._report = settings, runtime, consumer, report
         self.turns, self.journal = turns, journal
+        self.cancellations = Cancellations(runtime, consumer, journal.activity, turns)
+        report.is_cancelled = self.cancellations.check
         self._retries = Retries(consumer, report, journal)
         self.leases = Leases(settings, consumer, turns, self._retries, report)
         self.acks = Acks(runtime, consumer, turns, journal, report)
@@ -68,6 +71,11 @@ class Handling:
         self._acks_each = report.has_listener and not settings.handler.can_report_later
         self.usual_duration = 1.0
         """How long handlers have taken recently. It rises at once, and falls slowly."""
+
+    @property
+    def has_work(self) -> bool:
+        """Whether the lease keeper can have anything to do."""
+        return self.leases.has_work or self.acks.has_work or bool(self.cancellations.stubs)
 
     def handle(self, deliveries: list[Delivery]) -> None:
         """Run the handler for some messages. Ack each message, try it again later, or make it a dead letter."""
@@ -88,6 +96,16 @@ class Handling:
         if any(delivery.state is State.FINISHED for delivery in deliveries):
             self.acks.send()
         self.acks.report_acked(deliveries)
+        if self.cancellations.stubs:
+            self.cancellations.keep_stubs()
+
+    def stop_cancelled(self) -> None:
+        """Take the messages that were cancelled from their handlers, and keep their stubs."""
+        for delivery in self.cancellations.announced():
+            if delivery.state in (State.WAITING, State.RUNNING):
+                self.cancellations.note(delivery)
+                self.leases.take(delivery, LOST)
+        self.cancellations.keep_stubs()
 
     def _handle(self, delivery: Delivery) -> None:
         rules, message, consumer = delivery.rules, delivery.message, self._consumer
@@ -106,7 +124,7 @@ class Handling:
                 if delivery.duration > self._settings.visibility / 3:  # the renewal can have caused the conflict
                     self._hold_for_repeat(delivery)
                 self._runtime.pause(pause or 0)
-                if delivery.is_abandoned:
+                if delivery.is_abandoned or self._is_cancelled(delivery):
                     break
         if delivery.state is not State.FINISHED:
             consumer.held.discard(delivery)
@@ -115,7 +133,15 @@ class Handling:
         if delivery.message.previous_lease_expired:
             self.journal.record_crash(delivery)
         self._settings.process.expect(delivery.rules.timeout)
+        if self._consumer.is_shutting_down:
+            delivery.is_stopping = True
         return delivery.start()
+
+    def _is_cancelled(self, delivery: Delivery) -> bool:
+        """Before a handler runs again: a cancellation can be the reason why its transaction has failed."""
+        if self.cancellations.check(delivery) and delivery.decide():
+            self._report("lost", delivery)
+        return delivery.is_cancelled
 
     def _hold_for_repeat(self, delivery: Delivery) -> None:
         if self._sessions is not None and self._consumer.queue.engine.name == "postgresql":
@@ -123,7 +149,7 @@ class Handling:
 
     def _attempt(self, delivery: Delivery, *, may_repeat: bool) -> bool:
         """Run the handler, and tell the store the result. Returns False after a conflict: then run it again."""
-        is_repeated = False
+        is_repeated, delivery.last_write = False, None
         try:
             self._surround(delivery)
             if self._sessions is None:  # a failure of `around` counts, because nothing was committed
@@ -144,6 +170,8 @@ class Handling:
             else:
                 self._fail(delivery, error)
                 return True
+        if is_repeated and self._is_cancelled(delivery):
+            return True
         if is_repeated:  # not in `except`: during an exception, the handler's `session.close()` drops its changes
             return self._attempt(delivery, may_repeat=may_repeat)
         if delivery.state in HANDLED:

@@ -15,7 +15,7 @@ from sqlalchemy import Connection
 from qstore.activity.records import Attempt
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sqlite.host_transaction import is_in_transaction
-from qstore.repository import as_guest
+from qstore.repository import as_guest, on_connection
 from qstore.worker.activity_status import ActivityStatus, is_unavailable
 from qstore.worker.consumer import STALE, Consumer
 from qstore.worker.delivery import Delivery
@@ -75,9 +75,21 @@ class Journal:
         self, queue: Queue, ack: Callable[[Queue, T], None], deliveries: Sequence[Delivery]
     ) -> Callable[[T], None]:
         """Return a method of the queue that acks. With `history`, it also records the successes."""
+        queue = self.with_last_writes(queue, deliveries)
         if not (self._settings.history and self.activity.exists):
             return partial(ack, queue)
         return partial(self._call_and_record, queue, ack, [self._attempt(each, "succeeded") for each in deliveries])
+
+    def with_last_writes(self, queue: Queue, deliveries: Sequence[Delivery]) -> Queue:
+        """Return the queue for an ack, whose transaction also has the `last_write` of each message."""
+        if not (writes := [each.last_write for each in deliveries if each.last_write is not None]):
+            return queue
+
+        def write_all(tx: Transaction) -> None:
+            for write in writes:
+                write(lambda repository: as_guest(repository, tx))
+
+        return queue.followed_by(write_all)
 
     def failing(
         self,
@@ -109,6 +121,8 @@ class Journal:
                 self.activity.failed(RECORD, error)
                 if connection.invalidated or not is_in_transaction(connection):
                     raise NotRecorded from error
+        if delivery.last_write is not None:
+            delivery.last_write(lambda repository: on_connection(repository, connection))
 
     def _ack_on_server(self, consumer: Consumer, queue: Queue, delivery: Delivery, connection: Connection) -> None:
         # A savepoint takes a round trip. So it is only for a store that may be broken, or a handler that must run once.
@@ -176,6 +190,7 @@ class Journal:
     def _attempt(self, delivery: Delivery, outcome: str, error: str | None = None, trace: str | None = None) -> Attempt:
         """A delivery whose handler has not started stands for the previous one, whose worker is not known."""
         message, is_own = delivery.message, delivery.started is not None
+        handler = self._settings.handler
         return Attempt(
             queue=self.queue,
             message_id=message.id,
@@ -187,6 +202,8 @@ class Journal:
             duration=delivery.duration,
             error=error,
             traceback=trace,
+            data=handler.arguments_of(message) if outcome == "succeeded" else None,
+            sent_at=handler.sent_at(message),
         )
 
     def _call_and_record(self, queue: Queue, method: Callable[..., None], attempts: list[Attempt], *args: Any) -> None:

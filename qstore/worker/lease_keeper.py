@@ -43,11 +43,12 @@ class LeaseKeeper:
         self._ended.set()
 
     def _round(self) -> None:
-        if busy := [lane for lane in self._lanes if lane.handling.leases.has_work or lane.handling.acks.has_work]:
+        if busy := [lane for lane in self._lanes if lane.handling.has_work]:
             # First take the messages from all late handlers: one of them can hold SQLite's write lock, which is
             # necessary to return any message.
             self._do(lambda lane: lane.handling.leases.take_from_late_handlers(), busy)
             self._do(lambda lane: lane.handling.leases.retry_late_messages(), busy)
+            self._do(lambda lane: lane.handling.stop_cancelled(), busy)
             self._do(lambda lane: lane.handling.leases.renew(), busy)
             self._do(lambda lane: lane.handling.acks.catch_up(), busy)
             self._do(self._check_store, busy)

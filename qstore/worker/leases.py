@@ -121,10 +121,15 @@ class Leases:
                 log(logging.WARNING, "%s: cannot renew the lease, trying again: %s", delivery, in_one_line(error))
                 delivery.renew_at = time.monotonic() + RENEWAL_RETRY
                 return False
+        self._report.is_cancelled(delivery)  # before the handler is interrupted
+        self.take(delivery, reason)
+        return True
+
+    def take(self, delivery: Delivery, reason: str) -> None:
+        """Take a message that the worker has lost from its handler."""
         if delivery.abandon(State.WAITING) or self._take_from_handler(delivery):
             self._consumer.held.discard(delivery)
             self._report("lost", delivery, reason=reason)
-        return True
 
     def _take_from_handler(self, delivery: Delivery) -> bool:
         """Returns False if the handler does not run."""

@@ -47,6 +47,12 @@ class Message:
         except UndecodablePayload:
             return None
 
+    @property
+    def enqueued_at(self) -> float | None:
+        """The epoch seconds at which it was sent. The transport does not know them."""
+        stored = None if isinstance(self.received, Lease) else self.received._enqueued_at
+        return stored / 1000 if isinstance(stored, int) and 0 <= stored < 2**47 else None
+
     def __str__(self) -> str:
         return f"message {self.id}" if self.group is None else f"message {self.id} of group {self.group!r}"
 

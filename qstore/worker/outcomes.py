@@ -6,6 +6,7 @@ import math
 import random
 import traceback
 from collections.abc import Callable, Iterator
+from typing import Literal
 
 from qstore.backends.database.errors import ERRORS, is_busy, is_conflict_error
 from qstore.errors import InvalidInput, InvalidType, StoreBusy
@@ -46,6 +47,21 @@ class Reject(Exception):
         super().__init__(self.reason or "the handler rejected the message")
 
 
+class Interrupted(BaseException):
+    """Ends a delivery without an attempt. `except Exception` in the handler does not catch it."""
+
+    delay: float | None = 0.0
+    count = False
+
+
+class Dropped(Exception):
+    """The message is removed, and its handler does not run. `event`: what the worker reports, if anything."""
+
+    def __init__(self, event: Literal["expired"] | None = None) -> None:
+        self.event = event
+        super().__init__("its deadline has passed")
+
+
 def backoff(first: Seconds, factor: float = 2, most: Seconds = 600) -> Callable[[int], float]:
     """Return a function for `retry_delay`: `first` seconds at first, then `factor` times as long each time.
 
@@ -73,10 +89,10 @@ exponential = backoff(1)
 """The default of `retry_delay`."""
 
 
-def decision(error: BaseException) -> Reject | Retry | None:
+def decision(error: BaseException) -> Reject | Retry | Interrupted | None:
     """What the handler has asked for. In a group, a Reject always counts, and a Retry if there is no other error."""
     errors = list(_leaves(error))
-    retries = [each for each in errors if isinstance(each, Retry)]
+    retries = [each for each in errors if isinstance(each, (Retry, Interrupted))]
     if len(retries) == len(errors):
         return max(retries, key=lambda retry: (retry.count, retry.delay or 0))
     return next((each for each in errors if isinstance(each, Reject)), None)

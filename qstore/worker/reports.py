@@ -16,7 +16,7 @@ from qstore.worker.runtime import Runtime
 
 logger = logging.getLogger("qstore.worker")
 
-Name = Literal["started", "succeeded", "failed", "dead-lettered", "lost", "postponed"]
+Name = Literal["started", "succeeded", "failed", "dead-lettered", "lost", "postponed", "cancelled", "expired"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,8 +29,9 @@ class WorkerEvent:
     the context variables of its task, but comes in another thread if the next task is slow.
 
     `lost`: the worker no longer has the message, so the result of the handler does not count. Another worker has it, or
-    gets it soon. `postponed`: the handler has raised `Retry(count=False)`. `duration`: seconds since the handler was
-    started. `retry_delay`: the seconds until the next delivery, if there is one.
+    gets it soon. `postponed`: the handler has raised `Retry(count=False)`. `cancelled`: somebody has cancelled the call
+    while the worker had it. `expired`: its deadline has passed. `duration`: seconds since the handler was started.
+    `retry_delay`: the seconds until the next delivery, if there is one.
     """
 
     name: Name
@@ -49,6 +50,8 @@ TEXTS = {
     "failed": (logging.WARNING, "%s failed at attempt %d, next one in %.1f s: %s"),
     "dead-lettered": (logging.ERROR, "%s is a dead letter after attempt %d: %s"),
     "lost": (logging.WARNING, "%s was lost at attempt %d, so its result does not count: %s"),
+    "cancelled": (logging.INFO, "%s was cancelled at attempt %d: %s"),
+    "expired": (logging.INFO, "%s has expired before attempt %d: %s"),
 }
 
 LOST = "another worker has it, its handler has returned it, or the store was not available for too long"
@@ -93,6 +96,8 @@ class Reporter:
     ) -> None:
         self._worker_id, self._queue, self._on_event, self._runtime = worker_id, queue, on_event, runtime
         self._finished = count()
+        self.is_cancelled: Callable[[Delivery], bool] = lambda _: False
+        """Tells why a message was lost."""
         self.has_listener = on_event is not None
 
     def count_finished(self) -> int:
@@ -111,6 +116,8 @@ class Reporter:
         """Report what happened to a message."""
         if name in ("succeeded", "dead-lettered"):
             next(self._finished)
+        elif name == "lost" and self.is_cancelled(delivery):
+            name, error, reason = "cancelled", None, "its result does not count"
         if not (self.has_listener or name in TEXTS):
             return
         message = delivery.message

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from typing import TypeVarTuple
 
 from qstore.validation import seconds
 from qstore.worker.consumer import Consumer
 from qstore.worker.delivery import Delivery
 from qstore.worker.journal import Journal
 from qstore.worker.message import Message
-from qstore.worker.outcomes import Reject, decision, describe, exponential, is_retried
+from qstore.worker.outcomes import Dropped, Reject, decision, describe, exponential, is_retried
 from qstore.worker.queue import Queue
 from qstore.worker.reports import Name, Reporter, log
+
+Ts = TypeVarTuple("Ts")
 
 
 class Retries:
@@ -23,6 +26,11 @@ class Retries:
 
     def fail(self, queue: Queue, delivery: Delivery, error: BaseException) -> None:
         """Try a message again later, or make it a dead letter."""
+        if isinstance(error, Dropped):
+            is_dropped = self._settle(self._journal.with_last_writes(queue, [delivery]).ack, delivery)
+            if error.event is not None:
+                self._report(error.event if is_dropped else "lost", delivery, reason=str(error))
+            return
         wish, reason = decision(error), describe(error)
         is_postponed = not (wish is None or isinstance(wish, Reject) or wish.count)
         is_final = delivery.is_last_attempt or not is_retried(error, delivery.rules.retry_on)
@@ -30,14 +38,14 @@ class Retries:
         if isinstance(wish, Reject) or (is_final and not is_postponed):
             name, delay = "dead-lettered", None
             set_aside = self._journal.failing(queue, Queue.dead_letter, delivery, name, reason, error)
-            is_settled = self._consumer.settle(set_aside, delivery, reason)
+            is_settled = self._settle(set_aside, delivery, reason)
         else:
             name = "postponed" if is_postponed else "failed"
             delay = self._delay(delivery) if wish is None or wish.delay is None else wish.delay
             call: Callable[[Message, float], None] = queue.give_back
             if not is_postponed:
                 call = self._journal.failing(queue, Queue.nack, delivery, name, reason, error)
-            is_settled = self._consumer.settle(call, delivery, delay)
+            is_settled = self._settle(call, delivery, delay)
         if is_settled:
             if not is_postponed:
                 self._journal.count(delivery, has_succeeded=False)
@@ -48,9 +56,14 @@ class Retries:
     def cut_off(self, queue: Queue, delivery: Delivery) -> None:
         """Return a message at the end of the grace period. It never becomes a dead letter because of this."""
         reason = "its handler did not end within the grace period"
-        if self._consumer.settle(self._journal.failing(queue, Queue.nack, delivery, "failed", reason), delivery, 0):
+        if self._settle(self._journal.failing(queue, Queue.nack, delivery, "failed", reason), delivery, 0):
             self._journal.count(delivery, has_succeeded=False)
             log(logging.WARNING, "%s was returned to the queue: %s", delivery, reason)
+
+    def _settle(self, method: Callable[[Message, *Ts], None], delivery: Delivery, *args: *Ts) -> bool:
+        is_settled = self._consumer.settle(method, delivery, *args)
+        # If the message is gone, the handler itself can have acked it.
+        return not self._report.is_cancelled(delivery) if is_settled is None else is_settled
 
     def _delay(self, delivery: Delivery) -> float:
         attempt = delivery.message.attempt

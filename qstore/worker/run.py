@@ -86,6 +86,11 @@ class Run:
     def stop(self, grace: float | None = None) -> None:
         """Claim no more messages, and let the handlers finish within the grace period."""
         for lane in self.lanes:
+            lane.consumer.ask_handlers_to_stop()
+        self._stop_claiming(grace)
+
+    def _stop_claiming(self, grace: float | None) -> None:
+        for lane in self.lanes:
             lane.consumer.stop(time.monotonic() + (lane.settings.grace if grace is None else grace))
 
     def give_up(self, error: Exception) -> None:
@@ -154,7 +159,7 @@ class Run:
 
     def _retire(self, reason: Reason) -> None:
         """Claim no more messages, and let the handlers finish, also beyond the grace period."""
-        self.stop(grace=max(self._longest_timeout(), *(lane.settings.timeout for lane in self.lanes)))
+        self._stop_claiming(max(self._longest_timeout(), *(lane.settings.timeout for lane in self.lanes)))
         self._process.retire(reason)
 
     def _longest_timeout(self) -> float:

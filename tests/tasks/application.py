@@ -158,8 +158,8 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 
 def _async_twin(function: Callable[..., Any]) -> Callable[..., Any]:
-    async def twin(session: AsyncSession, *args: Any, **kwargs: Any) -> None:
-        await session.run_sync(function, *args, **kwargs)
+    async def twin(session: AsyncSession, *args: Any, **kwargs: Any) -> Any:
+        return await session.run_sync(function, *args, **kwargs)
 
     signature = inspect.signature(function)
     first, *rest = signature.parameters.values()

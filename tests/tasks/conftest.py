@@ -63,6 +63,8 @@ def _empty(application: Application) -> None:
     with application.engine.begin() as connection:
         for mapped in (*classes, stores.queue("orders").Group):
             connection.execute(delete(mapped))
+        for table in ("attempts", "calls"):
+            connection.exec_driver_sql(f"DELETE FROM {stores.naming.name('activity', table)}")
 
 
 def _applications(default: list[str], slow: list[str], meaning: str) -> Any:

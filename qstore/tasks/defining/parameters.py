@@ -18,13 +18,24 @@ from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.serialization.comparison import equal
 from qstore.serialization.decoding import problems, read
 from qstore.tasks.defining import data_types
-from qstore.tasks.defining.signatures import Parameter, decorators_of, maker_of, parameters_of, underlying, unpacked
+from qstore.tasks.defining.signatures import (
+    Parameter,
+    decorators_of,
+    maker_of,
+    parameters_of,
+    return_annotation,
+    underlying,
+    unpacked,
+)
 
 UNRESOLVED = (NameError, AttributeError, TypeError, SyntaxError)
 """What the evaluation of an annotation can raise."""
 
 SESSIONS = {False: ("Session", "scoped_session"), True: ("AsyncSession", "async_scoped_session")}
 """SQLAlchemy's classes for a sync and an async function. The async ones can be imported only with the extra."""
+
+RESULT = "return"
+"""The name of the return value. No parameter can have it."""
 
 _names_session = re.compile(r"(Optional\[|Annotated\[)*[\w.]*Session\b(?!\.)").match
 
@@ -42,6 +53,7 @@ class Parameters:
             )
         self._name, self._globals = inner.__name__, inner.__globals__
         self._is_async = inspect.iscoroutinefunction(inner)
+        self._returns = return_annotation(inner)
         self._decorators = decorators_of(function)
         self.all = parameters_of(function)
         self.takes_context = takes_context
@@ -131,6 +143,9 @@ class Parameters:
     def decode(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments in the fields of a message. InvalidInput if they do not fit the function."""
         self._check_names(data := fields.get("data", {}))
+        return self._decode(data, fields)
+
+    def _decode(self, data: Mapping[str, Any], fields: Mapping[str, Any]) -> dict[str, Any]:
         arguments = {}
         for name, value in data.items():
             try:
@@ -138,6 +153,17 @@ class Parameters:
             except ValidationError as error:
                 raise InvalidInput(name, problems(error)) from error
         return data_types.restore(arguments, fields[data_types.FIELD]) if data_types.FIELD in fields else arguments
+
+    def encode_result(self, value: Any) -> bytes:
+        """Return the JSON of a return value. InvalidInput if it would not arrive as it is."""
+        marks: list[data_types.Mark] = []
+        data = {RESULT: json.loads(self._dump(RESULT, value, marks))}
+        return json.dumps({"data": data, data_types.FIELD: marks} if marks else {"data": data}).encode()
+
+    def decode_result(self, stored: bytes) -> Any:
+        """Return the value in the JSON of `encode_result`. InvalidInput if it no longer fits the annotation."""
+        fields = json.loads(stored)
+        return self._decode(fields["data"], fields)[RESULT]
 
     def for_call(self, first: Any, arguments: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and the keyword arguments for the function. `first`: its session or context."""
@@ -205,9 +231,12 @@ class Parameters:
     def _adapter(self, name: str) -> TypeAdapter[Any]:
         if (adapter := self._adapters.get(name)) is not None:
             return adapter
-        if self._rest is not None and name not in self._sent.parameters:
+        if name == RESULT:
+            parameter = Parameter("result", Parameter.KEYWORD_ONLY, annotation=self._returns)
+        elif self._rest is not None and name not in self._sent.parameters:
             return self._adapter(self._rest.name)
-        parameter = self._sent.parameters[name]
+        else:
+            parameter = self._sent.parameters[name]
         try:
             adapter = TypeAdapter(self._annotation(parameter))
             if not adapter.pydantic_complete:  # a field of a model has a type that is not defined yet

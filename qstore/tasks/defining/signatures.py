@@ -23,6 +23,11 @@ def parameters_of(function: Callable[..., Any]) -> Mapping[str, Parameter]:
     return inner
 
 
+def return_annotation(function: Callable[..., Any]) -> Any:
+    """Return the annotation of the result, or `Parameter.empty`."""
+    return _signature(function, follow_wrapped=True).return_annotation
+
+
 def decorators_of(function: Callable[..., Any]) -> list[str]:
     """Return the names of the decorators that have wrapped a function."""
     return [maker_of(each) if inspect.isfunction(each) else type(each).__name__ for each in _wrappers(function)]

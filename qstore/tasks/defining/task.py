@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import update_wrapper
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, overload
 
+from qstore.backends.aio.binds import AsyncBind
+from qstore.backends.binds import Bind
 from qstore.errors import InvalidInput, InvalidType
+from qstore.tasks.defining import results
 from qstore.tasks.defining.parameters import Parameters
+from qstore.tasks.sending.message import Sent
 from qstore.tasks.sending.sender import DefaultSender
-from qstore.validation import Seconds, check_list, check_text
+from qstore.validation import Seconds, check_list, check_text, seconds
 from qstore.worker import MessageOptions
 from qstore.worker.rules import check_atomic, check_max_attempts, check_retry_delay, check_retry_on, check_timeout
 
@@ -18,7 +22,8 @@ if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks
 
 P = ParamSpec("P")
-F = TypeVar("F", bound=Callable[..., Any])
+R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any], covariant=True)  # noqa: PLC0105  it is public under this name
 
 LONGEST_NAME = 200
 
@@ -35,6 +40,9 @@ class TaskOptions(TypedDict, total=False):
     retry_on: type[BaseException] | tuple[type[BaseException], ...]
     timeout: Seconds
     atomic: bool
+    keep_result: Seconds | None
+    keep_arguments: bool
+    expires: Seconds | None
     cron: str
     every: Seconds
     timezone: str
@@ -63,6 +71,7 @@ class Task(DefaultSender[P], Generic[P, F]):
         self.group: str | None = options.get("group")
         self.is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
         self.message_options = _message_options(options)
+        self.keep_result, self.keep_arguments, self.expires = _call_options(options)
         super().__init__(self)
         if self.group is not None:
             names = [name for name, each in parameters.all.items() if each.kind is not each.VAR_KEYWORD]
@@ -91,6 +100,28 @@ class Task(DefaultSender[P], Generic[P, F]):
             advice = ". Use send(session, …), or options(delay=…).send(session, …)" if is_send else ""
             raise AttributeError(f"a task has no attribute {name!r}{advice}")
 
+    @overload
+    def result(
+        self: Task[P, Callable[..., Coroutine[Any, Any, R]]], bind: Bind, call: Sent | str, timeout: Seconds = 0
+    ) -> R: ...
+    @overload
+    def result(
+        self: Task[P, Callable[..., Coroutine[Any, Any, R]]], bind: AsyncBind, call: Sent | str, timeout: Seconds = 0
+    ) -> Coroutine[Any, Any, R]: ...
+    @overload
+    def result(self: Task[P, Callable[..., R]], bind: Bind, call: Sent | str, timeout: Seconds = 0) -> R: ...
+    @overload
+    def result(
+        self: Task[P, Callable[..., R]], bind: AsyncBind, call: Sent | str, timeout: Seconds = 0
+    ) -> Coroutine[Any, Any, R]: ...
+    def result(self, bind: Any, call: Sent | str, timeout: Seconds = 0) -> Any:
+        """Return the value that a call has returned. The task needs `keep_result`. With an async bind, await it.
+
+        `timeout`: seconds to wait for the call; it needs an engine or a sessionmaker. NotFinished if the call is still
+        queued or running, CallFailed if it is dead, cancelled or expired, and NoResult if no result is kept.
+        """
+        return results.read(self, bind, call, timeout)
+
     def named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name."""
         return self.parameters.named(args, kwargs)
@@ -98,6 +129,8 @@ class Task(DefaultSender[P], Generic[P, F]):
     def encode(self, arguments: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
         """Check the arguments of a call. Returns its group, and the JSON object of its message."""
         message = {"kind": self.name, **self.parameters.encode(arguments)}
+        if not self.keep_arguments:
+            message["keep_arguments"] = False
         if self.group is None:
             return self.name, message
         return str(arguments.get(self.group, self.parameters.all[self.group].default)), message
@@ -132,6 +165,7 @@ def check_defaults(tasks: Tasks, defaults: Mapping[str, Any] | None) -> dict[str
     tasks.check_queue(defaults.get("queue"))
     _takes_context(defaults)
     _message_options(defaults)
+    _call_options(defaults)
     return dict(defaults)
 
 
@@ -139,6 +173,17 @@ def _takes_context(options: Mapping[str, Any]) -> bool:
     if not isinstance(value := options.get("context", False), bool):
         raise InvalidType.of("context", value, "bool")
     return value
+
+
+def _call_options(options: Mapping[str, Any]) -> tuple[float | None, bool, float | None]:
+    """Check `keep_result`, `keep_arguments` and `expires`."""
+    if not isinstance(keep_arguments := options.get("keep_arguments", True), bool):
+        raise InvalidType.of("keep_arguments", keep_arguments, "bool")
+    keep_result, expires = (
+        None if options.get(name) is None else seconds(name, options[name], above_zero=True)
+        for name in ("keep_result", "expires")
+    )
+    return keep_result, keep_arguments, expires
 
 
 def _message_options(options: Mapping[str, Any]) -> MessageOptions:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -10,27 +10,11 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from qstore.errors import InvalidInput, short_repr
+from qstore.tasks.running.current_message import CurrentMessage
 
 if TYPE_CHECKING:
     from qstore.tasks.defining.task import Task
     from qstore.tasks.registry import Tasks
-
-
-@dataclass(frozen=True, slots=True)
-class CurrentMessage:
-    """The message that a task is handling. `group` is None in a queue without order.
-
-    `scheduled_for`: the tick, if a schedule has sent the message.
-    """
-
-    id: int
-    queue: str
-    kind: str
-    group: str | None
-    attempt: int
-    is_last_attempt: bool
-    scheduled_for: datetime | None
-    headers: Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,11 +50,6 @@ def current_message() -> CurrentMessage | None:
     return None if call is None else call.message
 
 
-def fields_of(payload: object) -> dict[str, Any] | None:
-    """Return the JSON object of a message. None if it has no `kind`."""
-    return payload if isinstance(payload, dict) and isinstance(payload.get("kind"), str) and payload["kind"] else None
-
-
 def read_call(
     tasks: Tasks,
     queue: str,
@@ -80,6 +59,7 @@ def read_call(
     group: str | None,
     attempt: int,
     max_attempts: int | None,
+    sent_at: float | None,
     is_async: bool,
 ) -> Call:
     """Return the call in a message. InvalidInput if this process cannot run it, but a later version perhaps can."""
@@ -97,6 +77,7 @@ def read_call(
         is_last_attempt=most is not None and attempt >= most,
         scheduled_for=_time(fields["scheduled_for"]) if "scheduled_for" in fields else None,
         headers=headers if isinstance(headers, dict) else {},
+        sent_at=None if sent_at is None else datetime.fromtimestamp(sent_at, UTC),
     )
     return Call(task, task.parameters.decode(fields), current)
 

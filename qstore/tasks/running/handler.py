@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -17,13 +18,17 @@ from sqlalchemy.util import await_only
 from typing_extensions import override
 
 from qstore.backends.postgresql.checkouts import Use, used_for
+from qstore.calls.fields import fields_of, kept_arguments, time_in, unique_key_in
 from qstore.errors import InvalidInput, QstoreError, StoreBusy, short_repr
-from qstore.tasks.running.calls import Call, current_call, fields_of, read_call
+from qstore.queues.cancelling import STUB
+from qstore.tasks.running import endings
+from qstore.tasks.running.calls import Call, current_call, read_call
 from qstore.worker import MessageOptions, Reject, Retry
 from qstore.worker.current import loop_of_thread
 from qstore.worker.delivery import Delivery
 from qstore.worker.handler import GetSession, Handler, Known, PeriodicFunction
 from qstore.worker.message import Message
+from qstore.worker.outcomes import Dropped
 from qstore.worker.reports import log
 from qstore.worker.rules import Rules
 
@@ -44,7 +49,7 @@ NO_KIND = 'expected a message such as {"kind": "name of a task", "data": {…}},
 
 
 class TaskHandler(Handler):
-    """Calls the tasks of one queue. `localkv`: a repository on the worker's engine."""
+    """Calls the tasks of one queue. `repository` and `localkv`: those on the worker's engine."""
 
     label = "tasks"
     can_report_later = True
@@ -53,13 +58,15 @@ class TaskHandler(Handler):
         self,
         tasks: Tasks,
         queue: str,
+        repository: Any,
         localkv: Any,
         periodic: Sequence[PeriodicFunction],
         *,
         is_async: bool,
         has_around: bool,
     ) -> None:
-        self._tasks, self._queue, self._localkv, self._is_async = tasks, queue, localkv, is_async
+        self._tasks, self._queue, self.localkv, self._is_async = tasks, queue, localkv, is_async
+        self._repository = repository
         self.shared_periodic, self._has_around = periodic, has_around
 
     @override
@@ -79,6 +86,14 @@ class TaskHandler(Handler):
     @override
     def name_of(self, message: Message) -> str:
         return f"the task {message.kind}"
+
+    @override
+    def arguments_of(self, message: Message) -> str | None:
+        return kept_arguments(fields_of(message.payload) or {})
+
+    @override
+    def sent_at(self, message: Message) -> float | None:
+        return message.enqueued_at if message.group is None else time_in(fields_of(message.payload) or {}, "sent_at")
 
     @override
     def can_be_atomic(self, *, by_default: bool) -> bool:
@@ -107,14 +122,37 @@ class TaskHandler(Handler):
         call = current_call.get()
         first = context if call.task.parameters.takes_context else None
         if self._is_async and not call.task.is_async:
-            return _run_in_thread(call, first)
-        return call.run(get_session() if get_session and call.task.parameters.takes_session else first)
+            value = _run_in_thread(call, first, delivery)
+        else:
+            value = call.run(get_session() if get_session and call.task.parameters.takes_session else first)
+        if call.task.keep_result is None:
+            return value
+        if self._is_async:
+            return self._keep_when_done(call, delivery, value)
+        self._keep(call, delivery, value)
+        return None
+
+    async def _keep_when_done(self, call: Call, delivery: Delivery, value: Any) -> None:
+        self._keep(call, delivery, await value)
+
+    def _keep(self, call: Call, delivery: Delivery, value: Any) -> None:
+        ended = self._ended(delivery.message, delivery.message.attempt)
+        delivery.last_write = endings.with_result(ended, call.task, value, self._repository, self.localkv)
+
+    def _ended(self, message: Message, attempts: int) -> endings.Ended:
+        return endings.Ended(self._queue, message.id, message.group, message.payload, attempts, self.sent_at(message))
 
     def _prepare(self, delivery: Delivery) -> Call:
-        """Read the call, and free its unique key. Raises Retry or Reject if the task must not run."""
+        """Read the call, and free its unique key. Raises Retry, Reject or Dropped if the task must not run."""
         message = delivery.message
         if (fields := fields_of(message.payload)) is None:
-            raise Reject(NO_KIND)
+            raise Dropped if message.payload == STUB else Reject(NO_KIND)
+        if (deadline := time_in(fields, "expires_at")) is not None:
+            with self._before_task(message):
+                if _result(self.localkv.now()) > deadline:
+                    self._free_key(message)
+                    delivery.last_write = endings.expired(self._ended(message, message.attempt - 1), self._repository)
+                    raise Dropped("expired")
         try:
             call = read_call(
                 self._tasks,
@@ -124,25 +162,38 @@ class TaskHandler(Handler):
                 group=message.group,
                 attempt=message.attempt,
                 max_attempts=delivery.rules.max_attempts,
+                sent_at=self.sent_at(message),
                 is_async=self._is_async,
             )
             if call.task.parameters.takes_context and not self._has_around:
                 raise call.task.without_context()
         except InvalidInput as error:
             self._postpone(message, fields["kind"], error)
-        if isinstance(key := fields.get("unique"), str) and key.startswith("qstore:unique:"):
-            try:  # this waits for senders that have skipped a message, so that the task sees their changes
-                _result(self._localkv.delete(key, if_value=b"%d" % message.id))
-            except StoreBusy as error:
-                raise Retry(1, count=False) from error
-            except STORE_ERRORS as error:  # the task has not run, so this must not use up its attempts
-                self._warn(message, call.task.name, error)
-                raise Retry(POSTPONEMENT, count=False) from error
+        if "unique" in fields:
+            with self._before_task(message):
+                self._free_key(message)
+        call.message._follow(delivery)
         return call
+
+    def _free_key(self, message: Message) -> None:
+        """Wait for senders that have skipped a message, so that the task sees their changes."""
+        if key := unique_key_in(message.payload):
+            _result(self.localkv.delete(key, if_value=b"%d" % message.id))
+
+    @contextmanager
+    def _before_task(self, message: Message) -> Iterator[None]:
+        """The task has not run, so an error of the store must not use up its attempts."""
+        try:
+            yield
+        except StoreBusy as error:
+            raise Retry(1, count=False) from error
+        except STORE_ERRORS as error:
+            self._warn(message, message.payload["kind"], error)
+            raise Retry(POSTPONEMENT, count=False) from error
 
     def _postpone(self, message: Message, kind: str, error: InvalidInput) -> Never:
         """Leave a message to a worker with newer code, for an hour."""
-        key, localkv = self._postponement_key(message), self._localkv
+        key, localkv = self._postponement_key(message), self.localkv
         try:
             now = _result(localkv.now())
             if (first := _result(localkv.get(key))) is None:
@@ -162,14 +213,14 @@ class TaskHandler(Handler):
     def _forget_postponement(self, message: Message) -> None:
         """After a failure: if the message becomes a dead letter, its redrive begins a new hour."""
         with suppress(*STORE_ERRORS), used_for(Use.QSTORE):
-            if _result(self._localkv.exists(key := self._postponement_key(message))):
-                _result(self._localkv.delete(key))
+            if _result(self.localkv.exists(key := self._postponement_key(message))):
+                _result(self.localkv.delete(key))
 
     def _postponement_key(self, message: Message) -> str:
         return f"qstore:postponed:{self._queue}:{message.id}"
 
 
-async def _run_in_thread(call: Call, first: object) -> Any:
+async def _run_in_thread(call: Call, first: object, delivery: Delivery) -> Any:
     """Run a sync task. An executor would limit the concurrency, and a task that hangs would block the exit."""
     result: Future[Any] = Future()
     result.set_running_or_notify_cancel()
@@ -186,7 +237,12 @@ async def _run_in_thread(call: Call, first: object) -> Any:
         result.set_result(value)
 
     threading.Thread(target=copy_context().run, args=(run,), name="qstore-task", daemon=True).start()
-    value = await asyncio.wrap_future(result)
+    try:
+        value = await asyncio.wrap_future(result)
+    except asyncio.CancelledError:
+        if delivery.is_cancelled:  # its group waits as long as the thread runs
+            await asyncio.wait([asyncio.wrap_future(result)], timeout=max(0, delivery.ends_at - time.monotonic()))
+        raise
     if errors:
         raise errors.pop()
     return value

@@ -17,11 +17,13 @@ from sqlalchemy.orm import InstanceState, Session, scoped_session
 from sqlalchemy.util import await_only
 
 from qstore.backends.zope import current_transaction
+from qstore.calls.fields import fields_of, time_in
 from qstore.commit_writes import has_pending, write_pending
 from qstore.errors import InvalidInput, InvalidType, QstoreError, UndecodablePayload
 from qstore.localqueue import ReceivedMessage
 from qstore.queues.records import QueuedMessage
-from qstore.tasks.running.calls import Call, fields_of, read_call
+from qstore.tasks.running import endings
+from qstore.tasks.running.calls import Call, read_call
 from qstore.tasks.running.savepoints import Savepoints
 from qstore.transport import Lease
 from qstore.worker.current import NOT_IN_THREAD, using
@@ -120,9 +122,18 @@ def _waiting(tasks: Tasks, bind: Any, last_ids: dict[str, int]) -> Iterator[tupl
 
 
 def _run(tasks: Tasks, session: Session, given: Any, around: Around | None, queue: str, message: QueuedMessage) -> bool:
-    """Run one call in a savepoint. False if a task has deleted its message."""
+    """Run one call in a savepoint. False if it has expired, or a task has removed its message."""
     if (fields := _fields_of(message)) is None:
         raise QstoreError(f"message {message.id} of the queue {queue} has no kind, so no task can run it")
+    repository, localkv = tasks.repository(session, queue), tasks.localkv(session)
+    if not (locked := repository._lock([message.id])):
+        return False
+    sent_at = time_in(fields, "sent_at") if locked[0].enqueued_at is None else locked[0].enqueued_at / 1000
+    ended = endings.Ended(queue, message.id, message.group_id, fields, message.attempts + 1, sent_at)
+    if (deadline := time_in(fields, "expires_at")) is not None and repository.now() > deadline:
+        repository.delete(message.id)
+        endings.expired(ended._replace(attempts=message.attempts), repository)(lambda it: it)
+        return False
     call = read_call(
         tasks,
         queue,
@@ -131,13 +142,12 @@ def _run(tasks: Tasks, session: Session, given: Any, around: Around | None, queu
         group=message.group_id,
         attempt=message.attempts + 1,
         max_attempts=Settings.max_attempts,
+        sent_at=sent_at,
         is_async=given is not session,
     )
     if call.task.parameters.takes_context and around is None:
         raise call.task.without_context()
-    repository, atomic = tasks.repository(session, queue), call.task.message_options.get("atomic", True)
-    if not repository.peek([message.id]):
-        return False
+    atomic = call.task.message_options.get("atomic", True)
     savepoints = Savepoints(session, atomic=atomic)
     with (
         savepoints.in_place_of_commits(),
@@ -147,15 +157,19 @@ def _run(tasks: Tasks, session: Session, given: Any, around: Around | None, queu
         using(lambda: given),
     ):
         if isinstance(key := fields.get("unique"), str):
-            tasks.localkv(session).delete(key, if_value=b"%d" % message.id)
+            localkv.delete(key, if_value=b"%d" % message.id)
         if atomic:
             repository.delete(message.id)
         savepoints.commit()
         with _entered(around, message, is_async=given is not session) as context:
             follow_zope()
-            _call(call, given, context, is_async=given is not session)
+            value = _call(call, given, context, is_async=given is not session)
             if not atomic:
                 repository.delete(message.id)
+            if call.task.keep_result is None:
+                endings.succeeded(ended, repository)(lambda it: it)
+            else:
+                endings.with_result(ended, call.task, value, repository, localkv)(lambda it: it)
             savepoints.commit()
     return True
 
@@ -221,13 +235,12 @@ def _ending_savepoints(manager: Any, savepoints: Savepoints) -> Iterator[None]:
         del manager.begin, manager.commit, manager.abort
 
 
-def _call(call: Call, session: Any, context: object, *, is_async: bool) -> None:
+def _call(call: Call, session: Any, context: object, *, is_async: bool) -> Any:
     first = context if call.task.parameters.takes_context else session
     if call.task.is_async:
-        await_only(call.run(first))
-    else:
-        with using(_no_session if is_async else lambda: session):
-            call.run(first)
+        return await_only(call.run(first))
+    with using(_no_session if is_async else lambda: session):
+        return call.run(first)
 
 
 def _no_session() -> Never:

@@ -58,6 +58,6 @@ def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, op
         except RuntimeError as error:  # as Flask-SQLAlchemy raises
             raise InvalidInput("sessions", NO_ENGINE) from error
         own = {"concurrency": concurrency.get(name, 1), "periodic": tasks.schedules.periodic(name)}
-        handler = TaskHandler(tasks, name, localkv, periodic, is_async=awaited, has_around=has_around)
+        handler = TaskHandler(tasks, name, queue, localkv, periodic, is_async=awaited, has_around=has_around)
         workers.append(kind(queue, handler, session=sessions, **shared | own))
     return kind.combine(workers)

@@ -26,6 +26,11 @@ class Sent:
     id: int
     is_new: bool = True
 
+    @property
+    def ref(self) -> str:
+        """The name of the call, `QUEUE:ID`, for a column or a URL."""
+        return f"{self.queue}:{self.id}"
+
 
 @dataclass(kw_only=True)
 class SendOptions:
@@ -39,6 +44,7 @@ class SendOptions:
     unique: str | None = None
     unique_for: Any = None
     replace: bool = False
+    expires: Any = None
     headers: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -48,6 +54,10 @@ class SendOptions:
             raise InvalidType.of("at", self.at, "a datetime with a time zone")
         if self.at is not None and self.delay is not None:
             raise InvalidInput("at", "expected only one of delay and at")
+        if not isinstance(self.expires, datetime):
+            self.expires = None if self.expires is None else seconds("expires", self.expires, above_zero=True)
+        elif self.expires.utcoffset() is None:
+            raise InvalidType.of("expires", self.expires, "seconds, or a datetime with a time zone")
         if self.unique is not None:
             self.unique = check_text("unique", self.unique)
         if self.unique_for is not None:
@@ -64,6 +74,12 @@ class SendOptions:
     def delay_after(self, now: float) -> float:
         """Return the seconds until the call is due. `now` is only used with `at`."""
         return (self.delay or 0) if self.at is None else max(0, self.at.timestamp() - now)
+
+    def deadline_after(self, now: float) -> float:
+        """Return the epoch seconds after which no attempt starts. Call this only with `expires`."""
+        if isinstance(self.expires, datetime):
+            return max(0.0, self.expires.timestamp())
+        return float(now + self.delay_after(now) + self.expires)
 
     def _check_queue(self) -> None:
         if not self.is_ordered:

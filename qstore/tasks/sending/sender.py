@@ -29,6 +29,7 @@ class Definition(Protocol):
     tasks: Tasks
     name: str
     queue: str
+    expires: float | None
 
     def named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name."""
@@ -98,7 +99,8 @@ class DefaultSender(Sender[P]):
     """Sends calls without options, and creates the senders that have some. It is the base class of `Task`."""
 
     def __init__(self, task: Definition) -> None:
-        super().__init__(task, SendOptions(queue=task.queue, is_ordered=task.queue in task.tasks.ordered_queues))
+        is_ordered = task.queue in task.tasks.ordered_queues
+        super().__init__(task, SendOptions(queue=task.queue, is_ordered=is_ordered, expires=task.expires))
         commit_writes.listen()
 
     def options(
@@ -112,13 +114,15 @@ class DefaultSender(Sender[P]):
         unique_for: Seconds | None = None,
         replace: bool = False,
         headers: Mapping[str, Any] | None = None,
+        expires: Seconds | datetime | None = None,
     ) -> Sender[P]:
         """Return a sender with options.
 
         `delay` or `at`: when the call is due; not on ordered queues. `queue`, `group`: in place of those of the task.
         `unique`: send nothing if a message of this task with this key still waits for its first delivery. With
         `unique_for`: if one was sent within these seconds. `replace`: the waiting message gets the new arguments and
-        headers. `headers`: JSON values for `current_message()`.
+        headers. `headers`: JSON values for `current_message()`. `expires`: no attempt starts after this time, or so
+        many seconds after the call is due.
         """
         queue = self._task.queue if queue is None else self._task.tasks.check_queue(queue)
         options = SendOptions(
@@ -130,6 +134,7 @@ class DefaultSender(Sender[P]):
             unique=unique,
             unique_for=unique_for,
             replace=replace,
+            expires=self._task.expires if expires is None else expires,
             headers={} if headers is None else headers,
         )
         return Sender(self._task, options)

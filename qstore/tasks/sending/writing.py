@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
@@ -18,6 +19,7 @@ def write(transaction: Any, messages: list[Message]) -> list[Sent]:
     """Write in a sync session or connection. Each queue gets its messages in order. A repeated key counts once."""
     messages, sent = _without_repeated_keys(messages), dict[Message, Sent]()
     taken: list[Message] = []
+    _add_times(transaction, messages)
     try:
         for message in sorted((each for each in messages if each.key), key=lambda it: _rank(it.tasks, it.key)):
             if (earlier := unique.take_key(transaction, message)) is None:
@@ -35,6 +37,21 @@ def write(transaction: Any, messages: list[Message]) -> list[Sent]:
             message.tasks.localkv(transaction).delete(message.key)
         raise
     return [sent[message] for message in messages]
+
+
+def _add_times(transaction: Any, messages: list[Message]) -> None:
+    """Write the deadline into the messages, and the time of sending, for which the transport has no column."""
+    now_of: dict[Tasks, float] = {}
+    for message in messages:
+        tasks, options = message.tasks, message.options
+        if options.expires is not None:
+            if tasks not in now_of:
+                queue = tasks.repository(transaction, options.queue)
+                queue.activity.require_calls()
+                now_of[tasks] = queue.now()
+            message.fields["expires_at"] = options.deadline_after(now_of[tasks])
+        if options.is_ordered:  # by the host's clock: reading that of PostgreSQL would take a round trip
+            message.fields["sent_at"] = round((tasks.clock or time.time)(), 3)
 
 
 def _without_repeated_keys(messages: list[Message]) -> list[Message]:

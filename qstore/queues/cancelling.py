@@ -1,0 +1,83 @@
+"""What the cancellation of a call needs from a queue: it locks messages, and leaves a stub for one that runs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from typing import NamedTuple
+
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.sql import LIMIT_LOCK_WAIT, Statement
+from qstore.queues.ids import chosen, is_chosen, ranges
+
+STUB = {"cancelled": True}
+"""The event that keeps the place of a cancelled call in its group while its task still runs."""
+
+STUB_HOLDER = "cancelled:"
+"""Comes before the worker's id in the lease of a stub. So the lease of the task is no longer valid."""
+
+
+class Locked(NamedTuple):
+    """A message or a dead letter, as it is stored. `attempts`: only of a dead letter."""
+
+    id: int
+    group: bytes | str | None
+    payload: bytes | str
+    enqueued_at: int | None
+    attempts: int | None
+
+
+# A claim and an ack lock the group before its message.
+_LOCK_GROUPS = Statement(f"""
+    SELECT 1 FROM {{groups}}
+     WHERE group_id = ANY (ARRAY(SELECT group_id FROM {{messages}} WHERE {is_chosen("seq")})) AND {LIMIT_LOCK_WAIT}
+     ORDER BY group_id FOR NO KEY UPDATE
+""")
+
+_LEAVE_STUB = f"""UPDATE {{messages}} SET event = '{{{{"cancelled": true}}}}', locked_by = '{STUB_HOLDER}' || locked_by
+     WHERE seq = CAST(:seq AS bigint)"""
+
+_STUB_IN_FILE = Statement(_LEAVE_STUB)
+
+_STUB_ON_SERVER = Statement(f"""
+    WITH g AS (
+      UPDATE {{groups}} SET holder = '{STUB_HOLDER}' || holder
+       WHERE group_id = (SELECT group_id FROM {{messages}} WHERE seq = CAST(:seq AS bigint)))
+    {_LEAVE_STUB}
+""")
+
+
+@cache
+def _select(dialect: str, key: str, *, dead: bool) -> Statement:
+    text = "{}" if dialect == "postgresql" else "CAST({} AS BLOB)"  # another program can have stored invalid UTF-8
+    if key == "seq":
+        columns = f"seq, {text.format('group_id')}, {text.format('event')}, NULL"
+    else:
+        columns = f"id, NULL, {text.format('payload_data')}, enqueued_at"
+    rows = f"SELECT {columns}, attempts FROM {{dead_letters}}" if dead else f"SELECT {columns}, NULL FROM {{messages}}"
+    if dialect == "postgresql":
+        return Statement(f"{rows} WHERE {is_chosen(key)} AND {LIMIT_LOCK_WAIT} ORDER BY {key} FOR UPDATE")
+    return Statement(f"{rows} WHERE {key} BETWEEN :first AND :last")
+
+
+def lock(tx: Transaction, dialect: str, key: str, ids: Sequence[int]) -> list[Locked]:
+    """Lock and return the messages and the dead letters with these ids."""
+    found: dict[int, Locked] = {}
+    with tx.atomic():
+        for dead in (False, True, False):  # a redrive can move a message between two statements
+            if not (missing := [id for id in ids if id not in found]):
+                break
+            statement = _select(dialect, key, dead=dead)
+            if dialect == "postgresql":
+                if key == "seq" and not dead:
+                    tx.rows(_LOCK_GROUPS, **chosen(missing))
+                rows = tx.rows(statement, **chosen(missing))
+            else:
+                rows = [row for first, last in ranges(missing) for row in tx.rows(statement, first=first, last=last)]
+            found |= {row[0]: Locked(*row) for row in rows}
+    return list(found.values())
+
+
+def leave_stub(tx: Transaction, dialect: str, seq: int) -> None:
+    """Turn a locked message of the transport that is in flight into a stub. It keeps the end of its lease."""
+    tx.change(_STUB_ON_SERVER if dialect == "postgresql" else _STUB_IN_FILE, seq=seq)

@@ -1,0 +1,86 @@
+"""What a running task can find out about its call, and tell others."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+from qstore.calls.keys import progress_key
+from qstore.deprecated import old_pickles
+from qstore.errors import InvalidInput, InvalidType
+from qstore.worker.delivery import Delivery
+from qstore.worker.outcomes import Interrupted, storable
+
+LONGEST_NOTE = 1000
+"""Characters that the note of a progress keeps."""
+
+
+class _Running:
+    """Has the delivery in a slot that is no field. So `asdict`, copies and pickles of a message hold only its data."""
+
+    __slots__ = ("_delivery",)
+
+    def _follow(self, delivery: Delivery) -> None:
+        """Called by the worker."""
+        object.__setattr__(self, "_delivery", delivery)
+
+    def _followed(self) -> Delivery | None:
+        return getattr(self, "_delivery", None)
+
+
+@old_pickles(sent_at=None)
+@dataclass(frozen=True, slots=True)
+class CurrentMessage(_Running):
+    """The message that a task is handling. `group` is None in a queue without order.
+
+    `scheduled_for`: the tick, if a schedule has sent the message. `sent_at`: None for an old message of an ordered
+    queue.
+    """
+
+    id: int
+    queue: str
+    kind: str
+    group: str | None
+    attempt: int
+    is_last_attempt: bool
+    scheduled_for: datetime | None
+    headers: Mapping[str, Any]
+    sent_at: datetime | None = None
+
+    @property
+    def ref(self) -> str:
+        """The name of the call: `QUEUE:ID`."""
+        return f"{self.queue}:{self.id}"
+
+    @property
+    def should_stop(self) -> bool:
+        """Whether the call was cancelled, its timeout is over, or its worker shuts down."""
+        delivery = self._followed()
+        return delivery is not None and (delivery.is_abandoned or delivery.is_stopping)
+
+    def raise_if_stopped(self) -> None:
+        """End the task if `should_stop` is true. After a shutdown, the call goes on elsewhere, without an attempt."""
+        if self.should_stop:
+            raise Interrupted("the task has stopped early")
+
+    def report_progress(self, done: float, of: float | None = None, note: str | None = None) -> None:
+        """Let `tasks.status` show how far the task is. This runs no statement: do not await it."""
+        _check_number("done", done)
+        if of is not None:
+            _check_number("of", of)
+        if note is not None and not isinstance(note, str):
+            raise InvalidType.of("note", note, "str or None")
+        if (delivery := self._followed()) is not None:
+            value = {"attempt": self.attempt, "done": done, "of": of, "note": note and storable(note[:LONGEST_NOTE])}
+            delivery.progress = progress_key(self.ref), json.dumps(value).encode()
+
+
+def _check_number(name: str, value: float) -> None:
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        raise InvalidType.of(name, value, "a number")
+    if not 0 <= value < math.inf:
+        raise InvalidInput(name, f"expected a finite number of 0 or more, found {value!r}")

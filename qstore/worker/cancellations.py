@@ -1,0 +1,77 @@
+"""Finds out that a message was cancelled, and keeps its group waiting until its handler has ended."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from dataclasses import replace
+
+from qstore.queues.cancelling import STUB_HOLDER
+from qstore.transport import Lease
+from qstore.worker.activity_status import ActivityStatus
+from qstore.worker.consumer import STALE, TRANSIENT, Consumer
+from qstore.worker.delivery import Delivery
+from qstore.worker.message import Message
+from qstore.worker.runtime import Runtime
+from qstore.worker.write_turns import WriteTurns
+
+
+class Cancellations:
+    """Those of one queue. `qstore.calls.cancelling` has removed the message, or has left a stub in its place."""
+
+    def __init__(self, runtime: Runtime, consumer: Consumer, activity: ActivityStatus, turns: WriteTurns) -> None:
+        self._runtime, self._consumer, self._activity, self._turns = runtime, consumer, activity, turns
+        self.stubs: dict[Delivery, Delivery] = {}
+        """For each cancelled message of the transport. A stub has a lease of its own, which the handler cannot use."""
+        activity.held.append(consumer.held)
+
+    def announced(self) -> list[Delivery]:
+        """Return the messages that the worker holds, and that the last look at the pauses has found cancelled."""
+        if not (cancelled := self._activity.cancelled):
+            return []
+        name = self._consumer.queue.name
+        return [each for each in tuple(self._consumer.held) if (name, each.message.id) in cancelled]
+
+    def check(self, delivery: Delivery) -> bool:
+        """Whether a message was cancelled. This asks the store, so call it only after a failure."""
+        if not delivery.is_cancelled and self._activity.exists:
+            own, id = self._consumer.own, delivery.message.id
+            with suppress(*TRANSIENT):
+                _, cancelled = self._runtime.call(own.repository.activity.paused_and_cancelled, id, id)
+                if (own.name, id) in cancelled:
+                    self.note(delivery)
+        return delivery.is_cancelled
+
+    def note(self, delivery: Delivery) -> None:
+        """Note that a message was cancelled."""
+        lease, delivery.is_cancelled = delivery.message.received, True
+        if isinstance(lease, Lease):
+            message = Message(replace(lease, worker_id=STUB_HOLDER + lease.worker_id))
+            stub = Delivery(message, delivery.rules, self._runtime.new_lock(), self._consumer.visibility, None)
+            stub.renew_at = 0
+            self.stubs.setdefault(delivery, stub)
+
+    def keep_stubs(self) -> None:
+        """Renew the stubs whose handlers still run in time, and delete the others."""
+        consumer = self._consumer
+        try:
+            for delivery, stub in tuple(self.stubs.items()):
+                has_ended = delivery not in consumer.abandoned and delivery not in consumer.held
+                is_over = has_ended or time.monotonic() >= delivery.ends_at
+                if (is_over or stub.is_due) and self._turns.wait_until_free(self):
+                    self._keep(delivery, stub, is_over=is_over)
+        finally:
+            self._turns.wanted_by.discard(self)
+
+    def _keep(self, delivery: Delivery, stub: Delivery, *, is_over: bool) -> None:
+        consumer = self._consumer
+        try:
+            if not is_over:
+                consumer.renew(stub)
+                return
+            consumer.call_with_lease(consumer.own.ack, stub)
+        except TRANSIENT:
+            return
+        except STALE:
+            pass  # its lease has expired, and another worker deletes it
+        self.stubs.pop(delivery, None)
