@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Collection, Iterable, Mapping
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Any, TypeVar, cast
 
@@ -19,6 +20,12 @@ HIGHEST_INTEGER = 2**63 - 1
 
 Seconds = int | float | timedelta
 """A duration: seconds, or a `timedelta`."""
+
+Since = Seconds | str | datetime
+"""Seconds, a timedelta or a text such as "5m" before now, or an aware datetime."""
+
+_SECONDS_OF = {"s": 1, "m": 60, "min": 60, "h": 3_600, "d": 86_400, "w": 604_800}
+_PART = r"([0-9]+(?:\.[0-9]+)?) *(min|[smhdw]) *"
 
 LONGEST = 100 * 366 * 86_400
 """The longest duration that qstore accepts: 100 years, in seconds."""
@@ -109,6 +116,40 @@ def seconds(field: str, duration: Seconds, *, above_zero: bool = False) -> float
     if value > LONGEST:
         raise InvalidInput(field, f"expected at most 100 years ({LONGEST:,} seconds), found {short_repr(duration)}")
     return float(value)
+
+
+def parse_seconds(field: str, text: str) -> float:
+    """Return the seconds of a text such as `90`, `12h` or `1h30m`. The caller checks their range."""
+    if re.fullmatch(f"(?:{_PART})+", text):
+        return sum(float(number) * _SECONDS_OF[unit] for number, unit in re.findall(_PART, text))
+    try:
+        return float(text)
+    except ValueError:
+        expected = "seconds or a duration, such as 90, 30m, 12h, 7d or 2w"
+        raise InvalidInput(field, f"expected {expected}, found {short_repr(text)}") from None
+
+
+def parse_duration(field: str, text: str) -> float:
+    """As `parse_seconds`, for a duration from 0 to 100 years."""
+    return seconds(field, parse_seconds(field, text))
+
+
+def check_since(since: Since | None, field: str = "since") -> float | datetime | None:
+    """Check `since`. Returns seconds, or a plain datetime in UTC."""
+    if since is None:
+        return None
+    if isinstance(since, str):
+        return parse_duration(field, since)
+    if not isinstance(since, datetime):
+        try:
+            return seconds(field, since)
+        except InvalidType:
+            raise InvalidType.of(
+                field, since, 'seconds, a text such as "5m", a timedelta or an aware datetime'
+            ) from None
+    if since.tzinfo is None:
+        raise InvalidInput(field, f"expected a datetime with a time zone, found {since}. Add tzinfo=UTC")
+    return datetime.fromtimestamp(max(since.timestamp(), 0), UTC)
 
 
 def ttl_milliseconds(field: str, ttl: Seconds) -> int:

@@ -30,9 +30,8 @@ from qstore.cli.repositories import meant_by_prefix, open_repository
 from qstore.discovery import StoreLocation, display_target
 from qstore.errors import InvalidInput
 from qstore.explore.browse.dead_letters import BATCH, DeadLetters
-from qstore.explore.durations import parse_duration
 from qstore.queues.ids import check_id
-from qstore.validation import HIGHEST_INTEGER, check_text
+from qstore.validation import HIGHEST_INTEGER, check_text, parse_duration
 
 MOST_ATTEMPTS = 20
 """Attempts that a complete dead letter shows."""

@@ -28,7 +28,8 @@ from qstore.cli.output import (
 from qstore.cli.workers import say_that_nothing_is_recorded
 from qstore.errors import InvalidInput
 from qstore.explore import View
-from qstore.explore.durations import format_duration, parse_duration
+from qstore.explore.durations import format_duration
+from qstore.validation import parse_duration
 
 Record = dict[str, Any]
 

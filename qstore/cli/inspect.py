@@ -38,10 +38,10 @@ from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput, QstoreError
 from qstore.escaping import escape
 from qstore.explore.doctor import doctor as examine
-from qstore.explore.durations import parse_seconds
 from qstore.explore.explain.explanation import count_dead_letters
 from qstore.explore.summary import HEADINGS, Summary, cells
 from qstore.stores import LOCALKV, LOCALQUEUE, QUEUES, TRANSPORT
+from qstore.validation import parse_seconds
 
 LONGEST_PAUSE = 366 * 86_400
 """Seconds between two updates of `watch`."""

@@ -16,9 +16,9 @@ from qstore.cli.messages import Create
 from qstore.cli.output import Json, Place, Prefix, Schema, echo, naming_of, print_json, stdout
 from qstore.cli.repositories import open_repository
 from qstore.discovery import mounted_in
-from qstore.explore.durations import parse_seconds
 from qstore.localkv.repository import LARGEST_VALUE
 from qstore.stores import LOCALKV
+from qstore.validation import parse_seconds
 
 Key = Annotated[str, typer.Argument(metavar="KEY")]
 IfVersion = Annotated[

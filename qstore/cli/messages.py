@@ -12,9 +12,9 @@ from qstore.cli.output import Json, Place, Prefix, Queue, Schema, echo, json_lin
 from qstore.cli.repositories import open_repository
 from qstore.discovery import display_target
 from qstore.errors import InvalidInput, UndecodablePayload
-from qstore.explore.durations import parse_seconds
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.stores import LOCALQUEUE
+from qstore.validation import parse_seconds
 
 LARGEST_SENT = 4 * 1024 * 1024
 """Bytes that `send` reads. With indentation or in UTF-16, the input can be much larger than the stored payload."""

@@ -9,8 +9,8 @@ from hashlib import sha256
 from typing import Any
 
 from qstore.explore.browse import Browse, Matches
-from qstore.explore.durations import parse_duration
 from qstore.explore.rows.similar import GAP, joined, similar_groups
+from qstore.validation import parse_duration
 
 FILTERS = ("reason", "exact_reason", "digest", "kind", "older_than")
 """The fields that choose dead letters. `digest` stands for an `exact_reason` that an address cannot contain."""

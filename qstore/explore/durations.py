@@ -1,33 +1,11 @@
-"""Durations and times as people read and write them."""
+"""Durations and times as people read them."""
 
 from __future__ import annotations
 
-import re
 from datetime import UTC, datetime
 from math import isinf
 
-from qstore.errors import InvalidInput, short_repr
-from qstore.validation import seconds as check_seconds
-
 _UNITS = (("d", 86_400), ("h", 3_600), ("min", 60))
-_SECONDS_OF = {"s": 1, "m": 60, "min": 60, "h": 3_600, "d": 86_400, "w": 604_800}
-_PART = r"([0-9]+(?:\.[0-9]+)?) *(min|[smhdw]) *"
-
-
-def parse_seconds(field: str, text: str) -> float:
-    """Return the seconds of a text such as `90`, `12h` or `1h30m`. The caller checks their range."""
-    if re.fullmatch(f"(?:{_PART})+", text):
-        return sum(float(number) * _SECONDS_OF[unit] for number, unit in re.findall(_PART, text))
-    try:
-        return float(text)
-    except ValueError:
-        expected = "seconds or a duration, such as 90, 30m, 12h, 7d or 2w"
-        raise InvalidInput(field, f"expected {expected}, found {short_repr(text)}") from None
-
-
-def parse_duration(field: str, text: str) -> float:
-    """As `parse_seconds`, for a duration from 0 to 100 years."""
-    return check_seconds(field, parse_seconds(field, text))
 
 
 def format_duration(seconds: float) -> str:

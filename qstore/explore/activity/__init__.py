@@ -13,10 +13,10 @@ from qstore.activity.records import OUTCOMES
 from qstore.errors import InvalidInput, InvalidType
 from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, Record, Source, sources_of
 from qstore.explore.activity.workers import workers_of
-from qstore.explore.rows.filters import Since, check_since, contains
+from qstore.explore.rows.filters import contains
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.statements import PAGE
-from qstore.validation import HIGHEST_INTEGER, check_choice, check_int, check_text
+from qstore.validation import HIGHEST_INTEGER, Since, check_choice, check_int, check_since, check_text
 
 
 class Activity:

@@ -15,13 +15,13 @@ from qstore.explore.activity.tables import TOTALS, names_of
 from qstore.explore.browse import listing
 from qstore.explore.browse.counts import count_queue
 from qstore.explore.rows import states
-from qstore.explore.rows.filters import Since, check_id, check_since, narrowed, start_of
+from qstore.explore.rows.filters import check_id, narrowed, start_of
 from qstore.explore.rows.limits import Count, Counts, Matches, Page
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.schedules import stored_schedules
 from qstore.explore.rows.statements import PAGE
 from qstore.stores import LOCALKV
-from qstore.validation import Seconds, check_choice, check_int, check_text
+from qstore.validation import Seconds, Since, check_choice, check_int, check_since, check_text
 
 __all__ = ["Browse", "Count", "Counts", "Matches", "Page"]
 

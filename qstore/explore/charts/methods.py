@@ -10,12 +10,11 @@ from qstore.errors import BackendUnsupported
 from qstore.explore.activity import Activity, timelines
 from qstore.explore.activity.tables import Source
 from qstore.explore.rows import aggregates
-from qstore.explore.rows.filters import Since
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import KINDS
 from qstore.explore.summary import summarise_each
 from qstore.stores import TRANSPORT
-from qstore.validation import HIGHEST_INTEGER, check_int
+from qstore.validation import HIGHEST_INTEGER, Since, check_int
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -9,11 +9,11 @@ from qstore.explore import frames
 from qstore.explore.activity import Activity
 from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, WORKERS
 from qstore.explore.frames import Library
-from qstore.explore.rows.filters import Since, narrowed, of_localqueue, of_transport
+from qstore.explore.rows.filters import narrowed, of_localqueue, of_transport
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import KINDS, Payload
 from qstore.stores import LOCALQUEUE, TRANSPORT
-from qstore.validation import Seconds
+from qstore.validation import Seconds, Since
 
 Text = Literal["text", "json"]
 

@@ -9,33 +9,17 @@ from typing import Any
 from sqlalchemy import ColumnElement, func
 
 from qstore.backends.database.dialects import has_one_writer
-from qstore.errors import InvalidInput, InvalidType
-from qstore.explore.durations import parse_duration
 from qstore.explore.rows import states
 from qstore.explore.rows.message_kinds import has_kind
 from qstore.explore.rows.reading import Reader
-from qstore.validation import HIGHEST_INTEGER, Seconds, check_choice, check_int, check_text, seconds
-
-Since = Seconds | str | datetime
-"""Seconds, a timedelta or a text such as "5m" before now, or an aware datetime."""
-
-
-def check_since(since: Since | None, field: str = "since") -> float | datetime | None:
-    """Check `since`. Returns seconds, or a plain datetime in UTC."""
-    if since is None:
-        return None
-    if isinstance(since, str):
-        return parse_duration(field, since)
-    if not isinstance(since, datetime):
-        try:
-            return seconds(field, since)
-        except InvalidType:
-            raise InvalidType.of(
-                field, since, 'seconds, a text such as "5m", a timedelta or an aware datetime'
-            ) from None
-    if since.tzinfo is None:
-        raise InvalidInput(field, f"expected a datetime with a time zone, found {since}. Add tzinfo=UTC")
-    return datetime.fromtimestamp(max(since.timestamp(), 0), UTC)
+from qstore.validation import (
+    HIGHEST_INTEGER,
+    Since,
+    check_choice,
+    check_int,
+    check_since,
+    check_text,
+)
 
 
 def check_id(field: str, id: int) -> int:
