@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from qstore import migrate
 from qstore.activity import ActivityRepository, AsyncActivityRepository
 from qstore.backends.engines import Checkpoint, checkpoint, log_size, open_async_engine, open_engine
+from qstore.calls.records import CallStatus, Progress
 from qstore.clock import Clock
 from qstore.errors import (
     BackendUnsupported,
@@ -80,6 +81,7 @@ __all__ = [
     "BackendUnsupported",
     "Browse",
     "CallFailed",
+    "CallStatus",
     "Checkpoint",
     "Clock",
     "Count",
@@ -105,6 +107,7 @@ __all__ = [
     "Opening",
     "Page",
     "PayloadTooLarge",
+    "Progress",
     "QstoreError",
     "QueuedMessage",
     "ReceivedMessage",

@@ -18,6 +18,7 @@ from qstore.backends.binds import Bind, reading
 from qstore.clock import Clock
 from qstore.errors import InvalidInput, InvalidType
 from qstore.mounting import MountedStores, mount
+from qstore.tasks.asking import Asking
 from qstore.tasks.defining.task import OPTIONS, Task, TaskOptions, check_defaults
 from qstore.tasks.running import in_tests
 from qstore.tasks.running.in_tests import Around, SentCall
@@ -59,7 +60,7 @@ class ContextTaskDecorator(Protocol):
         """Register a function whose first parameter is for its context."""
 
 
-class Tasks:
+class Tasks(Asking):
     """Mounts named queues on the base of your models, and registers the functions that workers call.
 
     The first of `queues` is the default of each task. In `ordered_queues`, the messages of a group are handled one at a

@@ -1,0 +1,1 @@
+"""Calls: ask about one, find them, cancel them."""

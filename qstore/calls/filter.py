@@ -1,0 +1,120 @@
+"""The filter with which Python, the shell, notebooks and the dashboard choose calls."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from pydantic_core import from_json, to_json
+
+from qstore.calls.records import STATES
+from qstore.errors import InvalidInput, InvalidType
+from qstore.validation import Since, check_choice, check_list, check_since, check_text
+
+_NEVER_ESCAPED = re.compile(r"[A-Za-z0-9 _.,:;@#()*=!?-]*")
+
+
+class CallFilter:
+    """Conditions that a call must all meet.
+
+    `state`: one state or several. `arguments`: top-level values that must be equal. `argument_texts`: the same as a
+    person has typed them, so `17` finds the number and the text. `since` and `until`: the earliest and the latest
+    `sent_at`, as an aware datetime or as a duration before now.
+    """
+
+    def __init__(
+        self,
+        *,
+        task: str | None = None,
+        queue: str | None = None,
+        state: str | Iterable[str] | None = None,
+        group: str | None = None,
+        arguments: Mapping[str, Any] | None = None,
+        argument_texts: Mapping[str, str] | None = None,
+        since: Since | None = None,
+        until: Since | None = None,
+    ) -> None:
+        self.task = None if task is None else check_text("task", task)
+        self.queue = None if queue is None else check_text("queue", queue)
+        self.group = None if group is None else check_text("group", group)
+        self.states: tuple[str, ...] | None = None
+        if state is not None:
+            states = [state] if isinstance(state, str) else check_list("state", state, "states")
+            self.states = tuple(check_choice("state", each, STATES) for each in states)
+        self.arguments = {name: [_encoded(name, value)] for name, value in _checked(arguments).items()}
+        """The JSON values of which each argument must have one."""
+        self.arguments |= {name: _meanings(text) for name, text in _checked(argument_texts).items()}
+        self.since, self.until = check_since(since), check_since(until, "until")
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it has no condition."""
+        conditions = (self.task, self.queue, self.group, self.states, self.since, self.until)
+        return not self.arguments and all(each is None for each in conditions)
+
+    def require_condition(self) -> None:
+        """Refuse an empty filter, so that a forgotten argument does not change all calls."""
+        if self.is_empty:
+            expected = "at least one of task, queue, state, group, arguments, since and until"
+            raise InvalidInput("filter", f"expected {expected}, found none. For all calls of a queue, name the queue")
+
+    def accepts_arguments(self, found: Mapping[str, Any] | None) -> bool:
+        """Whether a call has the wanted arguments."""
+        return all(
+            found is not None and name in found and any(_is_equal(found[name], each) for each in values)
+            for name, values in self.arguments.items()
+        )
+
+    def texts_in_arguments(self) -> list[list[str]]:
+        """Return lists of texts. The JSON of matching arguments contains a text of each list."""
+        return [[text for each in values for text in _texts(name, each)] for name, values in self.arguments.items()]
+
+
+def text_in_json(text: str) -> str:
+    """Return a part of a text that its JSON contains, whichever characters the sender escapes."""
+    longest: str = max(_NEVER_ESCAPED.findall(text), key=len)
+    return f'"{text}"' if longest == text else longest
+
+
+def _texts(name: str, value: Any) -> list[str]:
+    if isinstance(value, str):
+        return [text_in_json(value)]
+    if isinstance(value, float) and value.is_integer():
+        value = int(value)
+    has_one_spelling = value is None or (isinstance(value, int) and abs(value) < 10**15)
+    if has_one_spelling and _NEVER_ESCAPED.fullmatch(name):
+        return [f'"{name}":{space}{to_json(value).decode()}' for space in ("", " ")]
+    return [text_in_json(name)]
+
+
+def _checked(arguments: Mapping[str, Any] | None) -> Mapping[str, Any]:
+    if arguments is None:
+        return {}
+    if not isinstance(arguments, Mapping) or not all(isinstance(name, str) for name in arguments):
+        raise InvalidType.of("arguments", arguments, "a dict of values by the names of parameters")
+    return arguments
+
+
+def _encoded(name: str, value: Any) -> Any:
+    try:
+        return from_json(to_json(value), allow_inf_nan=False)
+    except ValueError as error:
+        raise InvalidInput("arguments", f"expected a value for {name} that a call can have: {error}") from error
+
+
+def _meanings(text: str) -> list[Any]:
+    meanings = [check_text("arguments", text, or_empty=True)]
+    with suppress(ValueError):
+        meanings.append(from_json(text, allow_inf_nan=False))
+    return meanings
+
+
+def _is_equal(one: Any, other: Any) -> bool:
+    """Compare as JSON does, in which true is not 1."""
+    if isinstance(one, dict) and isinstance(other, dict):
+        return one.keys() == other.keys() and all(_is_equal(one[key], other[key]) for key in one)
+    if isinstance(one, list) and isinstance(other, list):
+        return len(one) == len(other) and all(map(_is_equal, one, other))
+    return isinstance(one, bool) == isinstance(other, bool) and bool(one == other)

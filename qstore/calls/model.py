@@ -1,0 +1,155 @@
+"""Calls as a mapped class and as a SQL view."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import (
+    JSON,
+    BigInteger,
+    Boolean,
+    DateTime,
+    Dialect,
+    Double,
+    Numeric,
+    Select,
+    Text,
+    TypeDecorator,
+    case,
+    cast,
+    select,
+    type_coerce,
+    union_all,
+)
+from sqlalchemy.orm import Mapped, registry
+from typing_extensions import override
+
+from qstore.calls import functions
+from qstore.calls.places import Tables, rows_in
+from qstore.calls.rows import Sql, constant
+from qstore.clock import Clock
+
+
+class Call:
+    """A row for each known call, for `select()`. It has the attributes of `CallStatus` except `progress`, and `id`."""
+
+    if TYPE_CHECKING:
+        ref: Mapped[str]
+        id: Mapped[int]
+        task: Mapped[str]
+        queue: Mapped[str]
+        group: Mapped[str | None]
+        arguments: Mapped[Any]
+        state: Mapped[str]
+        attempts: Mapped[int]
+        sent_at: Mapped[datetime | None]
+        started_at: Mapped[datetime | None]
+        finished_at: Mapped[datetime | None]
+        error: Mapped[str | None]
+
+    def __repr__(self) -> str:
+        return f"<call {vars(self).get('ref', '')} of {vars(self).get('task', 'a task')}>"
+
+
+class _Arguments(JSON):
+    """Calls of different tasks can have any value under one name. So a conversion that fails gives NULL."""
+
+    class Comparator(JSON.Comparator[Any]):
+        @override
+        def as_string(self) -> Sql:
+            element: Any = self.expr
+            return functions.text_at(element.left, element.right, super().as_string())  # type: ignore[no-untyped-call,unused-ignore]
+
+        @override
+        def as_integer(self) -> Sql:
+            return functions.as_integer(self.as_string())
+
+        @override
+        def as_float(self) -> Sql:
+            return cast(functions.as_number(self.as_string()), Double)
+
+        @override
+        def as_numeric(self, precision: int, scale: int, asdecimal: bool = True) -> Sql:
+            rounded = functions.rounded(functions.as_number(self.as_string()), precision - scale, scale)
+            return type_coerce(rounded, Numeric(precision, scale, asdecimal=asdecimal))  # type: ignore[call-overload,unused-ignore]
+
+        @override
+        def as_boolean(self) -> Sql:
+            return type_coerce(case({"true": True, "false": False}, value=self.as_string()), Boolean)
+
+    comparator_factory = Comparator
+
+
+class _Instant(TypeDecorator[datetime]):
+    """An aware datetime. SQLite has the time in UTC, without a zone."""
+
+    impl, cache_ok = DateTime(timezone=True), True
+
+    @override
+    def process_bind_param(self, value: datetime | None, dialect: Dialect) -> datetime | None:
+        return value and _in_utc(value)
+
+    @override
+    def process_result_value(self, value: datetime | None, dialect: Dialect) -> datetime | None:
+        return value and _in_utc(value)
+
+
+def _in_utc(time: datetime) -> datetime:
+    return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
+
+
+def mapped_class(queues: Sequence[Tables], clock: Clock | None) -> type[Call]:
+    """Map the calls of these queues. The class has a registry of its own, so Alembic does not see it."""
+    calls = union_all(*(part for queue in queues for part in _selects(queue, clock, for_view=False))).subquery("calls")
+    mapped = type("Call", (Call,), {})
+    registry().map_imperatively(mapped, calls, primary_key=[calls.c.queue, calls.c.id])
+    return mapped
+
+
+def view_sql(queues: Sequence[Tables], dialect: Dialect) -> str:
+    """Return the query of `qstore_calls_view`, without parameters. It needs the table `calls` of each mount.
+
+    Its columns are those of `Call`, and `wait` and `duration` in seconds.
+    """
+    parts = (part for queue in queues for part in _selects(queue, None, for_view=True))
+    return str(union_all(*parts).compile(dialect=dialect))
+
+
+def empty_view_sql(dialect: Dialect) -> str:
+    """Return a query with the columns of `view_sql` and no rows."""
+    time, json = ("TIMESTAMPTZ", "JSONB") if dialect.name == "postgresql" else ("TEXT", "TEXT")
+    types = {"ref": "TEXT", "id": "BIGINT", "task": "TEXT", "queue": "TEXT", '"group"': "TEXT", "arguments": json}
+    types |= {"state": "TEXT", "attempts": "BIGINT", "sent_at": time, "started_at": time, "finished_at": time}
+    types |= {"error": "TEXT", "wait": "FLOAT", "duration": "FLOAT"}
+    return f"SELECT {', '.join(f'CAST(NULL AS {kind}) AS {name}' for name, kind in types.items())} WHERE 1 = 0"
+
+
+def _selects(queue: Tables, clock: Clock | None, *, for_view: bool) -> list[Select[Any]]:
+    rows, selects = rows_in(queue, clock), []
+    for part in rows.parts:
+        json = functions.document(part.json)
+        task = functions.task_in(json) if part.task is None else part.task
+        sent_at = functions.sent_at_in(json) if part.sent_at is None else part.sent_at
+        started_at = rows.started_at(part.id)
+        columns: dict[str, Sql] = {
+            "ref": constant(f"{queue.name}:").concat(cast(part.id, Text)),
+            "id": part.id,
+            "task": type_coerce(task, Text),
+            "queue": constant(queue.name),
+            "group": type_coerce(part.group, Text),
+            "arguments": type_coerce(functions.arguments_in(json) if part.task is None else json, _Arguments),
+            "state": type_coerce(part.state, Text),
+            "attempts": cast(part.attempts, BigInteger),
+            "sent_at": type_coerce(functions.instant(sent_at), _Instant),
+            "started_at": type_coerce(functions.instant(started_at), _Instant),
+            "finished_at": type_coerce(functions.instant(part.finished_at), _Instant),
+            "error": rows.error(part.id, part.reason),
+        }
+        if for_view:
+            has_run = part.state.in_([constant("succeeded"), constant("dead")])
+            columns |= {"wait": started_at - sent_at, "duration": case((has_run, part.finished_at - started_at))}
+        labelled = (column.label(name) for name, column in columns.items())
+        selects.append(select(*labelled).where(*part.in_queue, *part.is_shown, task != constant("")))
+    return selects

@@ -1,0 +1,71 @@
+"""Where the stores of calls are."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Protocol
+
+from sqlalchemy import Connection
+
+from qstore.backends.binds import Bind, engine_of, reading
+from qstore.backends.database.errors import translating_errors
+from qstore.calls.rows import Rows, rows_of
+from qstore.clock import Clock
+from qstore.naming import Naming
+
+
+class Tables(Protocol):
+    """The tables of a store. The attributes are those of `StoreLocation`."""
+
+    @property
+    def name(self) -> str: ...  # noqa: D102
+    @property
+    def store(self) -> str: ...  # noqa: D102
+    @property
+    def naming(self) -> Naming: ...  # noqa: D102
+    @property
+    def mount(self) -> Naming: ...  # noqa: D102
+
+
+class Place(Tables, Protocol):
+    """A store in a database, such as one of `View.places`."""
+
+    @property
+    def bind(self) -> Bind: ...  # noqa: D102
+
+
+@dataclass(frozen=True, slots=True)
+class MountedTables:
+    """The tables of a mounted store."""
+
+    name: str
+    store: str
+    naming: Naming
+    mount: Naming
+
+
+@dataclass(frozen=True, slots=True)
+class MountedPlace(MountedTables):
+    """A mounted store in a database."""
+
+    bind: Bind
+
+
+def stored_name(queue: Tables) -> str:
+    """Return the name under which workers record a queue. A view can show it under a longer one."""
+    return queue.naming.queue or queue.store
+
+
+def rows_in(queue: Tables, clock: Clock | None) -> Rows:
+    """Return the rows in which a queue keeps its calls."""
+    return rows_of(queue.store, queue.naming, queue.mount, stored_name(queue), clock)
+
+
+@contextmanager
+def connected(place: Place, transaction: Bind | None = None) -> Iterator[Connection]:
+    """Yield a connection for reading: a new one from an engine, or that of a transaction."""
+    bind = place.bind if transaction is None else transaction
+    with translating_errors(engine_of(bind, place.naming)), reading(bind, place.naming) as connection:
+        yield connection

@@ -1,0 +1,252 @@
+"""The rows in which a queue keeps its calls: messages, dead letters, ended calls and succeeded attempts.
+
+One statement reads all four. It has one snapshot, so a call is never missing between two states.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any
+
+from sqlalchemy import (
+    BigInteger,
+    Column,
+    ColumnElement,
+    Double,
+    FromClause,
+    MetaData,
+    Table,
+    Text,
+    bindparam,
+    case,
+    cast,
+    func,
+    literal_column,
+    null,
+    select,
+)
+
+from qstore.calls import functions
+from qstore.clock import Clock
+from qstore.naming import Naming
+from qstore.stores import ACTIVITY, TRANSPORT
+
+Sql = ColumnElement[Any]
+
+NO_TEXT: Sql = cast(null(), Text)
+NO_TIME: Sql = cast(null(), Double)
+_ZERO, _ONE, _THOUSAND = (literal_column(each, BigInteger) for each in ("0", "1", "1000"))
+
+
+def constant(text: str) -> Sql:
+    """Return a word or the name of a queue as SQL. It is no parameter, because a view can have none."""
+    return cast(literal_column(f"'{text}'"), Text)
+
+
+def table(naming: Naming, store: str, name: str, *columns: str) -> FromClause:
+    """Return a table of a store. It is in no metadata of the application."""
+    stored = (Column(each, BigInteger if each in ("id", "seq", "message_id") else None) for each in columns)
+    return Table(naming.name(store, name), MetaData(), *stored, schema=naming.schema).alias()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class Part:
+    """The calls of a queue in one table. Times are epoch seconds."""
+
+    id: Sql
+    in_queue: tuple[Sql, ...] = ()
+    """Chooses the rows of the queue, by an index that continues with `id`."""
+    is_shown: tuple[Sql, ...] = ()
+    """Leaves out the rows that are no call, or whose call another row describes."""
+    states: tuple[str, ...]
+    state: Sql
+    task: Sql | None = None
+    """None if `json` is a whole message, which has the task."""
+    json: Sql
+    """The message, or only its arguments."""
+    group: Sql
+    attempts: Sql
+    sent_at: Sql | None
+    """None if it is in the message."""
+    finished_at: Sql = NO_TIME
+    reason: Sql = NO_TEXT
+    can_retry: Sql | None = None
+    """None if no call of this table can be retried."""
+
+
+class Rows:
+    """The parts of one queue."""
+
+    def __init__(self, store: str, naming: Naming, mount: Naming, stored_name: str, clock: Clock | None) -> None:
+        self._store, self._naming, self._mount, self._name = store, naming, mount, constant(stored_name)
+        self._is_ordered = store == TRANSPORT.name
+        self.now: Sql = functions.now() if clock is None else bindparam(None, callable_=clock, type_=Double)
+        waiting = self._in_transport() if self._is_ordered else self._in_localqueue()
+        self.parts = (*waiting, self._ended(), self._succeeded())
+
+    def started_at(self, id: Sql) -> Sql:
+        """Return when the last recorded attempt of a call began."""
+        rows = self._attempts()
+        return _lookup(rows, functions.epoch(rows.c.started_at), rows.c.id == self._last_attempt(id, has_failed=False))
+
+    def error(self, id: Sql, reason: Sql) -> Sql:
+        """Return the error of the last failed attempt. Without a history, a dead letter still has its reason."""
+        rows = self._attempts()
+        recorded = _lookup(rows, rows.c.error, rows.c.id == self._last_attempt(id, has_failed=True))
+        return func.coalesce(recorded, reason, type_=Text)
+
+    def _last_attempt(self, id: Sql, *, has_failed: bool) -> Sql:
+        rows = self._attempts()
+        failed = [~_has_succeeded(rows)] if has_failed else []
+        # Without the addition, PostgreSQL can walk backwards through the primary key until it meets the call.
+        return _lookup(rows, func.max(rows.c.id + _ZERO), rows.c.queue == self._name, rows.c.message_id == id, *failed)
+
+    def _in_localqueue(self) -> tuple[Part, Part]:
+        rows, dead = self._payloads("messages"), self._payloads("dead_letters")
+        marks = table(self._naming, self._store, "given_back", "id", "attempt")
+        mark = functions.by_dialect(_lookup(marks, marks.c.attempt, marks.c.id == rows.c.id), rows.c.given_back)
+        is_hidden = rows.c.visible_at > self.now * _THOUSAND
+        is_held = rows.c.receipt_handle.is_not(None) & (func.abs(func.coalesce(mark, _ZERO)) != rows.c.attempt)
+        waiting = Part(
+            id=rows.c.id,
+            is_shown=(rows.c.payload_type == constant("json"),),
+            states=("queued", "running"),
+            state=case((is_hidden & is_held, constant("running")), else_=constant("queued")),
+            json=rows.c.payload_data,
+            group=NO_TEXT,
+            attempts=rows.c.attempt,
+            sent_at=_seconds(rows.c.enqueued_at),
+            can_retry=is_hidden & ~is_held,
+        )
+        return waiting, _dead(
+            dead,
+            id=dead.c.id,
+            is_shown=(dead.c.payload_type == constant("json"),),
+            json=dead.c.payload_data,
+            group=NO_TEXT,
+            sent_at=_seconds(dead.c.enqueued_at),
+            finished_at=_seconds(dead.c.dead_at),
+        )
+
+    def _in_transport(self) -> tuple[Part, Part]:
+        rows, dead = self._payloads("messages"), self._payloads("dead_letters")
+
+        def ended_attempts(name: str) -> Sql:
+            groups = table(self._naming, self._store, name, "group_id", "tried_seq", "attempts")
+            of_message = groups.c.group_id == rows.c.group_id, groups.c.tried_seq == rows.c.seq
+            return func.coalesce(_lookup(groups, groups.c.attempts, *of_message), _ZERO)
+
+        has_worker, is_locked = rows.c.locked_by != constant("__parked__"), rows.c.lock_expiry >= self.now
+        ended = functions.by_dialect(ended_attempts("group_schedule"), ended_attempts("groups"))
+        waiting = Part(
+            id=rows.c.seq,
+            states=("queued", "running"),
+            state=case((has_worker & is_locked, constant("running")), else_=constant("queued")),
+            json=rows.c.event,
+            group=rows.c.group_id,
+            attempts=case((has_worker, _ONE), else_=_ZERO) + ended,
+            sent_at=None,
+            can_retry=~has_worker & is_locked,
+        )
+        return waiting, _dead(
+            dead, id=dead.c.seq, json=dead.c.event, group=dead.c.group_id, sent_at=None, finished_at=dead.c.dead_at
+        )
+
+    def _ended(self) -> Part:
+        rows = self._calls()
+        return Part(
+            id=rows.c.message_id,
+            in_queue=(rows.c.queue == self._name,),
+            is_shown=(rows.c.kind.is_not(None), self._is_kept(rows), *self._has_left(rows.c.message_id)),
+            states=("succeeded", "cancelled", "expired"),
+            state=rows.c.state,
+            task=rows.c.kind,
+            json=rows.c.data,
+            group=rows.c.group_id,
+            attempts=rows.c.attempts,
+            sent_at=functions.epoch(rows.c.sent_at),
+            finished_at=functions.epoch(rows.c.finished_at),
+        )
+
+    def _succeeded(self) -> Part:
+        rows, later, ended = self._attempts(), self._attempts(), self._calls()
+        id = rows.c.message_id
+        is_later = later.c.queue == self._name, later.c.message_id == id, later.c.id > rows.c.id
+        return Part(
+            id=id,
+            in_queue=(rows.c.queue == self._name,),
+            is_shown=(
+                _has_succeeded(rows),
+                rows.c.kind.is_not(None),
+                _is_absent(ended, ended.c.queue == self._name, ended.c.message_id == id, self._is_kept(ended)),
+                _is_absent(later, *is_later, _has_succeeded(later)),
+                *self._has_left(id),
+            ),
+            states=("succeeded",),
+            state=constant("succeeded"),
+            task=rows.c.kind,
+            json=rows.c.data,
+            group=rows.c.group_id,
+            attempts=rows.c.attempt,
+            sent_at=functions.epoch(rows.c.sent_at),
+            finished_at=functions.epoch(rows.c.started_at) + func.coalesce(rows.c.duration, _ZERO),
+        )
+
+    def _has_left(self, id: Sql) -> list[Sql]:
+        """The conditions that a call is neither a message nor a dead letter. The stub of a cancelled one is no call."""
+        key, payload = ("seq", "event") if self._is_ordered else ("id", "payload_data")
+        return [
+            _is_absent(rows, rows.c[key] == id, functions.contains(rows.c[payload], constant('"kind"')))
+            for rows in map(self._payloads, ("messages", "dead_letters"))
+        ]
+
+    def _is_kept(self, ended: FromClause) -> Sql:
+        return functions.epoch(ended.c.kept_until) > self.now
+
+    def _payloads(self, name: str) -> FromClause:
+        if self._is_ordered:
+            columns, of_messages = ["seq", "group_id", "event"], ["locked_by", "lock_expiry"]
+        else:
+            columns = ["id", "payload_type", "payload_data", "enqueued_at"]
+            of_messages = ["visible_at", "attempt", "receipt_handle", "given_back"]
+        columns += of_messages if name == "messages" else ["attempts", "reason", "dead_at"]
+        return table(self._naming, self._store, name, *columns)
+
+    def _attempts(self) -> FromClause:
+        return self._activity("attempts", "id", "attempt", "outcome", "started_at", "duration", "error")
+
+    def _calls(self) -> FromClause:
+        return self._activity("calls", "state", "attempts", "finished_at", "kept_until")
+
+    def _activity(self, name: str, *columns: str) -> FromClause:
+        shared = "queue", "message_id", "kind", "group_id", "data", "sent_at"
+        return table(self._mount, ACTIVITY.name, name, *shared, *columns)
+
+
+rows_of = lru_cache(256)(Rows)
+
+
+def _dead(rows: FromClause, **columns: Any) -> Part:
+    state, can_retry = constant("dead"), _ONE == _ONE
+    return Part(
+        states=("dead",), state=state, attempts=rows.c.attempts, reason=rows.c.reason, can_retry=can_retry, **columns
+    )
+
+
+def _seconds(milliseconds: Sql) -> Sql:
+    return cast(milliseconds, Double).op("/", return_type=Double)(_THOUSAND)
+
+
+def _has_succeeded(attempts: FromClause) -> Sql:
+    """With a plain comparison, the database can choose an index of the outcomes, and read all of it for each call."""
+    return attempts.c.outcome.concat(constant("")) == constant("succeeded")
+
+
+def _lookup(rows: FromClause, value: Sql, *conditions: Sql) -> Sql:
+    return select(value).select_from(rows).where(*conditions).correlate_except(rows).scalar_subquery()
+
+
+def _is_absent(rows: FromClause, *conditions: Sql) -> Sql:
+    """For NOT EXISTS, PostgreSQL can hash a million messages in order to check a few calls."""
+    return _lookup(rows, func.count(), *conditions) == _ZERO
