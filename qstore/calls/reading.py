@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import inf
 from typing import Any
@@ -77,14 +77,17 @@ class Calls:
         """Count calls, up to `cap` and for about `seconds`. `to`: only those that `cancel` or `retry` would change."""
         number, deadline = 0, time.monotonic() + seconds
         scans = [self._scan(queue, filter, to) for queue in self._chosen(filter)]
+        most, up_to = HIGHEST_INTEGER if cap is None else cap, dict[str, int]()
         while scans:
-            number += sum(len(scan.step()) for scan in scans)
+            for scan in scans:
+                if found := scan.step():
+                    number += len(found)
+                    up_to.setdefault(scan.queue.name, found[0].id)
             scans = [scan for scan in scans if scan.last is not None]
-            if cap is not None and number > cap:
-                return CallCount(cap, is_exact=False)
-            if time.monotonic() >= deadline:
+            if number > most or time.monotonic() >= deadline:
                 break
-        return CallCount(number, is_exact=not scans)
+        unread = {scan.queue.name: scan.last for scan in scans if scan.last is not None}
+        return CallCount(min(number, most), not scans and number <= most, unread | up_to)
 
     def cancel(self, refs: Iterable[str]) -> int:
         """Cancel those of these calls that are queued, running or dead. Returns their number."""
@@ -94,13 +97,17 @@ class Calls:
         """Make the delayed ones of these calls due, and redrive the dead ones. Returns their number."""
         return self._change("retry", _ALL, self._named(refs), None)
 
-    def cancel_all(self, filter: CallFilter, progress: OnProgress | None = None) -> int:
-        """As `cancel`, for the calls that match a filter. It needs a condition."""
-        return self._change("cancel", filter, self._matching(filter, "cancel"), progress)
+    def cancel_all(
+        self, filter: CallFilter, progress: OnProgress | None = None, up_to: Mapping[str, int] | None = None
+    ) -> int:
+        """As `cancel`, for the calls that match a filter. It needs a condition. `up_to`: from `count`."""
+        return self._change("cancel", filter, self._matching(filter, "cancel", up_to), progress)
 
-    def retry_all(self, filter: CallFilter, progress: OnProgress | None = None) -> int:
-        """As `retry`, for the calls that match a filter. It needs a condition."""
-        return self._change("retry", filter, self._matching(filter, "retry"), progress)
+    def retry_all(
+        self, filter: CallFilter, progress: OnProgress | None = None, up_to: Mapping[str, int] | None = None
+    ) -> int:
+        """As `retry`, for the calls that match a filter. It needs a condition. `up_to`: from `count`."""
+        return self._change("retry", filter, self._matching(filter, "retry", up_to), progress)
 
     def _chosen(self, filter: CallFilter) -> list[Place]:
         names = self._queues if filter.queue is None else [check_choice("queue", filter.queue, tuple(self._queues))]
@@ -127,12 +134,16 @@ class Calls:
         to_retry = check_choice("to", to, ("cancel", "retry")) == "retry"
         return Scan(queue, self._clock, filter, states=("queued", "running", "dead"), to_retry=to_retry)
 
-    def _matching(self, filter: CallFilter, action: str) -> list[tuple[Place, list[int]]]:
+    def _matching(
+        self, filter: CallFilter, action: str, up_to: Mapping[str, int] | None
+    ) -> list[tuple[Place, list[int]]]:
         """Find all ids before the first change, because the caller's transaction keeps the write lock from then on."""
         filter.require_condition()
         found = []
         for queue in self._chosen(filter):
             scan, ids = self._scan(queue, filter, action), list[int]()
+            if up_to is not None:
+                scan.last = up_to.get(queue.name)
             while scan.last is not None:
                 ids += [call.id for call in scan.step()]
             found.append((queue, ids[::-1]))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Literal, get_args
 
@@ -89,6 +89,8 @@ class CallCount:
 
     number: int
     is_exact: bool
+    up_to: dict[str, int] = field(default_factory=dict, compare=False)
+    """The highest id that can match, for each queue that has one. With it, an action leaves out later calls."""
 
 
 def parse_ref(ref: str) -> tuple[str, int] | None:
