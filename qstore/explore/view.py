@@ -26,6 +26,7 @@ from qstore.explore.browse.dead_letters import DeadLetters
 from qstore.explore.charts.methods import ChartMethods
 from qstore.explore.engine import has_views
 from qstore.explore.explain.activity import with_activity
+from qstore.explore.explain.calls import with_call
 from qstore.explore.explain.explanation import Explanation
 from qstore.explore.explain.localqueue import explain_queued
 from qstore.explore.explain.transport import explain_group, explain_key, explain_message
@@ -308,5 +309,5 @@ def _explain(readers: list[Reader], explain: Callable[[Reader], Explanation]) ->
     if not present and len(found) > 1:
         return explanation
     if reader.place.kind.is_queue:
-        explanation = with_activity(reader, explanation)
+        explanation = with_call(reader, with_activity(reader, explanation))
     return replace(explanation, data={**explanation.data, **reader.place.label})

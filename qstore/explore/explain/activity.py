@@ -5,6 +5,7 @@ from __future__ import annotations
 from qstore.errors import short_repr
 from qstore.explore.activity.situation import Situation, read_situation
 from qstore.explore.explain.explanation import Explanation
+from qstore.explore.rows import states
 from qstore.explore.rows.columns import to_seconds
 from qstore.explore.rows.message_kinds import kind_of_message
 from qstore.explore.rows.reading import Reader
@@ -25,7 +26,8 @@ def with_activity(reader: Reader, found: Explanation) -> Explanation:
     if state == "absent":
         return found if situation is None else _with_success(situation, found, id)
     sentences, commands, data = [found.sentence], [found.command], dict(found.data)
-    failure = situation.last_attempt(id) if situation else None
+    is_stub = any(states.is_stub(data.get(name)) for name in ("holder", "lost_by"))
+    failure = situation.last_attempt(id) if situation and not is_stub else None
     waited = data["now"] - data["visible_at"] if state == "ready" and "visible_at" in data else 0
     if (
         "visible_at" in data

@@ -100,7 +100,7 @@ def _explain_group(reader: Reader, group_id: str, min_priority: int, *, capped: 
     if dead and state == "absent":
         state = "empty"
     sentence = f"Group {group_id!r} {_describe_group(state, data, min_priority)}"
-    held = data["stuck"] if state == "stuck" else data["held"]
+    held = data["stuck"] if state == "stuck" else None if states.is_stub(data["holder"]) else data["held"]
     commands = ["repair PLACE"] if state == "orphaned" else [] if held is None else [_release(reader, held)]
     if dead:
         sentence += f" {count_dead_letters(dead, ' of this group')}"
@@ -152,6 +152,12 @@ def _describe_group(state: str, data: Mapping[str, Any], min_priority: int) -> s
                 f"has {count_messages(data['messages'])} but no row in the groups table, so no worker can claim them:"
                 " a program stopped before it created the row. Repair the store, which creates the row."
             )
+        case "in flight" if states.is_stub(data["holder"]):
+            return (
+                f"waits for a cancelled call: the task of message {data['held']} still runs in"
+                f" {data['holder'].removeprefix(states.STUB)!r}. The group goes on when the task has ended. If its"
+                f" worker is gone, it goes on at {time_until(data['until'], now)}.{_describe_waiting(data)}"
+            )
         case "in flight":
             return (
                 f"has a message in flight: {data['holder']!r} has a lease on message {data['held']} until"
@@ -175,7 +181,9 @@ def _describe_group(state: str, data: Mapping[str, Any], min_priority: int) -> s
                 f" min_priority={min_priority}."
             )
     again = ""
-    if data["expired"] is not None:
+    if states.is_stub(data["lost_by"]):
+        again = " Its call was cancelled, so the worker only deletes it."
+    elif data["expired"] is not None:
         again = f" The lease of {data['lost_by']!r} expired {format_duration(now - data['expired'])} ago."
     if data["ahead"]:
         ahead = limits.Count(data["ahead"], data["ahead_is_capped"])

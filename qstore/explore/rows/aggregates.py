@@ -11,6 +11,7 @@ from qstore.explore.rows.columns import as_text, to_dicts
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import columns_of
 from qstore.explore.rows.statements import fetch, select
+from qstore.explore.rows.states import IS_NO_STUB
 
 EDGES = (0, 1, 10, 60, 600, 3_600, 6 * 3_600, 86_400, 7 * 86_400)
 """The lower limits of the ranges of age, in seconds."""
@@ -29,6 +30,7 @@ def blockage(reader: Reader, long: timedelta) -> Blockage:
     """Count the groups whose messages have waited for another one for a `long` time, or will wait for it that long."""
     groups = select("groups", reader, None)
     is_blocked = "state IN ('in flight', 'delayed') AND messages > 1 AND (age > :long OR lease_left > :long)"
+    is_blocked += f" AND {IS_NO_STUB}"
     microseconds = long // timedelta(microseconds=1)
     counts = (
         f"SELECT count(CASE WHEN state = 'orphaned' THEN 1 END), count(CASE WHEN {is_blocked} THEN 1 END)"

@@ -66,3 +66,14 @@ def microseconds(column: str, per_second: int) -> str:
 def between(earlier: str, later: str) -> str:
     """Return SQL for the time between two times in microseconds, rounded down to milliseconds."""
     return f"({later} - {earlier}) / 1000 * 1000"
+
+
+STUB = "cancelled:"
+"""Before the name of its worker, the holder of the stub that a cancelled call leaves in its group while it runs."""
+
+IS_NO_STUB = f"substr(coalesce(locked_by, ''), 1, {len(STUB)}) <> '{STUB}'"
+
+
+def is_stub(holder: object) -> bool:
+    """Whether a value of `locked_by` is that of a stub."""
+    return isinstance(holder, str) and holder.startswith(STUB)

@@ -60,7 +60,8 @@ def failing_message(inquiry: Inquiry) -> Iterator[Problem]:
         return
     state, until = (states.STORED, "lock_expiry") if place.kind.has_groups else (states.QUEUED, "visible_at")
     key, ids = place.kind.key, ", ".join(map(str, set(failed)))
-    query = f"SELECT {key}, {state}, {until} FROM {{messages}} AS m WHERE {key} IN ({ids}) ORDER BY {key}"
+    where = f"{key} IN ({ids})" + (f" AND {states.IS_NO_STUB}" if place.kind.has_groups else "")
+    query = f"SELECT {key}, {state}, {until} FROM {{messages}} AS m WHERE {where} ORDER BY {key}"
     if not (rows := fetch(reader, reader.completed(query))[1]):
         return
     id, state, until = max(rows, key=lambda row: failed.count(row[0]))

@@ -8,6 +8,7 @@ from typing import Any
 from qstore.errors import short_repr
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.rows.schedules import StoredSchedule, schedules_of_queue
+from qstore.explore.rows.states import is_stub
 from qstore.explore.rules.facts import Facts, Inquiry
 from qstore.explore.rules.problem import Problem
 from qstore.explore.rules.workers import LONG, START, absence
@@ -43,6 +44,8 @@ def _why_not_sent(facts: Facts, schedule: StoredSchedule) -> tuple[str, str]:
 
 def _unfinished_call(inquiry: Inquiry, schedule: StoredSchedule, call: dict[str, Any], age: float) -> Iterator[Problem]:
     facts, situation, id = inquiry.facts, inquiry.situation, call["id"]
+    if is_stub(call["locked_by"]):
+        return
     failure = situation.last_attempt(id) if situation else None
     is_late, quote = age >= LATE, ""
     if call["state"] == "dead":
