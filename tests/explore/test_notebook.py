@@ -30,5 +30,7 @@ def test_the_example_notebook_runs_from_top_to_bottom(tmp_path: Path) -> None:
     assert re.search(r"\b([1-9]\d*) of \1 messages are back", texts)
     assert "Still dead: {'ValueError: the card has expired'}" in texts
     assert any("ada" in table and "alan" in table and "grace" not in table for table in tables)
+    unpaid = r"grace +4 +40 +dead +ValueError.*\n.*grace +7 +70 +queued.*\n.*alan +8 .*\n.*ada +9 +90 +cancelled"
+    assert re.search(unpaid, texts)
     assert any("View of " in table for table in tables)
     assert list(tmp_path.iterdir()) == []
