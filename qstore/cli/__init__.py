@@ -14,6 +14,8 @@ import typer
 from qstore import __version__
 from qstore.backends.database.errors import ERRORS, hide_passwords, in_one_line
 from qstore.cli import (
+    call_actions,
+    calls,
     dead_letters,
     demo,
     history,
@@ -59,7 +61,8 @@ def commands(
     """
 
 
-_LOOKING, _CHANGING = (inspect, history, workers, web), (messages, dead_letters, pauses, operators, keys)
+_LOOKING = (inspect, calls, history, workers, web)
+_CHANGING = (messages, call_actions, dead_letters, pauses, operators, keys)
 for module in (*_LOOKING, *_CHANGING, work, schedules, transfer, migrate, demo):
     module.add_to(app)
 

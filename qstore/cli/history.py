@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
+from qstore.cli.input import parse_when
 from qstore.cli.inspect import viewing
 from qstore.cli.operators import Store, chosen_queues
 from qstore.cli.output import (
@@ -29,7 +30,6 @@ from qstore.cli.workers import say_that_nothing_is_recorded
 from qstore.errors import InvalidInput
 from qstore.explore import View
 from qstore.explore.durations import format_duration
-from qstore.validation import parse_duration
 
 Record = dict[str, Any]
 
@@ -77,7 +77,7 @@ def history(
     Failures are kept for 14 days, and successes for as long as the worker's option `history` says. --totals counts all
     attempts of the last 14 days, also without this option.
     """
-    start = None if since is None else _parse_since(since)
+    start = None if since is None else parse_when("--since", since)
     filters: Record = {"message_id": id, "failed": failed or None, "group_id": group, "error": error}
     is_filtered = any(each is not None for each in filters.values())
     if totals and is_filtered:
@@ -150,16 +150,6 @@ def show_attempts(attempts: list[Record]) -> None:
 def _was_cut_off(attempt: Record) -> bool:
     """Whether the next worker has recorded the attempt, because its own worker did not finish it."""
     return attempt["worker_id"] is None
-
-
-def _parse_since(text: str) -> float | datetime:
-    if text[4:5] != "-":
-        return parse_duration("--since", text)
-    try:
-        time = datetime.fromisoformat(text.removesuffix(" UTC"))
-        return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
-    except (ValueError, OverflowError) as error:
-        raise InvalidInput("--since", f"expected a time such as '2030-01-31 22:00': {error}") from error
 
 
 def _show_list(attempts: list[Record], *, has_several: bool) -> None:

@@ -7,6 +7,7 @@ import json
 import os
 import sys
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import IO, Any
 
 import typer
@@ -14,6 +15,7 @@ import typer
 from qstore.cli.output import echo
 from qstore.errors import InvalidInput
 from qstore.transfer.reading import binary_format
+from qstore.validation import parse_duration
 
 _MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 
@@ -21,6 +23,17 @@ _MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_
 def duration(meaning: str) -> Any:
     """Return an option whose value is for `parse_seconds`."""
     return typer.Option(help=f"{meaning}: seconds, or a duration such as 5m.", metavar="DURATION", parser=str)
+
+
+def parse_when(field: str, text: str) -> float | datetime:
+    """Return the seconds of a duration before now, or a time. Without a zone, it is in UTC."""
+    if text[4:5] != "-":
+        return parse_duration(field, text)
+    try:
+        time = datetime.fromisoformat(text.removesuffix(" UTC"))
+        return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
+    except (ValueError, OverflowError) as error:
+        raise InvalidInput(field, f"expected a time such as '2030-01-31 22:00': {error}") from error
 
 
 def stdin(field: str) -> IO[bytes]:

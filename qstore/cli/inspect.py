@@ -269,7 +269,9 @@ def _where_to_ask(view: View, asked: dict[str, Any]) -> list[tuple[str, dict[str
     """Return the name of each queue that has a message or group, with the arguments of `View.explain` for it."""
     store = TRANSPORT.name if asked["id"] is None else LOCALQUEUE.name
     names = [each.name for each in view.places if each.store == store and each.label and asked["key"] is None]
-    having = [name for name in names if view.explain(**asked, queue=name).state != "absent"]
+    found = {name: view.explain(**asked, queue=name) for name in names}
+    having = [name for name, each in found.items() if each.state != "absent"]
+    having = having or [name for name, each in found.items() if "call_state" in each.data]
     return [(f"{name}: ", {**asked, "queue": name}) for name in having] or [("", asked)]
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import Any, TypeVar, get_origin
 
-from sqlalchemy import URL
+from sqlalchemy import URL, Engine
 
-from qstore import migrate
-from qstore.backends.engines import open_application
+from qstore import View, migrate
+from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.engines import open_application, open_engine
 from qstore.backends.targets import read_target
 from qstore.backends.urls import Target, of_file
 from qstore.cli.output import naming_of, shell_commands
@@ -93,6 +95,20 @@ def open_repository(
                 ) from error
         closing.callback(repository.close)
         yield repository
+
+
+@contextmanager
+def writable(view: View, place: str, prefix: str | None, schema: str | None) -> Iterator[list[StoreLocation]]:
+    """Yield the stores of a view, on engines that can write."""
+    with _explaining_locks(place, prefix, schema), ExitStack() as closing:
+        engines: dict[Engine, Engine] = {}
+        for each in view.places:
+            if each.engine not in engines:
+                is_file = has_one_writer(each.engine.dialect)
+                opener = open_engine if is_file and each.naming.native else open_application
+                engines[each.engine] = opener(each.engine.url if os.path.isdir(place) else _target(place))
+                closing.callback(engines[each.engine].dispose)
+        yield [replace(each, bind=engines[each.engine]) for each in view.places]
 
 
 def _require_mounted(location: StoreLocation, place: str, *, create: bool) -> None:

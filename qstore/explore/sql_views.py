@@ -3,22 +3,27 @@
 On qstore's own connections to SQLite files, they are temporary views. Other connections cannot have these: PostgreSQL
 creates none in a read-only transaction, on a replica, or reliably behind PgBouncer, and those of an application go
 back to its pool. There, a query that names a view gets its definition in a WITH clause.
+
+`qstore_calls_view` always comes in such a clause. It is so long that creating it would slow down each connection.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine, event, literal_column
 
 from qstore.backends.database.dialects import has_one_writer
+from qstore.calls.model import empty_view_sql, view_sql
+from qstore.calls.places import MountedTables
 from qstore.discovery import StoreLocation
 from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, WORKERS, Table, by_mount, names_of
 from qstore.explore.activity.workers import ALIVE_FOR, is_alive
-from qstore.explore.engine import TemporaryViews
+from qstore.explore.engine import TemporaryViews, has_views
 from qstore.explore.rows import states
 from qstore.explore.rows.columns import Column
 from qstore.explore.rows.reading import VERSIONS, Reader
@@ -78,6 +83,10 @@ def _query(parts: Sequence[_Part], is_met: Callable[[_Part], bool]) -> str:
     )
 
 
+def _query_on(connection: Connection, parts: Sequence[_Part]) -> str:
+    return _query(parts, lambda part: part.is_met_on(connection))
+
+
 def temporary_views(places: Sequence[StoreLocation]) -> TemporaryViews:
     """Return what creates the views of the stores of one SQLite file."""
     definitions = _definitions(places)
@@ -87,13 +96,16 @@ def temporary_views(places: Sequence[StoreLocation]) -> TemporaryViews:
     ]
 
 
-_defined: WeakKeyDictionary[Engine, dict[str, list[_Part]]] = WeakKeyDictionary()
+_defined: WeakKeyDictionary[Engine, dict[str, Callable[[Connection], str]]] = WeakKeyDictionary()
 
 
 def define_in_queries(engine: Engine, places: Sequence[StoreLocation]) -> None:
     """Let the queries of an engine use the views of these stores, in place of those that it had before."""
     is_new = engine not in _defined
-    _defined[engine] = _definitions(places)
+    definitions = {} if has_views(engine) else _definitions(places)
+    _defined[engine] = {name: partial(_query_on, parts=parts) for name, parts in definitions.items()}
+    if queues := [MountedTables(it.name, it.store, it.naming, it.mount) for it in places if it.kind.is_queue]:
+        _defined[engine]["qstore_calls_view"] = partial(_of_calls, queues=queues)
     if is_new:
         event.listen(engine, "before_cursor_execute", _with_definitions, retval=True)
 
@@ -105,8 +117,8 @@ def _with_definitions(connection: Connection, _: Any, statement: str, parameters
         return statement, parameters
     named -= {name.lower() for name in _DEFINED.findall(statement)}
     clauses = ", ".join(
-        f"{name} AS ({_query(parts, lambda part: part.is_met_on(connection))})"
-        for name, parts in _defined.get(connection.engine, {}).items()
+        f"{name} AS ({query(connection)})"
+        for name, query in _defined.get(connection.engine, {}).items()
         if name in named
     )
     if not clauses:
@@ -154,6 +166,14 @@ def _in_view(column: Column, is_sqlite: bool) -> str:
     if column.kind == "duration":
         return seconds
     return f"strftime('%Y-%m-%d %H:%M:%f', {seconds}, 'unixepoch')" if is_sqlite else f"to_timestamp({seconds})"
+
+
+def _of_calls(connection: Connection, queues: Sequence[MountedTables]) -> str:
+    """The query for the calls of some queues. Those without the revision for calls have no rows."""
+    mounts = {each.mount for each in queues}
+    with_calls = {it for it in mounts if Reader(StoreLocation(connection, it, ACTIVITY.name)).has("calls")}
+    queries = (view_sql([each], connection.dialect) for each in queues if each.mount in with_calls)
+    return " UNION ALL ".join(f"SELECT * FROM ({it}) AS c" for it in queries) or empty_view_sql(connection.dialect)
 
 
 def _of_activity(table: Table, queues: Sequence[StoreLocation]) -> _Part:

@@ -24,7 +24,6 @@ from qstore.explore.activity import Activity
 from qstore.explore.browse import Browse
 from qstore.explore.browse.dead_letters import DeadLetters
 from qstore.explore.charts.methods import ChartMethods
-from qstore.explore.engine import has_views
 from qstore.explore.explain.activity import with_activity
 from qstore.explore.explain.calls import with_call
 from qstore.explore.explain.explanation import Explanation
@@ -99,8 +98,7 @@ class View(FrameMethods, ChartMethods):
         Its queries can use the SQL views, such as `qstore_attempts_view`, also if it is your own engine.
         """
         for engine in {place.engine for place in self.places}:
-            if not has_views(engine):
-                define_in_queries(engine, [place for place in self.places if place.engine is engine])
+            define_in_queries(engine, [place for place in self.places if place.engine is engine])
         kinds = [place.store for place in self.places]
         by_kind = {place.store: place.engine for place in self.places if kinds.count(place.store) == 1}
         return by_kind | {place.name: place.engine for place in self.places}
@@ -305,9 +303,11 @@ def _explain(readers: list[Reader], explain: Callable[[Reader], Explanation]) ->
     present = [(reader, each) for reader, each in found if each.state != "absent"]
     if len(present) > 1:
         raise _ambiguous([reader for reader, _ in present], "each of them has it")
-    reader, explanation = (present or found)[0]
     if not present and len(found) > 1:
-        return explanation
+        present = [(reader, each) for reader, each in found if "call_state" in with_call(reader, each).data]
+        if len(present) != 1:
+            return found[0][1]
+    reader, explanation = (present or found)[0]
     if reader.place.kind.is_queue:
         explanation = with_call(reader, with_activity(reader, explanation))
     return replace(explanation, data={**explanation.data, **reader.place.label})

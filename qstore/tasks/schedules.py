@@ -122,7 +122,7 @@ class Schedule:
             queue=self.task.queue,
             group=group if outgoing.options.is_ordered else None,
             message=fields,
-            expires=getattr(self.task, "expires", None),
+            expires=self.task.expires,
             last_run=old.last_run if old else None,
         )
 

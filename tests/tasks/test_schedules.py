@@ -399,7 +399,7 @@ def test_no_tick_is_handled_twice_although_workers_are_killed(dialect: str, tmp_
 @pytest.mark.parametrize("queue", ["default", "ordered"])
 def test_stored_message_is_sent_without_the_application(dialect: str, queue: str, tmp_path: Path) -> None:
     with empty_database(dialect, tmp_path / "app.db") as engine:
-        app = Version(engine, None, cron="@yearly", queue=queue)
+        app = Version(engine, None, cron="@yearly", queue=queue, expires=600)
         app.tasks.schedule(app.report, name="one", cron="@yearly", arguments={"customer": UUID(int=7)})
         view = open_view(engine)
         place = choose_queue(view.places, queue)
@@ -417,7 +417,12 @@ def test_stored_message_is_sent_without_the_application(dialect: str, queue: str
         assert (one["next_tick"], report) == (before[0]["next_tick"], before[1])
         fields = json.loads(view.browse.messages(queue).rows[0]["payload"])
         assert (fields["data"]["customer"], "sent_at" in fields) == (str(UUID(int=7)), queue == "ordered")
+        assert fields["expires_at"] == pytest.approx(
+            datetime.fromisoformat(fields["scheduled_for"]).timestamp() + 600, abs=1
+        )
         assert len(app.handle()) == 1
+        app.tasks.cancel(engine, run_now(engine, place, "one"))
+        assert view.browse.schedules()[0]["last_outcome"] == "cancelled"
 
 
 def test_old_and_new_workers_do_not_take_turns_in_storing_the_message(deploy: Deploy) -> None:

@@ -15,6 +15,7 @@ from qstore.explore.activity.tables import TOTALS, names_of
 from qstore.explore.browse import listing
 from qstore.explore.browse.counts import count_queue
 from qstore.explore.rows import states
+from qstore.explore.rows.calls import status_of
 from qstore.explore.rows.filters import check_id, narrowed, start_of
 from qstore.explore.rows.limits import Count, Counts, Matches, Page
 from qstore.explore.rows.reading import Reader
@@ -183,7 +184,9 @@ class Browse:
         return found
 
     def _state_of_call(self, queue: str, id: int) -> str | None:
-        if message := self.message(queue, id):
+        if call := status_of(self._queue(queue), id):
+            return call.state
+        if message := self.message(queue, id):  # the stores lack the revision for calls
             return {"dead": "dead", "in flight": "running"}.get(message["state"], "queued")
         return "succeeded" if self._activity.attempts(queue=queue, message_id=id, failed=False, limit=1) else None
 

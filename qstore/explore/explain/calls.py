@@ -6,15 +6,26 @@ import json
 from contextlib import suppress
 from dataclasses import replace
 
+from qstore.errors import short_repr
 from qstore.explore.browse import listing
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.explain.explanation import Explanation, time_until
+from qstore.explore.rows.calls import status_of
+from qstore.explore.rows.filters import start_of
 from qstore.explore.rows.reading import Reader
+
+_ENDS = {
+    "succeeded": "succeeded {} ago",
+    "cancelled": "was cancelled {} ago",
+    "expired": "expired {} ago: its deadline had passed before an attempt could start",
+}
 
 
 def with_call(reader: Reader, found: Explanation) -> Explanation:
     """Return the explanation of a message with more sentences and data. Its state stays the same."""
     id = found.data.get("id", found.data.get("seq"))
+    if id is not None and found.state == "absent":
+        return _with_end(reader, found, id)
     if id is None or (deadline := _deadline(reader, id)) is None:
         return found
     now = found.data["now"]
@@ -25,6 +36,20 @@ def with_call(reader: Reader, found: Explanation) -> Explanation:
         passed = f"{format_time(deadline)}, {format_duration(now - deadline)} ago"
         sentence = f"The deadline of message {id} has passed ({passed}), so {then}."
     return replace(found, sentence=f"{found.sentence} {sentence}", data={**found.data, "expires_at": deadline})
+
+
+def _with_end(reader: Reader, found: Explanation, id: int) -> Explanation:
+    call = status_of(reader, id)
+    if call is None or call.state not in _ENDS or call.finished_at is None:
+        return found
+    data = {**found.data, "ref": call.ref, "task": call.task, "call_state": call.state}
+    data["finished_at"] = call.finished_at.timestamp()
+    if "succeeded_at" in data:  # the history has said more
+        sentence = f"{found.sentence} It was the call {call.ref} of the task {short_repr(call.task)}."
+    else:
+        ago = format_duration(max((start_of(reader, 0) - call.finished_at).total_seconds(), 0))
+        sentence = f"The call {call.ref} of the task {short_repr(call.task)} {_ENDS[call.state].format(ago)}."
+    return Explanation(found.state, sentence, data, f"calls PLACE {call.ref}")
 
 
 def _deadline(reader: Reader, id: int) -> float | None:

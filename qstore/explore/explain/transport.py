@@ -21,6 +21,7 @@ from qstore.explore.rows.columns import as_text, to_seconds
 from qstore.explore.rows.filters import check_id
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.statements import fetch
+from qstore.queues.cancelling import STUB_HOLDER
 from qstore.validation import HIGHEST_INTEGER, check_int, check_text
 
 MANY_IDS = 20
@@ -155,7 +156,7 @@ def _describe_group(state: str, data: Mapping[str, Any], min_priority: int) -> s
         case "in flight" if states.is_stub(data["holder"]):
             return (
                 f"waits for a cancelled call: the task of message {data['held']} still runs in"
-                f" {data['holder'].removeprefix(states.STUB)!r}. The group goes on when the task has ended. If its"
+                f" {data['holder'].removeprefix(STUB_HOLDER)!r}. The group goes on when the task has ended. If its"
                 f" worker is gone, it goes on at {time_until(data['until'], now)}.{_describe_waiting(data)}"
             )
         case "in flight":

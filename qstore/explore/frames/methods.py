@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping
 from typing import Any, Literal
 
+from qstore.calls.filter import CallFilter
+from qstore.calls.reading import Calls
 from qstore.explore import frames
 from qstore.explore.activity import Activity
 from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, WORKERS
 from qstore.explore.frames import Library
+from qstore.explore.rows import calls
 from qstore.explore.rows.filters import narrowed, of_localqueue, of_transport
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import KINDS, Payload
 from qstore.stores import LOCALQUEUE, TRANSPORT
-from qstore.validation import Seconds, Since
+from qstore.validation import HIGHEST_INTEGER, Seconds, Since
 
 Text = Literal["text", "json"]
 
@@ -117,6 +121,32 @@ class FrameMethods(ABC):
         """Return the dead letters of the queue in order of `id`. See `messages` and `dead_letters`."""
         readers = [narrowed(each, reason, kind, older_than) for each in self._choose(LOCALQUEUE.name, queue)]
         return _frame_of("dead_queue", readers, library, payload, chunk)
+
+    def calls(
+        self,
+        *,
+        task: str | None = None,
+        queue: str | None = None,
+        state: str | Iterable[str] | None = None,
+        group: str | None = None,
+        arguments: Mapping[str, Any] | None = None,
+        since: Since | None = None,
+        until: Since | None = None,
+        limit: int | None = None,
+        library: Library | None = None,
+    ) -> Any:
+        """Return the calls of tasks that match all filters as a data frame, the newest first. See `Tasks.find`.
+
+        It has the attributes of `CallStatus`, and `wait` and `duration` in seconds. `arguments` and `progress` are
+        dicts in pandas, and JSON in polars. FormatError if the stores lack the revision for calls.
+        """
+        filter = CallFilter(
+            task=task, queue=queue, state=state, group=group, arguments=arguments, since=since, until=until
+        )
+        readers = self._choose(None, None)
+        source = Calls([each.place for each in readers], readers[0].clock)
+        found = source.find(filter, HIGHEST_INTEGER - 1 if limit is None else limit).calls
+        return frames.of_records(calls.COLUMNS, [calls.as_record(each) for each in found], library)
 
     def attempts(
         self,

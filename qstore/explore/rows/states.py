@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from qstore.queues.cancelling import STUB_HOLDER
+
 OF_TRANSPORT = ("ready", "waiting", "in flight", "delayed", "stuck", "orphaned")
 OF_LOCALQUEUE = ("ready", "in flight", "delayed")
 
@@ -68,12 +70,10 @@ def between(earlier: str, later: str) -> str:
     return f"({later} - {earlier}) / 1000 * 1000"
 
 
-STUB = "cancelled:"
-"""Before the name of its worker, the holder of the stub that a cancelled call leaves in its group while it runs."""
-
-IS_NO_STUB = f"substr(coalesce(locked_by, ''), 1, {len(STUB)}) <> '{STUB}'"
+IS_NO_STUB = f"substr(coalesce(CAST(locked_by AS TEXT), ''), 1, {len(STUB_HOLDER)}) <> '{STUB_HOLDER}'"
+"""A stub is what a cancelled call leaves in its group while its task still runs."""
 
 
 def is_stub(holder: object) -> bool:
     """Whether a value of `locked_by` is that of a stub."""
-    return isinstance(holder, str) and holder.startswith(STUB)
+    return isinstance(holder, str) and holder.startswith(STUB_HOLDER)

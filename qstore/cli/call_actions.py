@@ -1,0 +1,132 @@
+"""The commands `qstore cancel` and `qstore retry`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import dataclass
+from typing import Annotated
+
+import typer
+from rich.console import Console
+from rich.progress import MofNCompleteColumn, Progress
+
+from qstore import View
+from qstore.calls.filter import CallFilter
+from qstore.calls.reading import Calls
+from qstore.cli.call_filter import OPTIONS, Arg, Group, Since, State, Task, Until, check_refs, filter_of
+from qstore.cli.calls import unknown
+from qstore.cli.input import confirm
+from qstore.cli.inspect import viewing
+from qstore.cli.operators import chosen_queues
+from qstore.cli.output import Json, Place, Prefix, Queue, Schema, echo, print_json
+from qstore.cli.repositories import writable
+from qstore.discovery import display_target
+from qstore.errors import InvalidInput
+
+_CANCEL = """Cancel queued, running and dead calls, by refs or by a filter. Exit code 1 if a REF was not cancelled.
+
+A running task learns of it within 2 s, and its session commits nothing more. Its group waits until it has ended.
+With a filter, the command counts the calls first, and asks.
+"""
+_RETRY = """Make delayed calls due now, and redrive dead ones. Exit code 1 if a REF was not changed.
+
+It never touches a running call. With a filter, the command counts the calls first, and asks.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class _Action:
+    verb: str
+    done: str
+    applies_to: str
+
+
+_CANCELLING = _Action("cancel", "cancelled", "queued, running or dead")
+_RETRYING = _Action("retry", "retried", "delayed or dead")
+
+
+def add_to(app: typer.Typer) -> None:
+    """Register the commands."""
+    app.command("cancel", help=_CANCEL)(_command(_CANCELLING))
+    app.command("retry", help=_RETRY)(_command(_RETRYING))
+
+
+def _command(action: _Action) -> Callable[..., None]:
+    def change(
+        place: Place,
+        refs: Annotated[list[str] | None, typer.Argument(help="Calls, such as default:41.", metavar="[REF…]")] = None,
+        task: Task = None,
+        queue: Queue = None,
+        state: State = None,
+        group: Group = None,
+        arg: Arg = None,
+        since: Since = None,
+        until: Until = None,
+        yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+        json: Json = False,
+        prefix: Prefix = None,
+        schema: Schema = None,
+    ) -> None:
+        filter, named = filter_of(task, queue, state, group, arg, since, until), list(dict.fromkeys(refs or ()))
+        check_refs(named, filter)
+        if not named and filter.is_empty:
+            raise InvalidInput("REF", f"expected refs, or at least one of {OPTIONS}, found none")
+        with viewing(place, None, prefix, schema) as view:
+            chosen_queues(view, None, queue)
+            count = 0
+            if named or _agrees(action, Calls(view.places), filter, place, yes=yes, json=json):
+                with writable(view, place, prefix, schema) as places:
+                    calls = Calls(places)
+                    by_refs = calls.cancel if action is _CANCELLING else calls.retry
+                    count = by_refs(named) if named else _change_all(action, calls, filter)
+            print_json({action.done: count}) if json else echo(f"{_counted(count)} {action.done}")
+            if count < len(named):
+                _show_states(action, view, named)
+                raise typer.Exit(1)
+
+    return change
+
+
+def _agrees(action: _Action, calls: Calls, filter: CallFilter, place: str, *, yes: bool, json: bool) -> bool:
+    """Count the calls that would change, and ask. False if there are none."""
+    count = calls.count(filter, to=action.verb).number
+    if count and not yes:
+        question = f"{action.verb.capitalize()} {_counted(count)} in {display_target(place)}?"
+        confirm(question, f"Nothing was {action.done}.")
+    elif not json:
+        found = f"Found {_counted(count)} to {action.verb}." if count else f"No {action.applies_to} call matches."
+        echo(found, err=True)
+    return count > 0
+
+
+def _change_all(action: _Action, calls: Calls, filter: CallFilter) -> int:
+    console, passed = Console(stderr=True), 0
+    columns = (*Progress.get_default_columns(), MofNCompleteColumn())
+    bar = Progress(*columns, console=console)
+    line = bar.add_task("", total=None)
+
+    def show(done: int, total: int) -> None:
+        nonlocal passed
+        passed = done
+        bar.update(line, completed=done, total=total)
+
+    try:
+        with bar if console.is_terminal else nullcontext():
+            return (calls.cancel_all if action is _CANCELLING else calls.retry_all)(filter, show)
+    except (Exception, KeyboardInterrupt):
+        if passed:
+            echo(f"Stopped after {_counted(passed)}. To {action.verb} the others, run the command again.", err=True)
+        raise
+
+
+def _show_states(action: _Action, view: View, refs: list[str]) -> None:
+    echo(f"Only a {action.applies_to} call can be {action.done}. These are the states now:", err=True)
+    calls = Calls(view.places)
+    for ref in refs:
+        call = calls.status(ref)
+        echo(unknown(ref, view) if call is None else f"{ref}: {call.state}", err=True)
+
+
+def _counted(count: int) -> str:
+    return f"{count:,} call{'' if count == 1 else 's'}"

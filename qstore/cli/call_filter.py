@@ -1,0 +1,73 @@
+"""The options with which `calls`, `cancel` and `retry` choose calls."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated
+
+import typer
+
+from qstore.calls.filter import CallFilter
+from qstore.calls.records import STATES, parse_ref
+from qstore.cli.input import parse_when
+from qstore.errors import InvalidInput, short_repr
+from qstore.validation import check_choice
+
+OPTIONS = "--task, --queue, --state, --group, --arg, --since and --until"
+
+_WHEN = "a duration such as 12h, or a time such as '2030-01-31 22:00' (UTC)"
+
+Task = Annotated[str | None, typer.Option(help="Only calls of this task.", metavar="NAME")]
+State = Annotated[
+    list[str] | None, typer.Option("--state", help=f"One of {', '.join(STATES)}. You can repeat it.", metavar="STATE")
+]
+Group = Annotated[str | None, typer.Option(help="Only calls of this group, in an ordered queue.", metavar="NAME")]
+Arg = Annotated[
+    list[str] | None,
+    typer.Option(
+        help="Only calls with this argument. 17 finds the number and the text. You can repeat it.", metavar="NAME=VALUE"
+    ),
+]
+Since = Annotated[str | None, typer.Option(help=f"Only calls sent since then: {_WHEN}.", metavar="WHEN")]
+Until = Annotated[str | None, typer.Option(help="Only calls sent until then.", metavar="WHEN")]
+
+
+def filter_of(
+    task: str | None,
+    queue: str | None,
+    state: list[str] | None,
+    group: str | None,
+    arg: list[str] | None,
+    since: str | None,
+    until: str | None,
+) -> CallFilter:
+    """Check the options."""
+    return CallFilter(
+        task=task,
+        queue=queue,
+        state=[check_choice("--state", each, STATES) for each in state] if state else None,
+        group=group,
+        argument_texts=_arguments(arg or ()),
+        since=None if since is None else parse_when("--since", since),
+        until=None if until is None else parse_when("--until", until),
+    )
+
+
+def check_refs(refs: Sequence[str], filter: CallFilter) -> None:
+    """Refuse refs beside a filter, and a text that cannot be a ref."""
+    if refs and not filter.is_empty:
+        raise InvalidInput("REF", f"expected either a ref or the filters {OPTIONS}, found both")
+    for ref in refs:
+        if parse_ref(ref) is None:
+            raise InvalidInput("REF", f"expected QUEUE:ID, such as default:41, found {short_repr(ref)}")
+
+
+def _arguments(given: Sequence[str]) -> dict[str, str]:
+    texts: dict[str, str] = {}
+    for each in given:
+        name, has_value, value = each.partition("=")
+        if not (name and has_value):
+            raise InvalidInput("--arg", f"expected NAME=VALUE, such as order_id=17, found {short_repr(each)}")
+        if texts.setdefault(name, value) != value:
+            raise InvalidInput("--arg", f"expected one value for {name}, because a call must match all, found several")
+    return texts

@@ -1,0 +1,202 @@
+"""The command `qstore calls`: finds calls of tasks, or shows one."""
+
+from __future__ import annotations
+
+import csv
+import sys
+from collections.abc import Iterable, Iterator
+from datetime import datetime, timedelta
+from io import StringIO
+from itertools import islice
+from math import inf
+from typing import Annotated, Any
+
+import typer
+
+from qstore import View
+from qstore.calls.filter import CallFilter
+from qstore.calls.reading import Calls
+from qstore.calls.records import CallStatus, Progress
+from qstore.cli.call_filter import Arg, Group, Since, State, Task, Until, check_refs, filter_of
+from qstore.cli.history import show_attempts
+from qstore.cli.inspect import viewing
+from qstore.cli.operators import chosen_queues
+from qstore.cli.output import (
+    MOST_ROWS,
+    Json,
+    Place,
+    Prefix,
+    Queue,
+    Schema,
+    clock_time,
+    echo,
+    json_line,
+    print_json,
+    print_list,
+    shortened,
+    stdout,
+)
+from qstore.errors import InvalidInput
+from qstore.escaping import escape
+from qstore.explore.durations import format_duration
+from qstore.explore.rows.calls import COLUMNS, as_record
+
+IN_TABLE, PAGE, MOST_ATTEMPTS = 20, 2000, 20
+
+PATIENCE = 1.5
+"""Seconds after which a search for the table says how far it has looked."""
+
+_BEGINS_FORMULA = ("=", "+", "-", "@")
+
+
+def add_to(app: typer.Typer) -> None:
+    """Register the command."""
+    app.command()(calls)
+
+
+def calls(
+    place: Place,
+    ref: Annotated[
+        str | None, typer.Argument(help="Show this call completely, such as default:41.", metavar="[REF]")
+    ] = None,
+    task: Task = None,
+    queue: Queue = None,
+    state: State = None,
+    group: Group = None,
+    arg: Arg = None,
+    since: Since = None,
+    until: Until = None,
+    most: Annotated[
+        int | None,
+        typer.Option("-n", help="The maximum number. By default, 20, and all in JSON and CSV.", min=1, max=MOST_ROWS),
+    ] = None,
+    json: Json = False,
+    as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV.")] = False,
+    prefix: Prefix = None,
+    schema: Schema = None,
+) -> None:
+    """Find calls of tasks, the newest first, or show one. Exit code 1 if REF is unknown.
+
+    A call that has succeeded is known while its result or its history is kept, a cancelled or expired one for a day.
+    """
+    if json and as_csv:
+        raise InvalidInput("--csv", "expected --json or --csv, found both")
+    filter = filter_of(task, queue, state, group, arg, since, until)
+    check_refs([] if ref is None else [ref], filter)
+    with viewing(place, None, prefix, schema) as view:
+        chosen_queues(view, None, queue)
+        source = Calls(view.places)
+        if ref is None and not (json or as_csv):
+            _show_list(source, filter, most or IN_TABLE)
+        elif ref is None:
+            found = _search(source, filter, most or MOST_ROWS, inf)
+            _print_csv(found) if as_csv else _print_json(found)
+        elif (call := source.status(ref)) is None:
+            echo(unknown(ref, view), err=True)
+            raise typer.Exit(1)
+        elif json or as_csv:
+            _print_csv([call]) if as_csv else _print_json([call])
+        else:
+            _show_one(view, source, call)
+
+
+def unknown(ref: str, view: View) -> str:
+    """Say why nothing is known about a ref."""
+    if (queue := ref.rpartition(":")[0]) not in view.queues:
+        return f"{ref} is unknown: there is no queue {queue}. The queues are {', '.join(view.queues)}"
+    return f"{ref} is unknown: it was never sent, was deleted, or has ended and is no longer kept"
+
+
+def _search(source: Calls, filter: CallFilter, most: int, seconds: float) -> Iterator[CallStatus]:
+    after, looked_at = None, 0
+    while most > 0:
+        page = source.find(filter, min(most, PAGE), after=after, seconds=seconds)
+        yield from page.calls
+        if page.next is None:
+            return
+        after, most, looked_at = page.next, most - len(page.calls), looked_at + page.looked_at
+        if page.is_cut and most > 0:
+            echo(f"Still searching, after at least {looked_at:,} rows", err=True)
+
+
+def _show_list(source: Calls, filter: CallFilter, most: int) -> None:
+    found = list(_search(source, filter, most + 1, PATIENCE))
+    found.sort(key=lambda call: call.sent_at.timestamp() if call.sent_at else 0, reverse=True)
+    if not found:
+        echo("There are no calls." if filter.is_empty else "No call matches.")
+    headings = ("ref", "task", "state", "attempts", "sent (UTC)", "waited", "took", "progress", "group")
+    rows = [
+        (
+            call.ref,
+            shortened(call.task, 40),
+            call.state,
+            str(call.attempts or ""),
+            *map(_cell, (call.sent_at, call.wait, call.duration)),
+            shortened(_cell(call.progress), 36),
+            shortened(call.group or "", 36),
+            shortened(_cell(call.arguments or None), 80),
+            shortened(call.error or "", 60),
+        )
+        for call in islice(found, most)
+    ]
+    print_list((*headings, "arguments", "error"), rows, right=("attempts", "waited", "took"), long=2)
+    if len(found) > most:
+        echo("There are earlier calls. To show more, pass a larger -n")
+
+
+def _show_one(view: View, source: Calls, call: CallStatus) -> None:
+    for column in COLUMNS:
+        if (value := getattr(call, column.name)) is not None:
+            echo(f"{column.name}: {_cell(value)}{' UTC' if isinstance(value, datetime) else ''}")
+    if (result := source.result_json(call.ref)) is not None:
+        echo(f"result: {result.decode(errors='replace')}")
+    if attempts := view.activity.attempts(queue=call.queue, message_id=call.id, limit=MOST_ATTEMPTS):
+        echo()
+        show_attempts(attempts)
+
+
+def _cell(value: object) -> str:
+    match value:
+        case None:
+            return ""
+        case datetime():
+            return clock_time(value)
+        case timedelta():
+            return format_duration(max(value.total_seconds(), 0))
+        case Progress():
+            of = "" if value.of is None else f" of {value.of:,}"
+            return f"{value.done:,}{of}{f' ({value.note})' if value.note else ''}"
+        case dict():
+            return json_line(value)
+    return str(value)
+
+
+def _print_json(found: Iterable[CallStatus]) -> None:
+    for call in found:
+        print_json(as_record(call))
+
+
+def _print_csv(found: Iterable[CallStatus]) -> None:
+    """Print UTF-8 with the line ends of CSV, whatever the system uses."""
+    output, is_terminal = stdout(), sys.stdout.isatty()
+
+    def write(cells: Iterable[str]) -> None:
+        line = StringIO()
+        csv.writer(line).writerow(map(escape, cells) if is_terminal else cells)
+        output.write(line.getvalue().encode(errors="replace"))
+
+    rest = iter(found)
+    first = list(islice(rest, 1))  # an error must come before the headings
+    write(each.name for each in COLUMNS)
+    for calls in (first, rest):
+        for call in calls:
+            write(map(_csv_cell, as_record(call).values()))
+    output.flush()
+
+
+def _csv_cell(value: Any) -> str:
+    if isinstance(value, datetime):
+        return value.isoformat()
+    if isinstance(value, str) and (value.lstrip().startswith(_BEGINS_FORMULA) or value.startswith(("\t", "\r"))):
+        return f"'{value}"
+    return _cell(value)

@@ -1,0 +1,44 @@
+"""Calls as rows of data frames, of JSON and of CSV."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Any
+
+from qstore.calls.reading import Calls
+from qstore.calls.records import CallStatus
+from qstore.explore.rows.columns import Column
+from qstore.explore.rows.reading import Reader
+
+COLUMNS = (
+    Column("ref", "text"),
+    Column("task", "text"),
+    Column("queue", "word"),
+    Column("group", "text"),
+    Column("arguments", "value"),
+    Column("state", "word"),
+    Column("attempts", "integer"),
+    Column("sent_at", "instant"),
+    Column("started_at", "instant"),
+    Column("finished_at", "instant"),
+    Column("error", "text"),
+    Column("progress", "value"),
+    Column("wait", "number"),
+    Column("duration", "number"),
+)
+
+
+def as_record(call: CallStatus) -> dict[str, Any]:
+    """Return the values of `COLUMNS`. Durations are seconds."""
+    record = {each.name: getattr(call, each.name) for each in COLUMNS}
+    record |= {name: record[name].total_seconds() for name in ("wait", "duration") if record[name] is not None}
+    return record | {"progress": call.progress and asdict(call.progress)}
+
+
+def status_of(queue: Reader, id: int) -> CallStatus | None:
+    """Return what is known about the call of a message. None also if the stores lack the revision for calls."""
+    with queue.connected() as reader:
+        activity = reader.activity()
+        if activity is None or not activity.has("calls"):
+            return None
+        return Calls([reader.place], reader.clock).status(f"{reader.place.name}:{id}")

@@ -1,0 +1,204 @@
+"""Calls in the shell and in a notebook: find, cancel, retry and explain them without the application's code."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+from collections.abc import Iterator
+from dataclasses import fields
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine, MetaData, text
+from sqlalchemy.orm import sessionmaker
+from typer.testing import CliRunner
+
+import qstore
+from qstore import InvalidInput, LocalQueueRepository, Tasks, open_view
+from qstore.calls import reading
+from qstore.calls.records import CallStatus
+from qstore.cli import app, calls
+from tests.databases import empty_database
+
+NAMES = [each.name for each in fields(CallStatus)] + ["wait", "duration"]
+
+
+class Shop:
+    """`default:1` has succeeded, `default:2` is dead, `default:3` is delayed, and `orders:1` and `orders:2` wait."""
+
+    def __init__(self, engine: Engine) -> None:
+        self.engine, metadata = engine, MetaData()
+        self.tasks = tasks = Tasks(metadata, ordered_queues=["orders"])
+        self.place = engine.url.render_as_string(hide_password=False)
+
+        @tasks.task(max_attempts=1, keep_result=600)
+        def charge(order_id: int | str) -> str:
+            if order_id == 2:
+                raise ValueError("the card has expired")
+            return "paid"
+
+        @tasks.task(queue="orders", group="customer")
+        def ship(customer: str) -> None:
+            pass
+
+        self.charge, self.ship = charge, ship
+        metadata.create_all(engine)
+        charge.send_many(engine, [{"order_id": 17}, {"order_id": 2}])
+        self.work()
+        charge.options(delay=3600).send(engine, "17")
+        ship.send_many(engine, [{"customer": "=ada"}] * 2)
+
+    def work(self) -> None:
+        self.tasks.worker(sessionmaker(self.engine), queues=["default"]).drain()
+
+    def run(self, command: str, *arguments: object, code: int = 0, given: str = "", **environment: str) -> Any:
+        line = [command, self.place, *map(str, arguments)]
+        done = CliRunner().invoke(app, line, input=given, env={"COLUMNS": "250", **environment})
+        assert done.exit_code == code, (done.output, done.exception)
+        return done
+
+    def states(self, *arguments: object) -> dict[str, str]:
+        found = map(json.loads, self.run("calls", *arguments, "--json").stdout.splitlines())
+        return {each["ref"]: each["state"] for each in found}
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
+def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
+    with empty_database(request.param, tmp_path / "shop.db") as engine:
+        yield Shop(engine)
+
+
+def test_command_finds_calls_with_each_filter(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(calls, "PAGE", 2)
+    assert list(shop.states()) == ["orders:2", "orders:1", "default:3", "default:2", "default:1"]
+    assert shop.states("--task", "charge", "--arg", "order_id=17") == {"default:3": "queued", "default:1": "succeeded"}
+    assert list(shop.states("--state", "dead", "--state", "succeeded", "--since", "1h")) == ["default:2", "default:1"]
+    assert list(shop.states("--queue", "orders", "--group", "=ada", "-n", 1)) == ["orders:2"]
+    assert shop.states("--until", "2020-01-31 22:00") == {}
+    heading, *rows, more = shop.run("calls", "--task", "charge", "-n", 2).stdout.splitlines()
+    assert heading.split()[:3] == ["ref", "task", "state"]
+    assert rows[1].startswith("default:2  charge  dead")
+    assert rows[1].endswith("ValueError: the card has expired")
+    assert "larger -n" in more
+    assert shop.run("calls", "--task", "other").stdout == "No call matches.\n"
+
+
+def test_command_shows_one_call_with_its_result_or_traceback(shop: Shop) -> None:
+    assert 'result: "paid"' in shop.run("calls", "default:1").stdout
+    assert 'raise ValueError("the card has expired")' in shop.run("calls", "default:2").stdout
+    call = json.loads(shop.run("calls", "default:1", "--json").stdout)
+    assert (list(call), call["arguments"]) == (NAMES, {"order_id": 17})
+    assert "no longer kept" in shop.run("calls", "default:9", code=1).stderr
+    assert "The queues are default, orders" in shop.run("calls", "mails:1", code=1).stderr
+
+
+def test_csv_has_no_formulas(shop: Shop) -> None:
+    rows = list(csv.DictReader(io.StringIO(shop.run("calls", "--csv").stdout)))
+    assert (list(rows[0]), len(rows)) == (NAMES, 5)
+    assert (rows[0]["group"], json.loads(rows[0]["arguments"])) == ("'=ada", {"customer": "=ada"})
+    assert float(rows[-1]["duration"]) >= 0
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        (["cancel", "--yes"], "at least one of --task"),
+        (["retry", "default:1", "--task", "charge"], "found both"),
+        (["cancel", "41"], "QUEUE:ID"),
+        (["cancel", "--task", "", "--yes"], "task"),
+        (["calls", "--state", "done"], "queued"),
+        (["calls", "--arg", "17"], "NAME=VALUE"),
+        (["calls", "--arg", "a=1", "--arg", "a=2"], "one value for a"),
+        (["calls", "--until", "soon"], "--until"),
+        (["calls", "--json", "--csv"], "found both"),
+    ],
+)
+def test_wrong_options_are_refused(arguments: list[str], error: str, tmp_path: Path) -> None:
+    raised = CliRunner().invoke(app, [arguments[0], str(tmp_path), *arguments[1:]]).exception
+    assert isinstance(raised, InvalidInput)
+    assert error in str(raised)
+
+
+def test_action_by_filter_counts_and_asks(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reading, "BATCH", 1)
+    before = shop.states()
+    assert shop.run("cancel", "--task", "ship", given="n\n", code=1).stderr.startswith("Cancel 2 calls in ")
+    assert shop.states() == before
+    done = shop.run("cancel", "--task", "ship", given="y\n", FORCE_COLOR="1", TERM="xterm")
+    assert (done.stdout, "2/2" in done.stderr) == ("2 calls cancelled\n", True)
+    assert shop.states() == before | {"orders:1": "cancelled", "orders:2": "cancelled"}
+    assert shop.run("cancel", "--task", "ship").stderr == "No queued, running or dead call matches.\n"
+    assert json.loads(shop.run("retry", "--queue", "default", "--yes", "--json").output) == {"retried": 2}
+    shop.work()
+    assert shop.states("--arg", "order_id=17") == {"default:3": "succeeded", "default:1": "succeeded"}
+
+
+def test_action_by_refs_says_which_calls_it_could_not_change(shop: Shop) -> None:
+    assert shop.run("retry", "default:2", "default:2").output == "1 call retried\n"
+    done = shop.run("cancel", "default:1", "default:2", code=1)
+    assert done.stdout == "1 call cancelled\n"
+    assert done.stderr.splitlines()[1:] == ["default:1: succeeded", "default:2: cancelled"]
+
+
+def test_calls_in_a_data_directory(tmp_path: Path) -> None:
+    with LocalQueueRepository.open(tmp_path, name="mails") as queue:
+        queue.send_many([{"kind": "greet", "data": {"to": "ada"}}, "no call"])
+        done = CliRunner().invoke(app, ["cancel", str(tmp_path), "--arg", "to=ada", "--yes"])
+        assert done.stdout == "1 call cancelled\n", done.exception
+        assert [each.payload for each in queue.receive(5)] == ["no call"]
+    with open_view(tmp_path) as view, view.engine.connect() as connection:
+        assert connection.execute(text("SELECT ref, state FROM qstore_calls_view")).all() == [("mails:1", "cancelled")]
+
+
+def test_frames_and_sql_view_agree(shop: Shop) -> None:
+    for target in (shop.place, shop.engine):
+        with open_view(target) as view, view.engine.connect() as connection:
+            query = text("SELECT ref, state, wait, duration FROM qstore_calls_view ORDER BY ref")
+            in_sql = connection.execute(query).all()
+            in_polars = view.calls(library="polars").sort("ref").select("ref", "state", "wait", "duration").rows()
+            assert [pytest.approx(tuple(row), abs=0.002) for row in in_sql] == in_polars
+            assert len(in_sql) == 5
+            frame = view.calls(task="charge", arguments={"order_id": 17}, since="1h")
+            assert (list(frame), list(frame["arguments"])) == (NAMES, [{"order_id": 17}])
+            assert frame["wait"][0] == pytest.approx((frame["started_at"] - frame["sent_at"])[0].total_seconds())
+            assert list(view.calls(state="expired")) == NAMES
+            assert len(view.calls(limit=2)) == 2
+
+
+def test_without_the_revision_the_error_names_the_command(shop: Shop) -> None:
+    with shop.engine.begin() as connection:
+        connection.execute(text("DROP TABLE qstore_activity_calls"))
+    with open_view(shop.place) as view, view.engine.connect() as connection:
+        assert connection.execute(text("SELECT ref FROM qstore_calls_view")).all() == []
+        assert view.explain(id=9, queue="default").state == "absent"
+        with pytest.raises(qstore.FormatError, match="migrate upgrade"):
+            view.calls()
+
+
+def test_explain_names_the_deadline_and_the_end_of_a_call(shop: Shop) -> None:
+    shop.charge.options(expires=datetime.now(UTC) - timedelta(minutes=5)).send(shop.engine, 4)
+    shop.ship.options(expires=600).send(shop.engine, "alan")
+    assert "so it expires when a worker meets it" in shop.run("explain", "--id", 4).stdout
+    assert "No attempt of message 3 starts after its deadline" in shop.run("explain", "--seq", 3).stdout
+    shop.work()
+    shop.run("cancel", "orders:1")
+    assert "The call default:4 of the task 'charge' expired" in shop.run("explain", "--id", 4, code=1).stdout
+    assert "The call orders:1 of the task 'ship' was cancelled" in shop.run("explain", "--seq", 1, code=1).stdout
+    with open_view(shop.place) as view:
+        found = view.explain(id=1)
+        assert (found.data["call_state"], found.command) == ("succeeded", "calls PLACE default:1")
+
+
+def test_group_that_waits_for_a_cancelled_task_is_no_fault(shop: Shop) -> None:
+    shop.run("cancel", "default:2")
+    shop.tasks.repository(shop.engine, "orders").claim("worker-1", 7200)
+    assert any("is blocked" in str(each) for each in qstore.doctor(shop.place))
+    shop.run("cancel", "orders:1")
+    assert [str(each) for each in qstore.doctor(shop.place) if "is blocked" in str(each)] == []
+    for asked in (["=ada"], ["--seq", 1], ["--seq", 2]):
+        said = shop.run("explain", *asked).stdout
+        assert "waits for a cancelled call: the task of message 1 still runs in 'worker-1'" in said
+        assert "release" not in said
