@@ -13,7 +13,7 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker
 
-from qstore import AsyncWorker, InvalidInput, Sent, Tasks, Worker
+from qstore import AsyncWorker, CallStatus, InvalidInput, Sent, Tasks, Worker
 
 
 class Base(DeclarativeBase):
@@ -27,7 +27,7 @@ class ShopSession(Session):
 tasks = Tasks(Base, queues=["default", "awaited"], ordered_queues=["orders"])
 
 
-@tasks.task
+@tasks.task(keep_result=60)
 def receipt(session: Session, order_id: int) -> str:
     return f"receipt {order_id}"
 
@@ -44,7 +44,7 @@ def ping(url: str) -> None: ...
 def rebuild() -> None: ...
 
 
-@tasks.task(queue="awaited")
+@tasks.task(queue="awaited", keep_result=60)
 async def notify(session: AsyncSession, user_id: int) -> int:
     return user_id
 
@@ -108,6 +108,26 @@ def test_right_arguments_with_an_async_bind(engine: Engine) -> None:
         await awaited.dispose()
 
     asyncio.run(send())
+
+
+def test_a_result_has_the_return_type_of_its_task(engine: Engine) -> None:
+    of_sync, of_async = receipt.send(engine, 1), notify.send(engine, 2)
+    tasks.worker(sessionmaker(engine), queues=["default"]).drain()
+
+    async def read() -> None:
+        awaited = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
+        await tasks.worker(async_sessionmaker(awaited), queues=["awaited"]).drain()
+        assert assert_type(await receipt.result(awaited, of_sync), str) == "receipt 1"
+        assert assert_type(await notify.result(awaited, of_async.ref, timeout=1), int) == 2
+        assert_type(await tasks.status(awaited, of_sync), CallStatus | None)
+        assert_type(await tasks.cancel(awaited, of_sync), bool)
+        await awaited.dispose()
+
+    asyncio.run(read())
+    assert assert_type(receipt.result(engine, of_sync.ref, timeout=1), str) == "receipt 1"
+    assert assert_type(notify.result(engine, of_async), int) == 2
+    assert_type(tasks.status(engine, of_sync), CallStatus | None)
+    assert_type(tasks.cancel(engine, of_sync), bool)
 
 
 def test_wrong_arguments_are_errors_to_the_checker_and_at_run_time(engine: Engine) -> None:
