@@ -49,6 +49,8 @@ nav:
       - tasks.md
       - sending.md
       - sessions.md
+      - results.md
+      - cancelling.md
       - schedules.md
       - testing.md
       - alembic.md
