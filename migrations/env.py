@@ -147,7 +147,8 @@ class Command:
         self.migrate(stores, connection=connection)
         for store in stores:
             state = correct_version_table(connection, self.naming, store)  # a stamp changes no format
-            if state.revision not in (None, f"{store}.v1.1"):  # this revision has other side tables
+            has_other_side_tables = state.format.is_queue and state.revision == f"{store}.v1.1"
+            if state.revision is not None and not has_other_side_tables:
                 create_missing(connection, self.naming, store)
                 create_tables(connection, self.naming, lost_revisions(state))
         drop_empty_version_table(connection, self.naming)
@@ -166,7 +167,7 @@ class Command:
                 return []  # Alembic would refuse to downgrade this file to the revision of another file
             planned = self.plan(tuple(self.corrected.get(each, each) for each in current), migration_context)
             chosen = [each for each in planned if each.info.up_revision_ids[0].partition(".")[0] in stores]
-            chosen.sort(key=lambda each: each.info.up_revision_ids[0] == ACTIVITY.marker)  # after its queue
+            chosen.sort(key=lambda each: each.info.up_revision_ids[0].startswith(ACTIVITY.store))  # after its queue
             undone.update(each.info.up_revision_ids[0] for each in chosen if not each.info.is_upgrade)
             return chosen
 

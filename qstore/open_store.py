@@ -78,11 +78,11 @@ def open_store(
 
 
 def _add_activity(engine: Engine) -> None:
-    """Add the activity store to the file of a complete queue, which also works without it."""
+    """Add or upgrade the activity store in the file of a complete queue, which also works without it."""
     try:
         migrate.upgrade(engine, naming=NATIVE, stores=(ACTIVITY.store,))
     except QstoreError as error:  # the file can be read-only or locked, for example
-        _log.warning("%s: opened without the activity store: %s", display_name(engine), error)
+        _log.warning("%s: opened without adding or upgrading the activity store: %s", display_name(engine), error)
 
 
 def _open_on_server(store: str, url: URL, naming: Naming, fmt: Format | None, *, create: bool) -> Engine:

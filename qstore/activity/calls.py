@@ -38,7 +38,7 @@ _PAUSED_AND_CANCELLED = """
     SELECT queue, reason, paused_at, CAST(NULL AS bigint) FROM {pauses}
     UNION ALL
     SELECT queue, NULL, NULL, message_id FROM {calls}
-     WHERE was_running AND state = 'cancelled'
+     WHERE was_running = true AND state = 'cancelled'
        AND message_id BETWEEN CAST(:lowest_id AS bigint) AND CAST(:highest_id AS bigint)"""
 
 

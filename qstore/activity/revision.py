@@ -14,12 +14,14 @@ from qstore.formats.activity import V1_1
 LOOK_AGAIN = 60.0
 """Seconds for which a missing revision is taken to be still missing."""
 
-_TABLES = (*ACTIVITY.tables, *later_tables([V1_1]))
+# The index tells the table `calls` from one that another program has added to the file of a queue.
+_NAMES = (*ACTIVITY.tables, *later_tables([V1_1]), "idx_calls_kept")
 
-_EXIST_ON_SERVER = "SELECT " + ", ".join(f"to_regclass(CAST(:{table} AS text)) IS NOT NULL" for table in _TABLES)
+_EXIST_ON_SERVER = "SELECT " + ", ".join(f"to_regclass(CAST(:{name} AS text)) IS NOT NULL" for name in _NAMES)
 
 _EXIST_IN_FILE = f"""
-    SELECT {", ".join(f"max(lower(name) = :{table})" for table in _TABLES)} FROM sqlite_master WHERE type = 'table'"""
+    SELECT {", ".join(f"max(lower(name) = :{name})" for name in _NAMES)}
+      FROM sqlite_master WHERE type IN ('table', 'index')"""
 
 
 class Found(NamedTuple):
@@ -35,10 +37,10 @@ def look(tx: Transaction, sql: Dialect, context: StoreContext | None = None) -> 
     context = context or tx.context
     names = context.names
     if sql.is_server:
-        exist = tx.rows(sql[_EXIST_ON_SERVER], **{table: names[table] for table in _TABLES})[0]
+        exist = tx.rows(sql[_EXIST_ON_SERVER], **{name: names[name] for name in _NAMES})[0]
     else:
-        tables = {table: names.naming.name(names.store, table).lower() for table in _TABLES}
-        exist = tx.rows(sql[_EXIST_IN_FILE], **tables)[0]
+        stored = {name: names.naming.name(names.store, name).lower() for name in _NAMES}
+        exist = tx.rows(sql[_EXIST_IN_FILE], **stored)[0]
     found = Found(all(exist[: len(ACTIVITY.tables)]), all(exist), monotonic())
     context.found[tx.database_key, names.naming.schema] = found
     return found

@@ -26,7 +26,7 @@ def inspect_file(path: str, naming: Naming, store: str, *, turso: bool = False) 
 
 
 def lacks_activity(path: str, *, turso: bool = False) -> bool:
-    """Whether the file of a queue can have an activity store, and has none or only a part of it."""
+    """Whether the file of a queue can have an activity store, and has none, a part or an earlier revision."""
     state = (probe_shared if turso else probe)(path, lambda connection: inspect_activity(connection, NATIVE))
     return state is not None and not state.is_up_to_date
 

@@ -1,6 +1,6 @@
 """`activity.v1`: attempts, totals, workers and pauses of the queues of a mount or of a native file."""
 
-from sqlalchemy import BigInteger, Boolean, Column, DateTime, Index, MetaData, Table, Text, text
+from sqlalchemy import BigInteger, Boolean, Column, DateTime, Index, MetaData, Table, Text
 
 from qstore.formats.format import Format, Schema
 from qstore.formats.revision import Revision
@@ -111,12 +111,7 @@ V1_1 = Revision(
             Column("kept_until", _TIME, nullable=False),
             Column("was_running", Boolean, nullable=False),
             Index("idx_calls_kept", "kept_until"),
-            Index(
-                "idx_calls_running",
-                "message_id",
-                sqlite_where=text("was_running"),
-                postgresql_where=text("was_running"),
-            ),
+            Index("idx_calls_running", "was_running", "message_id"),
         ),
     ),
     columns=(("attempts", Column("data", Text)), ("attempts", Column("sent_at", _TIME))),
@@ -125,6 +120,8 @@ V1_1 = Revision(
 
 `calls` has the calls that were cancelled or have expired, and those that have succeeded while their result is kept.
 Workers of 0.2.0 name the columns of `attempts` that they write, so they leave the new ones NULL.
+
+Each table has `queue` in its primary key: its rows are moved and dropped with their queue.
 """
 
 REVISIONS = (Revision("activity.v1", ACTIVITY), V1_1)

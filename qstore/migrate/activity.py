@@ -10,10 +10,10 @@ from sqlalchemy import Connection, inspect
 
 from qstore.backends.database.inspection import has_native_queue, inspect_activity, mounted_prefixes
 from qstore.errors import InvalidInput
-from qstore.formats import ACTIVITY, ALL_FORMATS
+from qstore.formats import ACTIVITY, ALL_FORMATS, REVISIONS, later_tables
 from qstore.naming import QUEUE_NAME, Naming
 
-TABLES_WITH_QUEUES = ("attempts", "pauses", "totals")
+TABLES_WITH_QUEUES = ("attempts", "pauses", "totals", *later_tables(REVISIONS[ACTIVITY.store]))
 
 
 def with_activity(

@@ -152,6 +152,8 @@ class Migration:
             return
         mount, queue = found
         for table in TABLES_WITH_QUEUES:
+            if not inspect(connection).has_table(mount.name(ACTIVITY.store, table), schema=mount.schema):
+                continue  # it belongs to a later revision
             statement = f"DELETE FROM {mount.of(ACTIVITY.store)[table]} WHERE queue = :queue"  # noqa: S608  a quoted name
             if count := connection.execute(text(statement), {"queue": queue}).rowcount:
                 self._refuse_loss(fmt.marker, {table: count})  # the error rolls back the migration

@@ -1,7 +1,7 @@
 """Copy stores between databases, export them to a file, and import them from it.
 
 Rows are committed at the end, and a file gets its name at the end. So an interrupted call can simply be repeated.
-A queue takes its attempts, its totals and its pause along. The returned numbers do not include these rows.
+A queue takes its attempts, totals, ended calls and pause along. The returned numbers do not include these rows.
 """
 
 from __future__ import annotations

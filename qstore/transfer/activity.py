@@ -1,4 +1,4 @@
-"""Moves what the activity store knows about a queue: its attempts, its totals and its pause.
+"""Moves what the activity store knows about a queue: its attempts, totals and ended calls, and its pause.
 
 A data directory has an activity store in the file of each queue, and a database has one for each mount. So these rows
 travel as lines of their queue, without the column `queue`. The presence of workers stays behind: they do not work on
@@ -11,80 +11,22 @@ import heapq
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import cached_property
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Any
 
-from sqlalchemy import ColumnElement, CursorResult, TableClause, column, func, select, table, text, true
+from sqlalchemy import ColumnElement, CursorResult, TableClause, false, func, null, or_, select, text, true
 from sqlalchemy.exc import DataError, IntegrityError, InterfaceError
-from sqlalchemy.orm import DeclarativeBase
 
 from qstore import migrate
 from qstore.backends.database.errors import in_one_line
 from qstore.discovery import StoreLocation
-from qstore.errors import InvalidInput, short_repr
-from qstore.models import ActivityAttempt, ActivityPause, ActivityTotal
+from qstore.errors import InvalidInput
 from qstore.stores import ACTIVITY
-from qstore.transfer.contents import Line, batches
+from qstore.transfer.activity_tables import ACTIVITY_TABLES, ATTEMPTS, CALLS, ActivityTable, Row
+from qstore.transfer.contents import Content, Line, batches
 
 _BATCH = 200
-
-Row = dict[str, Any]
-
-
-@dataclass(frozen=True)
-class ActivityTable:
-    """A table of the activity store whose rows belong to queues."""
-
-    mapped: type[DeclarativeBase]
-    identity: tuple[str, ...]
-    """The columns by which a target recognizes a row of a queue that it has already."""
-    times: tuple[str, ...]
-
-    @property
-    def name(self) -> str:
-        """The name in the lines of a queue."""
-        return f"{ACTIVITY.name}_{self.mapped.__tablename__}"
-
-    @cached_property
-    def fields(self) -> dict[str, Any]:
-        """The columns of a line, by name."""
-        return {each.name: each for each in self.mapped.__mapper__.columns if each.name != "queue"}
-
-    def at(self, store: StoreLocation) -> TableClause:
-        """The table in an activity store."""
-        columns = (column(each.name, each.type) for each in self.mapped.__mapper__.columns)
-        return table(store.naming.name(store.store, self.mapped.__tablename__), *columns, schema=store.naming.schema)
-
-    def key(self, row: Row) -> tuple[Any, ...]:
-        """The values of `identity`."""
-        return tuple(row[name] for name in self.identity)
-
-    def checked(self, line: Line) -> Row:
-        """Return the values of a line, with its times in UTC. InvalidInput if one does not fit its column."""
-        row = dict(line.row)
-        for name, value in line.row.items():
-            expected = datetime if name in self.times else self.fields[name].type.python_type
-            try:
-                if expected is datetime and type(value) is str:
-                    row[name] = _in_utc(datetime.fromisoformat(value))
-                elif expected is float and type(value) is int:  # jq writes 1.0 as 1
-                    row[name] = float(value)
-            except (ValueError, OverflowError):
-                pass  # the value keeps its type, and is refused below
-            if type(row[name]) is not expected and not (value is None and self.fields[name].nullable):
-                found = f"expected {expected.__name__} in {name}, found {short_repr(value)}"
-                raise InvalidInput("source", f"cannot store the row {line}: {found}")
-        return row
-
-
-ATTEMPTS = ActivityTable(ActivityAttempt, ("message_id", "attempt", "started_at", "outcome"), ("started_at",))
-TOTALS = ActivityTable(ActivityTotal, ("minute", "kind"), ("minute",))
-PAUSES = ActivityTable(ActivityPause, (), ("paused_at",))
-
-ACTIVITY_TABLES = {each.name: each for each in (ATTEMPTS, TOTALS, PAUSES)}
-"""The tables that are moved, by their names in lines."""
 
 
 def is_activity(line: Line) -> bool:
@@ -92,7 +34,7 @@ def is_activity(line: Line) -> bool:
     return line.table in ACTIVITY_TABLES
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class QueueActivity:
     """The part of an activity store that belongs to one queue. Both locations are bound to a connection."""
 
@@ -104,28 +46,54 @@ class QueueActivity:
         """The value of the column `queue`."""
         return self.queue.queue or self.queue.store
 
+    @cached_property
+    def has_revision(self) -> bool:
+        """Whether the store has the revision `activity.v1.1`."""
+        return not self.store.state().lacking
+
+    @property
+    def tables(self) -> list[ActivityTable]:
+        """The tables that the store has."""
+        return [each for each in ACTIVITY_TABLES.values() if self.has_revision or not each.is_later]
+
     def count(self) -> int:
         """The number of rows."""
-        tables = (each.at(self.store) for each in ACTIVITY_TABLES.values())
+        tables = (each.at(self.store) for each in self.tables)
         queries = (select(func.count()).select_from(each).where(self._owns(each)) for each in tables)
         with self.store.reading() as connection:
             return sum(connection.execute(query).scalar_one() for query in queries)
 
+    def has_calls(self) -> bool:
+        """Whether the queue has a row or a value for which a target needs the revision `activity.v1.1`."""
+        for kind in self.tables if self.has_revision else ():
+            stored = kind.at(self.store)
+            is_new = or_(true() if kind.is_later else false(), *(stored.c[name].is_not(None) for name in kind.added))
+            with self.store.reading() as connection:
+                if connection.execute(select(stored.c.queue).where(self._owns(stored), is_new).limit(1)).first():
+                    return True
+        return False
+
     def rows(self, kind: ActivityTable) -> Generator[Row, None, None]:
-        """Yield the rows of a table, in the order of its key."""
+        """Yield the rows of a table, in the order of its key. A column that the store lacks is None."""
         stored = kind.at(self.store)
-        query = select(*(stored.c[name] for name in kind.fields)).where(self._owns(stored))
-        query = query.order_by(*(stored.c[each.name] for each in kind.mapped.__mapper__.primary_key))
+        columns = (
+            stored.c[it] if self.has_revision or it not in kind.added else null().label(it) for it in kind.fields
+        )
+        query = select(*columns).where(self._owns(stored))
+        query = query.order_by(*(stored.c[each.name] for each in kind.definition.primary_key))
         with self.store.reading() as connection, connection.execute(query.execution_options(yield_per=_BATCH)) as rows:
             yield from map(dict, rows.mappings())
+
+    def forget_calls(self, last_id: int) -> None:
+        """Delete the ended calls up to an id. Their ids are about to mean the messages of a source."""
+        if self.has_revision:
+            stored = CALLS.at(self.store)
+            with self.store.reading() as connection:
+                connection.execute(stored.delete().where(self._owns(stored), stored.c.message_id <= last_id))
 
     def _owns(self, stored: TableClause) -> ColumnElement[bool]:
         # A native file has one queue, whose name changes with that of the file.
         return true() if self.queue.naming.native else stored.c.queue == self.name
-
-
-def _in_utc(time: datetime) -> datetime:
-    return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
 
 
 def activity_of(places: Iterable[StoreLocation]) -> dict[str, QueueActivity]:
@@ -149,36 +117,36 @@ def activity_lines(parts: Iterable[QueueActivity]) -> Generator[Line, None, None
             for queues in stores.values()
         ]
         for line in heapq.merge(*by_id, key=lambda line: line.row["started_at"]):
-            yield _with_times_as_text(line)
-        for kind in (TOTALS, PAUSES):
-            for queues in stores.values():
-                for part in queues:
-                    yield from map(_with_times_as_text, lines(part, kind))
-
-
-def _with_times_as_text(line: Line) -> Line:
-    times = {name: line.row[name].isoformat(timespec="microseconds") for name in ACTIVITY_TABLES[line.table].times}
-    return line._replace(row=line.row | times)
+            yield ATTEMPTS.line(line.store, line.row)
+        for kind in ACTIVITY_TABLES.values():
+            for part in chain.from_iterable(stores.values()):
+                if kind is not ATTEMPTS and kind in part.tables:
+                    yield from (kind.line(line.store, line.row) for line in lines(part, kind))
 
 
 class ActivityWriter:
     """Adds rows to the activity stores of some queues, in the transactions to which the queues are bound.
 
-    It creates the stores that are missing. Rows that a target has already are skipped, so a move can be repeated.
+    It creates or upgrades the stores that cannot take these rows. Rows that a target has already are skipped, so a move
+    can be repeated. `contents`: what the source has, by the names of the queues.
     """
 
-    def __init__(self, queues: Iterable[StoreLocation]) -> None:
-        queues = list(queues)
+    def __init__(self, places: Iterable[StoreLocation], contents: Mapping[str, Content]) -> None:
+        places = list(places)
+        queues = [place for place in places if contents[place.name].activity]
         for queue in queues:
-            if queue.activity() is None:
+            if (store := queue.activity()) is None or (contents[queue.name].calls and store.state().lacking):
                 migrate.upgrade(queue.bind, naming=queue.mount, stores=(ACTIVITY.name,))
-        self._parts = activity_of(queues)
+        parts = activity_of(places)
+        for name, part in parts.items():
+            part.forget_calls(contents[name].last_id)
+        self._parts = {name: part for name, part in parts.items() if contents[name].activity}
         self._stores = {name: (part.store.engine, part.store.naming) for name, part in self._parts.items()}
-        self._last_ids = {self._stores[name]: _lock(part.store) for name, part in self._parts.items()}
+        self._last_ids = {self._stores[name]: _lock(part) for name, part in self._parts.items()}
         self._present = {
             (name, kind.name): {kind.key(row): _attempts_in(row) for row in part.rows(kind)}
             for name, part in self._parts.items()
-            for kind in ACTIVITY_TABLES.values()
+            for kind in part.tables
         }
         self._written: dict[tuple[str, str], set[int]] = {each: set() for each in self._present}
 
@@ -195,9 +163,10 @@ class ActivityWriter:
     def _write_batch(self, kind: ActivityTable, batch: list[Line]) -> None:
         rows: dict[object, tuple[StoreLocation, list[Row]]] = {}
         for line in batch:
-            if line.store not in self._parts:
+            part, is_later = self._parts.get(line.store), kind.is_later or line.row.keys() & kind.added.keys()
+            if part is None or (is_later and not part.has_revision):
                 raise InvalidInput("source", f"found the row {line}, but the first line counts none of its kind")
-            part, store, row = self._parts[line.store], self._stores[line.store], kind.checked(line)
+            store, row = self._stores[line.store], kind.checked(line)
             present = self._present[line.store, kind.name].get(kind.key(row))
             if present is not None and present >= _attempts_in(row):
                 continue
@@ -207,11 +176,12 @@ class ActivityWriter:
                 row["id"] = self._last_ids[store] = max(row["id"], self._last_ids[store] + 1)
             else:
                 self._present[line.store, kind.name][kind.key(row)] = _attempts_in(row)
-            rows.setdefault(store, (part.store, []))[1].append({**row, "queue": part.name})
+            values = {name: value for name, value in row.items() if part.has_revision or name not in kind.added}
+            rows.setdefault(store, (part.store, []))[1].append({**values, "queue": part.name})
             self._written[line.store, kind.name].add(hash(frozenset(row.items())))
-        for location, values in rows.values():
+        for location, added in rows.values():
             with location.reading() as connection:
-                connection.execute(kind.at(location).insert(), values)
+                connection.execute(kind.at(location).insert(), added)
 
     def finish(self) -> None:
         """Compare the stored rows with the written ones, and let new attempts get higher ids."""
@@ -237,11 +207,12 @@ def _delete(part: QueueActivity, kind: ActivityTable, row: Row) -> None:
         connection.execute(stored.delete().where(stored.c.queue == part.name, *same))
 
 
-def _lock(store: StoreLocation) -> int:
+def _lock(part: QueueActivity) -> int:
     """Lock out other writers, as the transaction does by itself on SQLite. Returns the highest id of an attempt."""
-    if store.engine.name == "postgresql":
-        _execute(store, "LOCK TABLE {attempts}, {totals}, {pauses} IN EXCLUSIVE MODE")
-    return int(_execute(store, "SELECT coalesce(max(id), 0) FROM {attempts}").scalar_one())
+    if part.store.engine.name == "postgresql":
+        tables = ", ".join(f"{{{each.definition.name}}}" for each in part.tables)
+        _execute(part.store, f"LOCK TABLE {tables} IN EXCLUSIVE MODE")
+    return int(_execute(part.store, "SELECT coalesce(max(id), 0) FROM {attempts}").scalar_one())
 
 
 def _execute(store: StoreLocation, statement: str) -> CursorResult[Any]:

@@ -49,6 +49,8 @@ class Content(Summary):
     prefix: Annotated[str, Field(pattern=f"^{PREFIX.pattern}$")] | None = None
     activity: Annotated[int, Field(ge=0, lt=2**63)] = 0
     """The number of rows that a queue has in the activity store. They are not among `rows`."""
+    calls: bool = False
+    """Whether some of them need the revision `activity.v1.1`."""
     format: str | None = None
     """The marker of the store's format. None if it is the first format of its kind."""
 

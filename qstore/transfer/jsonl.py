@@ -15,13 +15,13 @@ from pydantic_core import from_json
 from qstore.errors import InvalidInput, short_repr
 from qstore.stores import STORES
 from qstore.transfer import first_layout
-from qstore.transfer.activity import ACTIVITY_TABLES
+from qstore.transfer.activity_tables import ACTIVITY_TABLES
 from qstore.transfer.contents import Content, Contents, Line, Source, StoreName, Summary, Track, lines_in, prefixes_of
 from qstore.transfer.reading import TextFile
 from qstore.transfer.tables import GIVEN_BACK, Table, tables_of
 from qstore.transfer.versions import check_version
 
-LAYOUT = 3
+LAYOUT = 4
 """The highest number in the first line. Raise it when the lines that `write_file` writes change."""
 
 _L = TypeVar("_L", bound=Line | first_layout.Highest)
@@ -43,7 +43,7 @@ class Header(_Numbered):
 
 
 class HeaderWithNames(_Numbered):
-    """The first line of every other file. The layout is 3 if it names a format, and otherwise 2."""
+    """The first line of every other file. The layout is 4 with `calls`, 3 with a `format`, and otherwise 2."""
 
     stores: Annotated[list[Content], Field(min_length=1)]
 
@@ -64,9 +64,10 @@ def write_file(file: IO[bytes], source: Source, track: Track) -> dict[str, int]:
         if are_plain and not has_formats and len(prefixes_of(stores)) < 2:
             header = Header(stores={name: Summary(rows=it.rows, last_id=it.last_id) for name, it in stores.items()})
         else:
-            header = HeaderWithNames(qstore_export=3 if has_formats else 2, stores=list(stores.values()))
+            layout = 4 if any(it.calls for it in stores.values()) else 3 if has_formats else 2
+            header = HeaderWithNames(qstore_export=layout, stores=list(stores.values()))
         unused = {
-            number: {field for field in ("activity", "format") if not getattr(each, field)}
+            number: {field for field in ("activity", "calls", "format") if not getattr(each, field)}
             for number, each in enumerate(stores.values())
         }
         exclude = {"stores": unused} if isinstance(header, HeaderWithNames) else None
@@ -143,12 +144,15 @@ def _lines(
     """Parse and check lines. `stores`: the tables of each store, by its name."""
     columns = {(store, table.name): set(table.fields) for store, tables in stores.items() for table in tables}
     columns |= {(store, table.name): set(table.fields) for store in stores for table in ACTIVITY_TABLES.values()}
+    optional = {table.name: set(table.added) for table in ACTIVITY_TABLES.values()}
     for number, text in texts:
         try:
             line = parse(_fields(text))
             is_known = (line.store, line.table) in columns
             complete = line.store in stores and (
-                not isinstance(line, Line) or not is_known or line.row.keys() == columns[line.store, line.table]
+                not isinstance(line, Line)
+                or not is_known
+                or line.row.keys() | optional.get(line.table, ()) == columns[line.store, line.table]
             )
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
             complete = False

@@ -47,7 +47,7 @@ def read_stores(places: Iterable[StoreLocation]) -> Iterator[Contents]:
         parts = activity_of(stores)
         contents = {place.name: _content(place) for place in stores}
         for name, part in parts.items():
-            contents[name].activity = part.count()
+            contents[name].activity, contents[name].calls = part.count(), part.has_calls()
         with closing(_lines(stores)) as lines, closing(activity_lines(parts.values())) as activity:
             yield contents, chain(lines, activity)
 
@@ -162,7 +162,7 @@ def write_stores(
                     "target", f"expected {display_target(target)} to be empty, found rows in {', '.join(full)}"
                 )
             conversion = Conversion(stores, found)
-            activity = ActivityWriter(place for place in places if stores[place.name].activity)
+            activity = ActivityWriter(places, stores)
             for of_activity, group in groupby(track(lines, lines_in(stores)), is_activity):
                 if of_activity:
                     activity.write(group)

@@ -7,10 +7,12 @@ from dataclasses import replace
 from typing import Any
 
 from sqlalchemy import create_engine
+from sqlalchemy.dialects import postgresql
 
 from qstore import Event, migrate
 from qstore.activity import Attempt
 from qstore.formats import ALL_FORMATS
+from qstore.formats.activity import V1_1
 from tests.backends import AsyncBackend, Backend, ManualClock, ServerBackend
 
 DAY = 86_400
@@ -23,7 +25,9 @@ class Watched:
         self.backend, self.store, self.clock = backend, store, ManualClock()
         backend.make(store)
         if isinstance(backend, ServerBackend):
-            for statement in ALL_FORMATS["activity"].schemas["postgresql"].tables:
+            naming, dialect = backend.naming, postgresql.dialect()
+            later = (*V1_1.add_columns(naming, dialect), *V1_1.create_tables(naming, dialect))
+            for statement in (*ALL_FORMATS["activity"].schemas["postgresql"].tables, *later):
                 backend.sql("activity", statement)
         else:
             engine = create_engine(f"sqlite:///{backend.path(store)}")

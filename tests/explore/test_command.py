@@ -98,7 +98,7 @@ def test_stats_and_watch_print_a_table_or_json(tmp_path: Path, clock: ManualCloc
 
 
 def test_migrate_runs_the_revisions_and_shows_them(tmp_path: Path) -> None:
-    newest = ["activity.v1", "localkv.v1", NEWEST["localqueue"], NEWEST["transport"]]
+    newest = ["activity.v1.1", "localkv.v1", NEWEST["localqueue"], NEWEST["transport"]]
     assert lines("migrate", "upgrade", "data/", cwd=tmp_path) == [newest]
     assert lines("migrate", "current", "data", cwd=tmp_path) == [newest]
     assert lines("migrate", "stamp", "data", "--store", "localkv", cwd=tmp_path) == [["localkv.v1"]]

@@ -135,7 +135,7 @@ def check_commands(place: str) -> None:
     upgraded = run("migrate", "upgrade", place).splitlines()
     assert [line.split(":")[0] for line in upgraded if ":" in line] == sorted([*QUEUES, "new"])
     assert not [line for line in upgraded if line.startswith(("transport", "localqueue"))]  # no unnamed queue
-    assert len([line for line in upgraded if line != "activity.v1"]) == 6
+    assert len([line for line in upgraded if line != "activity.v1.1"]) == 6
     assert run("migrate", "check", place) == "No problems found.\n"
     assert run("repair", place, "--queue", "new") == "new: nothing to repair\n"
 

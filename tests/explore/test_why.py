@@ -229,10 +229,10 @@ def test_the_command_of_the_hint_adds_the_activity_store(where: str, tmp_path: P
         LocalQueueRepository.open(place, name="mails").close()
         if where == "file":
             [path] = tmp_path.glob("*.sqlite")
-            drops = [f"DROP TABLE {table}" for table in ("attempts", "totals", "workers", "pauses")]
+            drops = [f"DROP TABLE {table}" for table in ("attempts", "totals", "workers", "pauses", "calls")]
             by_hand(path, drops[0])
             assert ("not whole" in kinds(place), hints(place)) == (True, [])
-            by_hand(path, *drops[1:], "DELETE FROM qstore_alembic_version WHERE version_num = 'activity.v1'")
+            by_hand(path, *drops[1:], "DELETE FROM qstore_alembic_version WHERE version_num = 'activity.v1.1'")
         [hint] = hints(place)
         run_last_line(f"qstore {hint.command.replace('PLACE', place)}")
         assert hints(place) == []

@@ -106,7 +106,7 @@ async def ticking() -> AsyncIterator[Callable[[], int]]:
 def test_every_migration_function_can_be_awaited(kind: str, tmp_path: Path) -> None:
     async def main() -> None:
         async with bind_of(kind, tmp_path) as (bind, naming):
-            revisions = ("activity.v1", NEWEST["transport"]) if naming.native else ALL
+            revisions = ("activity.v1.1", NEWEST["transport"]) if naming.native else ALL
             assert await migrate.current_async(bind, naming=naming) == ()
             assert len(await migrate.check_async(bind, naming=naming)) == (1 if naming.native else 3)
             with pytest.raises(FormatError):

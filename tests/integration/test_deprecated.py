@@ -99,7 +99,7 @@ def test_a_place_has_found_and_tables(naming: Naming, tmp_path: Path) -> None:
             with warns(r"place.state\(\)"):
                 found = place.found()
             assert (found.present, found.complete, found.stateless, [*found.lacking]) == (True, True, False, [])
-            assert found.revisions == set(migrate.current(engine, naming=naming)) - {"activity.v1"}
+            assert found.revisions == set(migrate.current(engine, naming=naming)) - {"activity.v1.1"}
             assert "dead_letters" in found.added
 
             connection.exec_driver_sql(f"DROP TABLE {(lost := naming.name('transport', 'dead_letters'))}")

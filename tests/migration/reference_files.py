@@ -46,11 +46,11 @@ SUPPORTED = {**MARKERS, "localkv": "localkv.v1 or localkv.v2"}
 """What an error says about the formats of each store."""
 
 NEWEST = {store: newest(store).id for store in MARKERS}
-IN_FILE = {store: (id,) if store == "localkv" else ("activity.v1", id) for store, id in NEWEST.items()}
+IN_FILE = {store: (id,) if store == "localkv" else ("activity.v1.1", id) for store, id in NEWEST.items()}
 """The revisions in the file of each store, sorted."""
 
 ACTIVITY_TABLES = {
-    store: () if store == "localkv" else ("attempts", "totals", "workers", "pauses") for store in MARKERS
+    store: () if store == "localkv" else ("attempts", "totals", "workers", "pauses", "calls") for store in MARKERS
 }
 """The tables of the activity store in the file of each store."""
 
@@ -184,7 +184,8 @@ def make_complete(path: Path, store: str, *, activity: bool = True) -> Path:
         with closing(sqlite3.connect(path)) as connection:
             connection.executescript((GOLDEN / f"{store}_extras.sql").read_text(encoding="utf-8"))
             if activity:
-                connection.executescript((GOLDEN / "activity_v1.sql").read_text(encoding="utf-8"))
+                for name in ("activity_v1.sql", "activity_v1_1.sql"):
+                    connection.executescript((GOLDEN / name).read_text(encoding="utf-8"))
     return path
 
 

@@ -31,7 +31,7 @@ from qstore.queue_names import mounts_of
 from tests.integration.situations import disposed
 from tests.migration.file_state import opened, table_names
 
-TABLES = set(ACTIVITY.tables)
+TABLES = {*ACTIVITY.tables, "calls"}
 MOUNTED = {f"qstore_activity_{table}" for table in TABLES}
 SERVER = Naming("qstore_")
 
@@ -74,7 +74,7 @@ def test_only_opening_with_create_adds_it_to_a_complete_queue(path: Path) -> Non
         LocalQueueRepository.open(path).close()
         activity = queue.activity()
         assert activity is not None
-        assert (activity.store, activity.state().revision) == ("activity", "activity.v1")
+        assert (activity.store, activity.state().revision) == ("activity", "activity.v1.1")
 
 
 def test_a_queue_opens_if_the_store_cannot_be_added(
@@ -86,21 +86,22 @@ def test_a_queue_opens_if_the_store_cannot_be_added(
     monkeypatch.setattr(migrate, "upgrade", locked)
     with LocalQueueRepository.open(path) as queue:
         assert queue.send("works") == 1
-    assert "opened without the activity store: locked" in caplog.text
+    assert "opened without adding or upgrading the activity store: locked" in caplog.text
 
 
-def test_a_table_of_another_program_with_one_of_its_names_stays(path: Path) -> None:
+@pytest.mark.parametrize("name", ["workers", "calls"])
+def test_a_table_of_another_program_with_one_of_its_names_stays(path: Path, name: str) -> None:
     with opened(path) as connection:
-        connection.execute("CREATE TABLE workers (name TEXT)")
+        connection.execute(f"CREATE TABLE {name} (name TEXT)")
     LocalQueueRepository.open(path).close()
     with disposed(open_engine(path)) as engine:
         migrate.upgrade(engine)
         assert migrate.check(engine) == ()
         assert find_stores(engine)[0].activity() is None
-        with pytest.raises(FormatError, match="the table workers does not belong"):
+        with pytest.raises(FormatError, match=f"the table {name} does not belong"):
             migrate.upgrade(engine, stores=["activity"])
         migrate.downgrade(engine, drop_data=True)
-    assert table_names(path) == {"workers"}
+    assert table_names(path) == {name}
 
 
 def test_it_is_refused_where_no_queue_would_use_it(tmp_path: Path) -> None:
@@ -124,7 +125,7 @@ def test_the_downgrade_of_a_file_keeps_it_only_with_rows(path: Path) -> None:
         with engine.begin() as connection:
             connection.execute(insert(ActivityPause).values(queue="localqueue", reason="", paused_at=datetime.now(UTC)))
         migrate.downgrade(engine)
-        assert tables(engine) == {"messages", "meta", *TABLES}
+        assert tables(engine) == {"messages", "meta", *ACTIVITY.tables}
         migrate.upgrade(engine)
         migrate.downgrade(engine, drop_data=True)
         assert tables(engine) == set()
@@ -132,7 +133,7 @@ def test_the_downgrade_of_a_file_keeps_it_only_with_rows(path: Path) -> None:
 
 def test_the_command_adds_it_to_the_queues_of_a_directory(path: Path) -> None:
     LocalKvRepository.open(path.parent).close()
-    assert command("upgrade", path.parent, "--store", "activity") == ["activity.v1"]
+    assert command("upgrade", path.parent, "--store", "activity") == ["activity.v1.1"]
     found = {file.stem: table_names(file) & TABLES for file in path.parent.glob("*.sqlite")}
     assert found == {"localkv": set(), "localqueue": TABLES}
 
@@ -146,9 +147,9 @@ def test_the_command_says_that_a_queue_cannot_be_chosen_for_it(path: Path) -> No
 def test_a_database_gets_it_only_on_request_and_then_it_is_kept_complete(empty_engine: Engine) -> None:
     url = empty_engine.url.render_as_string(hide_password=False)
     migrate.upgrade(empty_engine, naming=SERVER)
-    assert "activity.v1" not in command("upgrade", url)
+    assert "activity.v1.1" not in command("upgrade", url)
     assert not MOUNTED & tables(empty_engine)
-    assert command("upgrade", url, "--store", "activity") == ["activity.v1"]
+    assert command("upgrade", url, "--store", "activity") == ["activity.v1.1"]
     assert tables(empty_engine) >= MOUNTED
     with empty_engine.begin() as connection:
         connection.exec_driver_sql("DROP INDEX qstore_activity_idx_attempts_message")

@@ -207,7 +207,7 @@ def test_stamp_creates_missing_tables(tmp_path: Path) -> None:
     path = make(tmp_path / "transport.sqlite", "transport", filled=True)
     succeed("-x", f"url={path}", "stamp", "heads", cwd=tmp_path)
     with qstore_engine(path) as engine:
-        assert migrate.current(engine) == ("activity.v1", NEWEST["transport"])
+        assert migrate.current(engine) == ("activity.v1.1", NEWEST["transport"])
         assert migrate.check(engine) == ()
 
 

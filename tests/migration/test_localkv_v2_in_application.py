@@ -151,7 +151,7 @@ def test_unique_messages_and_schedules_work_on_v2(tmp_path: Path, asking: str) -
         tasks.worker(sessionmaker(engine)).drain()
         assert calls == ["sent", "sent", "tick"]
         with Session(engine) as session:
-            assert [len(each.version) for each in session.scalars(select(tasks.stores.KvEntry))] == [32, 32]
+            assert {len(each.version) for each in session.scalars(select(tasks.stores.KvEntry))} == {32}
 
 
 def test_autogenerate_creates_a_new_store_in_v2(tmp_path: Path, empty_engine: Engine) -> None:

@@ -104,7 +104,7 @@ def test_the_naming_of_a_queue_that_is_not_mounted_needs_its_store() -> None:
 def test_the_name_of_a_new_file_says_which_store_a_queue_is(tmp_path: Path) -> None:
     with disposed(open_engine(tmp_path / "orders.transport.sqlite")) as engine:
         migrate.upgrade(engine)
-        assert migrate.current(engine) == ("activity.v1", NEWEST["transport"])
+        assert migrate.current(engine) == ("activity.v1.1", NEWEST["transport"])
 
 
 @pytest.mark.parametrize(("name", "by_revision"), [("mails", True), ("mails", False), (None, True)])

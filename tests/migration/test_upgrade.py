@@ -267,7 +267,7 @@ def test_current_and_check_create_nothing(tmp_path: Path) -> None:
         ["UPDATE meta SET value = 'localqueue.v2'"],
         ["ALTER TABLE messages RENAME COLUMN receipt_handle TO receipt"],
         ["ALTER TABLE messages ADD COLUMN extra TEXT"],
-        ["UPDATE qstore_alembic_version SET version_num = 'localqueue.v9' WHERE version_num <> 'activity.v1'"],
+        ["UPDATE qstore_alembic_version SET version_num = 'localqueue.v9' WHERE version_num <> 'activity.v1.1'"],
     ],
     ids="; ".join,
 )

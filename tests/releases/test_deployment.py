@@ -36,7 +36,7 @@ def test_an_application_is_upgraded_and_its_release_works_after_the_downgrade(
 
     mount(metadata, stores=["activity"])
     assert re.findall(r"^ +(op\..*)", revisions.autogenerate(empty_engine), flags=re.M) == [
-        f"op.{name}_qstore('activity.v1', prefix='qstore_')" for name in ("create", "drop")
+        f"op.{name}_qstore('activity.v1.1', prefix='qstore_')" for name in ("create", "drop")
     ]
     revisions.upgrade(empty_engine)
     revisions.check(empty_engine)

@@ -73,6 +73,6 @@ def test_damaged_line_of_the_first_layout_is_named(line: Any, tmp_path: Path) ->
 
 
 def test_later_layout_is_refused_with_the_advice_to_upgrade(tmp_path: Path) -> None:
-    with pytest.raises(InvalidInput, match=r"layout 3, found the layout 4 .* upgrade qstore"):
-        import_(written(tmp_path, ['{"qstore_export": 4, "contents": "unknown"}']), tmp_path / "target")
+    with pytest.raises(InvalidInput, match=r"layout 4, found the layout 5 .* upgrade qstore"):
+        import_(written(tmp_path, ['{"qstore_export": 5, "contents": "unknown"}']), tmp_path / "target")
     assert not (tmp_path / "target").exists()

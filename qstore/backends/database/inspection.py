@@ -210,6 +210,9 @@ class _Inspection:
         return fitting
 
     def has_tables_of(self, revision: Revision) -> bool:
+        for later in revision.tables:
+            if (found := self.columns(later.name)) and not found >= set(later.columns.keys()):
+                raise self.foreign_table(later.name, set(later.columns.keys()), found)
         has_columns = all(column.name in self.columns(table) for table, column in revision.columns)
         return has_columns and all(self.columns(table.name) for table in revision.tables)
 
@@ -249,12 +252,15 @@ class _Inspection:
     def missing_columns(self, table: str, found: set[str]) -> set[str]:
         own, added = set(self.format.columns.get(table, ())), set(self.schema.extra_columns.get(table, ()))
         if not (own or added) <= found <= own | added:
-            raise self.refusal(
-                f"the table {self.name(table)} does not belong to the store, where it has the columns"
-                f" {', '.join(sorted(own | added))}",
-                f"the columns {', '.join(sorted(found))}",
-            )
+            raise self.foreign_table(table, own | added, found)
         return {f"{self.name(table)}.{column}" for column in added - found}
+
+    def foreign_table(self, table: str, expected: set[str], found: set[str]) -> FormatError:
+        return self.refusal(
+            f"the table {self.name(table)} does not belong to the store, where it has the columns"
+            f" {', '.join(sorted(expected))}",
+            f"the columns {', '.join(sorted(found))}",
+        )
 
     def marker(self) -> object:
         """The format marker. In a native file, it can be the marker of another store."""

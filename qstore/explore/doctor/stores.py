@@ -53,12 +53,9 @@ def _check_store(view: View, place: StoreLocation) -> Iterator[Problem]:
         for fault in migrate.list_faults(place.bind, place.naming, (place.store,)):
             what = fault.what if fault.store in (place.store, None) else str(fault)
             yield Problem("not whole", what, command=commands[fault.remedy])
-    if (state := place.state()).missing:
+    if place.state().missing:
         return  # the following checks need all tables
-    if state.is_complete and state.lacking:
-        what = f"the store works, but without the features of {', '.join(each.id for each in state.lacking)}"
-        advice = "upgrade it, or let your application's Alembic generate a revision"
-        yield Problem("older revision", what, advice, command=upgrade, is_hint=True)
+    yield from _older_revision(place, upgrade)
     if _has_hidden_store(place):
         what = "tables without a prefix contain an older store, which the default naming does not use"
         advice = "read it with naming=qstore.NATIVE, and drop it when you no longer need it"
@@ -74,6 +71,17 @@ def _check_store(view: View, place: StoreLocation) -> Iterator[Problem]:
     yield from all_problems(inquiry)
     if inquiry.situation is None and not is_new:
         yield from _suggest_activity_store(place)
+    elif (activity := place.activity()) is not None:
+        command = "migrate upgrade PLACE --store activity"
+        yield from (replace(it, subject=display_name(place.engine)) for it in _older_revision(activity, command))
+
+
+def _older_revision(place: StoreLocation, command: str) -> Iterator[Problem]:
+    if (state := place.state()).is_complete and state.lacking:
+        store = "activity store" if place.store == ACTIVITY.name else "store"
+        what = f"the {store} works, but without the features of {', '.join(each.id for each in state.lacking)}"
+        advice = "upgrade it, or let your application's Alembic generate a revision"
+        yield Problem("older revision", what, advice, command=command, is_hint=True)
 
 
 def _inquire(view: View, place: StoreLocation) -> Inquiry:

@@ -15,7 +15,7 @@ depends_on = None
 
 def upgrade() -> None:
     """Go to this revision."""
-    op.create_qstore("localkv.v1", "activity.v1", prefix="qstore_")  # type: ignore[attr-defined]  # registered by qstore
+    op.create_qstore("localkv.v1", "activity.v1.1", prefix="qstore_")  # type: ignore[attr-defined]  # registered by qstore
     op.create_qstore("transport.v1.2", prefix="qstore_orders_")  # type: ignore[attr-defined]  # registered by qstore
     op.create_qstore("localqueue.v1.2", prefix="qstore_reports_")  # type: ignore[attr-defined]  # registered by qstore
     op.create_table(
@@ -50,4 +50,4 @@ def downgrade() -> None:
     op.drop_table("orders")
     op.drop_qstore("localqueue.v1.2", prefix="qstore_reports_")  # type: ignore[attr-defined]  # registered by qstore
     op.drop_qstore("transport.v1.2", prefix="qstore_orders_")  # type: ignore[attr-defined]  # registered by qstore
-    op.drop_qstore("localkv.v1", "activity.v1", prefix="qstore_")  # type: ignore[attr-defined]  # registered by qstore
+    op.drop_qstore("localkv.v1", "activity.v1.1", prefix="qstore_")  # type: ignore[attr-defined]  # registered by qstore

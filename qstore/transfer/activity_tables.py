@@ -1,0 +1,111 @@
+"""The tables of the activity store that are moved, and how their rows look as lines."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cached_property
+from typing import Any
+
+from sqlalchemy import Column, DateTime, Table, TableClause, column, table
+from sqlalchemy.orm import DeclarativeBase
+
+from qstore.activity.models import UtcDateTime
+from qstore.discovery import StoreLocation
+from qstore.errors import InvalidInput, short_repr
+from qstore.formats.activity import V1_1
+from qstore.models import ActivityAttempt, ActivityPause, ActivityTotal
+from qstore.stores import ACTIVITY
+from qstore.transfer.contents import Line
+
+Row = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class ActivityTable:
+    """A table of the activity store whose rows belong to queues."""
+
+    definition: Table
+    identity: tuple[str, ...]
+    """The columns by which a target recognizes a row of a queue that it has already."""
+
+    @property
+    def name(self) -> str:
+        """The name in the lines of a queue."""
+        return f"{ACTIVITY.name}_{self.definition.name}"
+
+    @property
+    def is_later(self) -> bool:
+        """Whether only a store with the revision `activity.v1.1` has the table."""
+        return self.definition in V1_1.tables
+
+    @cached_property
+    def added(self) -> dict[str, Column[Any]]:
+        """The columns that this revision adds. A line leaves out those that are NULL, so that 0.2.0 can read it."""
+        return {each.name: each for name, each in V1_1.columns if name == self.definition.name}
+
+    @cached_property
+    def fields(self) -> dict[str, Column[Any]]:
+        """The columns of a line, by name."""
+        return {each.name: each for each in self.definition.columns if each.name != "queue"} | self.added
+
+    @cached_property
+    def times(self) -> set[str]:
+        """The columns with times."""
+        return {name for name, each in self.fields.items() if isinstance(each.type, (DateTime, UtcDateTime))}
+
+    def at(self, store: StoreLocation) -> TableClause:
+        """The table in an activity store."""
+        columns = (column(name, UtcDateTime() if name in self.times else it.type) for name, it in self.fields.items())
+        name = store.naming.name(store.store, self.definition.name)
+        return table(name, column("queue"), *columns, schema=store.naming.schema)
+
+    def key(self, row: Row) -> tuple[Any, ...]:
+        """The values of `identity`."""
+        return tuple(row[name] for name in self.identity)
+
+    def line(self, queue: str, row: Row) -> Line:
+        """Return a row as a line, with its times as text."""
+        values = {name: value for name, value in row.items() if value is not None or name not in self.added}
+        times = {name: row[name].isoformat(timespec="microseconds") for name in self.times if row[name] is not None}
+        return Line(queue, self.name, values | times)
+
+    def checked(self, line: Line) -> Row:
+        """Return the values of a line, with its times in UTC. InvalidInput if one does not fit its column."""
+        row = dict.fromkeys(self.added) | line.row
+        for name, value in line.row.items():
+            expected = datetime if name in self.times else self.fields[name].type.python_type
+            try:
+                if expected is datetime and type(value) is str:
+                    row[name] = _in_utc(datetime.fromisoformat(value))
+                elif expected is float and type(value) is int:  # jq writes 1.0 as 1
+                    row[name] = float(value)
+            except (ValueError, OverflowError):
+                pass  # the value keeps its type, and is refused below
+            if type(row[name]) is not expected and not (value is None and self.fields[name].nullable):
+                found = f"expected {expected.__name__} in {name}, found {short_repr(value)}"
+                raise InvalidInput("source", f"cannot store the row {line}: {found}")
+        return row
+
+
+def _in_utc(time: datetime) -> datetime:
+    return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
+
+
+def _mapped(mapped: type[DeclarativeBase], *identity: str) -> ActivityTable:
+    return ActivityTable(mapped.metadata.tables[mapped.__tablename__], identity)
+
+
+def _later(definition: Table) -> ActivityTable:
+    return ActivityTable(definition, tuple(each.name for each in definition.primary_key if each.name != "queue"))
+
+
+ATTEMPTS = _mapped(ActivityAttempt, "message_id", "attempt", "started_at", "outcome")
+
+ACTIVITY_TABLES = {
+    each.name: each
+    for each in (ATTEMPTS, _mapped(ActivityTotal, "minute", "kind"), _mapped(ActivityPause), *map(_later, V1_1.tables))
+}
+"""The tables that are moved, by their names in lines."""
+
+CALLS = ACTIVITY_TABLES["activity_calls"]
