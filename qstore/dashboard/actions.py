@@ -10,8 +10,11 @@ from datetime import UTC, datetime
 from typing import Any
 
 from qstore.backends.database.errors import hide_passwords, in_one_line
+from qstore.calls.reading import Calls
+from qstore.calls.records import parse_ref
+from qstore.dashboard.call_search import CONDITIONS, call_filter, call_stores
 from qstore.dashboard.reasons import FILTERS, dead_filters
-from qstore.dashboard.source import Reachable, repository_of, writing_engine
+from qstore.dashboard.source import Reachable, repository_of, writing_engine, writing_to
 from qstore.discovery import choose_queue
 from qstore.errors import InvalidInput, QstoreError, short_repr
 from qstore.escaping import escape
@@ -24,6 +27,8 @@ from qstore.queues.locks import MessageState
 from qstore.queues.repository import QueueRepository
 from qstore.validation import check_choice
 
+_OF_CALLS = ("up_to", "counted_at", *(each for each in CONDITIONS if each != "queue"))
+
 _FIELDS = {
     "redrive": ("id", "up_to", "counted_at", *FILTERS),
     "delete-dead": ("id", "up_to", "counted_at", *FILTERS),
@@ -32,6 +37,8 @@ _FIELDS = {
     "pause": ("note",),
     "resume": (),
     "run": ("schedule",),
+    "cancel": ("id", *_OF_CALLS),
+    "retry": _OF_CALLS,
 }
 """The fields of each action, besides `action` and `queue`. `state`, `attempt`, `counted_at`: what its page showed."""
 
@@ -42,7 +49,7 @@ _log = logging.getLogger("qstore.dashboard")
 
 
 class Interrupted(QstoreError):
-    """A bulk action has failed after it had changed some dead letters."""
+    """A bulk action has failed after it had changed some dead letters or calls."""
 
 
 class Outdated(QstoreError):
@@ -51,28 +58,29 @@ class Outdated(QstoreError):
 
 @dataclass(frozen=True)
 class Action:
-    """A change of one queue. `fields` say which messages it changes."""
+    """A change of one queue, or of the calls in all. `fields` say which messages it changes."""
 
     name: str
     queue: str
     fields: Mapping[str, str]
+    show_payloads: bool
 
     @classmethod
-    def parse(cls, form: Mapping[str, str]) -> Action:
+    def parse(cls, form: Mapping[str, str], *, show_payloads: bool) -> Action:
         """Read a form. An unknown field is refused: if it is a misspelled filter, the action would change too much."""
         fields = dict(form)
         name, queue = check_choice("action", fields.pop("action", ""), _FIELDS), fields.pop("queue", "")
         for field in fields.keys() - _FIELDS[name]:
             known = ", ".join(("queue", *_FIELDS[name]))
             raise InvalidInput("form", f"expected only {known} for {name}, found {short_repr(field)}")
-        if "id" in fields and fields.keys() & {"up_to", *FILTERS}:
+        if "id" in fields and "up_to" in _FIELDS[name] and fields.keys() & {"up_to", *FILTERS, *CONDITIONS}:
             raise InvalidInput("id", "expected either an id, or filters and up_to, found both")
         if "id" in _FIELDS[name] and not fields.keys() & {"id", "up_to"}:
             expected = "an id, or up_to from the confirmation" if "up_to" in _FIELDS[name] else "the id of a message"
             raise InvalidInput("id", f"expected {expected}, found none")
-        if "state" in _FIELDS[name] and not fields.keys() >= {"state", "attempt"}:
+        if "attempt" in _FIELDS[name] and not fields.keys() >= {"state", "attempt"}:
             raise InvalidInput("form", "expected the state and the attempt of the message. Load its page again")
-        return cls(name, queue, fields)
+        return cls(name, queue, fields, show_payloads)
 
     def run(self, view: View, target: Reachable, client: str) -> int:
         """Make the change, and log it. Returns the number of messages that it has changed, or of queues."""
@@ -95,6 +103,10 @@ class Action:
 
     def _steps(self, view: View, target: Reachable) -> Iterator[int]:
         """Run the transactions, and yield the count of each."""
+        if self.name in ("cancel", "retry"):
+            with writing_to(call_stores(view), target) as places:
+                yield self._cancel_call(Calls(places)) if "id" in self.fields else self._change_calls(Calls(places))
+            return
         queue = choose_queue(view.places, self.queue)
         if self.name == "run":
             with writing_engine(queue, target) as engine:
@@ -103,6 +115,34 @@ class Action:
         else:
             with repository_of(queue, target) as repository:
                 yield from self._change_queue(view, repository)
+
+    def _cancel_call(self, calls: Calls) -> int:
+        ref = f"{self.queue}:{self._number('id')}"
+        if calls.cancel([ref]):
+            return 1
+        found = calls.status(ref)
+        now = f"Now its state is {found.state}." if found else "It is no longer known."
+        raise Outdated(
+            f"The call {ref} is not queued, running or dead. {now} Nothing was changed. Load its page again."
+        )
+
+    def _change_calls(self, calls: Calls) -> int:
+        """Change the calls that match, but none that was sent after the confirmation had counted them."""
+        refs = [parse_ref(each) for each in self.fields.get("up_to", "").split(",")]
+        if None in refs or "counted_at" not in self.fields:
+            raise InvalidInput("form", "expected up_to and counted_at from the confirmation. Load it again")
+        counted_at = datetime.fromtimestamp(min(max(self._number("counted_at") / 1e6, 0), LAST), UTC)
+        chosen = call_filter({**self.fields, "queue": self.queue}, counted_at, show_payloads=self.show_payloads)
+        change, passed = calls.cancel_all if self.name == "cancel" else calls.retry_all, list[str]()
+        try:
+            return change(chosen, lambda *both: passed.append("{:,} of {:,}".format(*both)), dict(filter(None, refs)))
+        except Exception as error:
+            if not passed:
+                raise
+            raise Interrupted(
+                f"Stopped after {passed[-1]} calls. The others are as they were. The next batch failed with:"
+                f" {hide_passwords(in_one_line(error))}"
+            ) from error
 
     def _change_queue(self, view: View, repository: QueueRepository[Any]) -> Iterator[int]:
         match self.name:

@@ -26,6 +26,8 @@ _DONE = {
     "delete": "Deleted {messages}.",
     "pause": "Paused the queue.",
     "resume": "Resumed the queue.",
+    "cancel": "Cancelled {calls}.",
+    "retry": "Retried {calls}.",
     "run": "Sent the call of the schedule. Its ticks stay as they are.",
 }
 
@@ -87,7 +89,8 @@ def _describe_result(args: Mapping[str, str]) -> str | None:
     count = int(digits)
     if count == 0 and action not in ("pause", "resume"):
         return "Nothing was changed: a worker or another operator was faster."
-    return _DONE[action].format(dead_letters=counted(count, "dead letter"), messages=counted(count, "message"))
+    nouns = {"dead_letters": "dead letter", "messages": "message", "calls": "call"}
+    return _DONE[action].format_map({name: counted(count, noun) for name, noun in nouns.items()})
 
 
 @pass_context
@@ -113,6 +116,10 @@ def _arguments(payload: str) -> str:
         return rest[: json.JSONDecoder(parse_int=str).raw_decode(rest)[1]]
     except ValueError:
         return f"{rest}…"
+
+
+def _pairs(arguments: Mapping[str, object]) -> str:
+    return " ".join(f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in arguments.items())
 
 
 def _one_line(text: str) -> str:
@@ -173,5 +180,6 @@ _TEMPLATES.filters.update(
     lines=_lines,
     number=_number,
     one_line=_one_line,
+    pairs=_pairs,
     span=_span,
 )

@@ -134,7 +134,7 @@ class Site:
             raise UnsupportedMediaType("Expected a form as application/x-www-form-urlencoded. Nothing was changed.")
         form = _fields(call.query + b"&" + call.body)
         path, query = _own_address(form.pop("back", ""))
-        action = Action.parse(form)
+        action = Action.parse(form, show_payloads=self._show_payloads)
         try:
             count = self._with_view(lambda view, target: action.run(view, target, call.client))
         except (FormatError, BackendUnsupported, Outdated) as error:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -143,3 +143,12 @@ def writing_engine(queue: StoreLocation, target: Reachable) -> Iterator[Engine]:
         yield engine
     finally:
         engine.dispose()
+
+
+@contextmanager
+def writing_to(places: Sequence[StoreLocation], target: Reachable) -> Iterator[list[StoreLocation]]:
+    """Yield mounted stores of a view with engines that can write. The stores of one database share theirs."""
+    with ExitStack() as closing:
+        one_of_each = {place.engine: place for place in places}
+        engines = {old: closing.enter_context(writing_engine(place, target)) for old, place in one_of_each.items()}
+        yield [replace(place, bind=engines[place.engine]) for place in places]

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
+from qstore.dashboard.call_search import task_queues
 from qstore.explore import View
 from qstore.explore.rules.problem import Problem
 from qstore.naming import Naming
-from qstore.stores import LOCALKV
 
 
 @dataclass(frozen=True)
@@ -44,12 +45,14 @@ class Visit:
     naming: Naming | None = None
     """The mount that the dashboard shows. None: all stores of the place."""
 
+    @cached_property
+    def task_queues(self) -> set[str]:
+        """The names of the queues whose messages are calls."""
+        return {queue.name for queue in task_queues(self.view)}
+
     def has_calls(self, queue: str | None = None) -> bool:
-        """Whether a queue is mounted as `Tasks` does it: by name, beside a localkv. By default, whether all are."""
-        places = self.view.places
-        with_keys = {place.mount for place in places if place.store == LOCALKV.name and not place.naming.native}
-        queues = [place for place in places if place.kind.is_queue and queue in (None, place.name)]
-        return bool(queues) and all(place.queue and place.mount in with_keys for place in queues)
+        """Whether the messages of a queue are calls. By default, whether those of all queues are."""
+        return bool(self.task_queues) and self.task_queues.issuperset([queue] if queue else self.view.queues)
 
     def words(self, queue: str | None = None) -> Words:
         """Return the terms for the messages of a queue, or of all queues."""

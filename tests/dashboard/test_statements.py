@@ -13,7 +13,7 @@ pytestmark = pytest.mark.usefixtures("without_doctor")
 
 MOST = 12
 
-NEEDS_MORE = {"queue?name=orders&group=a": 15}
+NEEDS_MORE = {"queue?name=orders&group=a": 15, "message?queue=orders&id=2": 13, "calls": 18}
 """A comment in the code of each of these pages says why."""
 
 ADDRESSES = [
@@ -25,6 +25,10 @@ ADDRESSES = [
     "message?queue=mails&id=1",
     "message?queue=mails&id=2",
     "message?queue=orders&id=2",
+    "calls",
+    "calls?search=order_id%3D17&queue=mails",
+    "call?ref=mails:2",
+    "confirm?action=cancel&queue=mails",
     "tasks",
     "task?name=placed&span=14d",
     "failures",

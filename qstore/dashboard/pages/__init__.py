@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from qstore.dashboard.pages.calls import call, calls, message
 from qstore.dashboard.pages.confirm import confirm
 from qstore.dashboard.pages.failures import dead_letters, failures
 from qstore.dashboard.pages.keys import key, keys
 from qstore.dashboard.pages.overview import overview
-from qstore.dashboard.pages.queues import message, queue
+from qstore.dashboard.pages.queues import queue
 from qstore.dashboard.pages.tasks import task, tasks
 from qstore.dashboard.pages.workers import schedules, workers
 from qstore.dashboard.rendering import error_page
@@ -18,6 +19,8 @@ PAGES: dict[str, Callable[[Visit], str]] = {
     "": overview,
     "queue": queue,
     "message": message,
+    "calls": calls,
+    "call": call,
     "tasks": tasks,
     "task": task,
     "failures": failures,

@@ -7,19 +7,22 @@ from typing import Any
 from werkzeug.exceptions import NotFound
 
 from qstore.dashboard.pages.arguments import chosen_queue, given_filters, integer, required
+from qstore.dashboard.pages.calls import confirm_calls
 from qstore.dashboard.reasons import dead_filters
 from qstore.dashboard.rendering import render, url
 from qstore.dashboard.visit import Visit
 from qstore.errors import InvalidInput, short_repr
 
-_ACTIONS = ("redrive", "delete-dead", "delete")
+_ACTIONS = ("redrive", "delete-dead", "delete", "cancel", "retry")
 
 
 def confirm(visit: Visit) -> str:
     """Count the messages of an action, and show its form."""
-    action, queue, filters = required(visit, "action"), chosen_queue(visit).name, given_filters(visit)
-    if action not in _ACTIONS:
+    if (action := required(visit, "action")) not in _ACTIONS:
         raise InvalidInput("action", f"expected one of {', '.join(_ACTIONS)}, found {short_repr(action)}")
+    if action in ("cancel", "retry"):
+        return confirm_calls(visit, action)
+    queue, filters = chosen_queue(visit).name, given_filters(visit)
     listing = url("queue", name=queue) if action == "delete" else url("dead-letters", filters, queue=queue)
     values: dict[str, Any] = {"action": action, "queue": queue, "filters": filters, "message": None}
     counted_at = round(visit.view.browse.now().timestamp() * 1e6)

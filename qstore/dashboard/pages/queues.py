@@ -1,8 +1,10 @@
-"""The pages of a queue and of a message."""
+"""The page of a queue, and what is known about one of its messages."""
 
 from __future__ import annotations
 
-from qstore.dashboard.pages.arguments import after_id, chosen_queue, integer
+from typing import Any
+
+from qstore.dashboard.pages.arguments import after_id, chosen_queue
 from qstore.dashboard.pages.payloads import indented
 from qstore.dashboard.pages.status import read_statuses
 from qstore.dashboard.rendering import render
@@ -32,23 +34,21 @@ def queue(visit: Visit) -> str:
     )
 
 
-def message(visit: Visit) -> str:
-    """Show why a message does not move, its payload and its attempts."""
-    view, place, id = visit.view, chosen_queue(visit), integer(visit, "id")
-    found = view.browse.message(place.name, id)
-    attempts = view.activity.attempts(queue=place.name, message_id=id, limit=MOST_ATTEMPTS + 1)
-    return render(
-        "message.html",
-        visit,
-        "message",
-        queue=place.name,
-        id=id,
-        message=found,
-        payload=indented(found["payload"]) if found and visit.show_payloads else None,
-        explanation=view.explain(seq=id, queue=place.name, capped=True)
-        if place.kind.has_groups
-        else view.explain(id=id, queue=place.name),
-        attempts=attempts[:MOST_ATTEMPTS],
-        has_more_attempts=len(attempts) > MOST_ATTEMPTS,
-        has_activity=bool(attempts or view.activity.sources(place.name)),
-    )
+def about_message(visit: Visit, queue: str, id: int, *, has_left: bool = False) -> dict[str, Any]:
+    """Read a message, why it does not move, and its attempts. `has_left`: it is known to be in the queue no more."""
+    view, found, explanation = visit.view, None, None
+    if not has_left:
+        found = view.browse.message(queue, id)
+        has_groups = view.place(queue).kind.has_groups
+        explanation = view.explain(seq=id, queue=queue, capped=True) if has_groups else view.explain(id=id, queue=queue)
+    attempts = view.activity.attempts(queue=queue, message_id=id, limit=MOST_ATTEMPTS + 1)
+    return {
+        "queue": queue,
+        "id": id,
+        "message": found,
+        "payload": indented(found["payload"]) if found and visit.show_payloads else None,
+        "explanation": explanation,
+        "attempts": attempts[:MOST_ATTEMPTS],
+        "has_more_attempts": len(attempts) > MOST_ATTEMPTS,
+        "has_activity": bool(attempts or view.activity.sources(queue)),
+    }

@@ -10,7 +10,7 @@ from qstore.dashboard.pages.arguments import required
 from qstore.dashboard.pages.failures import with_search
 from qstore.dashboard.rendering import render
 from qstore.dashboard.visit import Visit
-from qstore.explore.charts.task_figures import Figures, by_period, by_task, errors_of, records_waits
+from qstore.explore.charts.task_figures import Figures, by_period, by_task, errors_of, records_calls
 from qstore.validation import check_choice, check_text
 
 MOST_ERRORS = 20
@@ -61,7 +61,7 @@ def tasks(visit: Visit) -> str:
         order=order,
         rows=rows,
         has_activity=bool(sources),
-        records_waits=all(map(records_waits, sources)),
+        records_waits=all(map(records_calls, sources)),
     )
 
 
@@ -90,7 +90,7 @@ def task(visit: Visit) -> str:
         errors=[with_search(visit, each) for each in errors[:MOST_ERRORS]],
         other_errors=sum(each["count"] for each in errors[MOST_ERRORS:]),
         has_activity=bool(sources),
-        records_waits=all(map(records_waits, sources)),
+        records_waits=all(map(records_calls, sources)),
     )
 
 

@@ -57,7 +57,7 @@ class Figures:
         self.queues |= other.queues
 
 
-def records_waits(source: Source) -> bool:
+def records_calls(source: Source) -> bool:
     """Whether the activity store has the revision with which attempts know when their call was sent."""
     return source.reader.has("attempts.sent_at")
 
@@ -111,7 +111,7 @@ def _totals(
 def _waits(
     source: Source, start: datetime, key: ColumnElement[Any], *conditions: ColumnElement[bool]
 ) -> Iterator[tuple[Any, Figures]]:
-    if not records_waits(source):
+    if not records_calls(source):
         return
     attempts = ATTEMPTS.c
     wait: ColumnElement[Any] = cast(extract("epoch", attempts.started_at - _SENT_AT), Float)

@@ -1,0 +1,69 @@
+"""Choose calls: the search field and the filter in an address."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+from datetime import datetime, timedelta
+from typing import Any
+
+from werkzeug.exceptions import Forbidden
+
+from qstore.calls.filter import CallFilter
+from qstore.discovery import StoreLocation
+from qstore.errors import InvalidInput, short_repr
+from qstore.explore import View
+from qstore.stores import LOCALKV
+from qstore.validation import parse_duration
+
+CONDITIONS = ("search", "task", "queue", "state", "group", "since", "until")
+"""The fields that choose calls."""
+
+
+def task_queues(view: View) -> list[StoreLocation]:
+    """Return the queues that are mounted as `Tasks` does it: by name, and beside a localkv."""
+    with_keys = {place.mount for place in view.places if place.store == LOCALKV.name and not place.naming.native}
+    return [place for place in view.places if place.kind.is_queue and place.queue and place.mount in with_keys]
+
+
+def call_stores(view: View) -> list[StoreLocation]:
+    """Return the queues of tasks, and the localkv of each."""
+    queues = task_queues(view)
+    mounts = {queue.mount for queue in queues}
+    return queues + [place for place in view.places if place.store == LOCALKV.name and place.mount in mounts]
+
+
+def call_filter(args: Mapping[str, str], now: datetime, *, show_payloads: bool) -> CallFilter:
+    """Read the conditions of a query. `since` and `until` are durations before `now`."""
+    given: dict[str, Any] = {name: args[name] for name in CONDITIONS if args.get(name)}
+    for name in given.keys() & {"since", "until"}:
+        given[name] = now - timedelta(seconds=parse_duration(name, given[name]))
+    texts: dict[str, str] = {}
+    for word in _words(given.pop("search", "")):
+        name, is_argument, value = word.partition("=")
+        if is_argument and not show_payloads:
+            raise Forbidden("This dashboard hides the arguments of calls, so you cannot search in them.")
+        if is_argument and name:
+            if texts.setdefault(name, value) != value:
+                raise InvalidInput("search", f"expected each argument once, found {short_repr(name)} again")
+        elif is_argument or word.isdigit() or given.setdefault("task", word) != word:
+            expected = "one task, and arguments with their names, as in: charge order_id=17"
+            raise InvalidInput("search", f"found {short_repr(word)}, but expected {expected}")
+    return CallFilter(**given, argument_texts=texts)
+
+
+def search_for(name: str, value: str) -> str:
+    """Return the search for an argument."""
+    word = f"{name}={value}"
+    if any(each.isspace() or each in '"\\' for each in word):
+        return '"{}"'.format(word.replace("\\", "\\\\").replace('"', '\\"'))
+    return word
+
+
+def _words(search: str) -> list[str]:
+    lexer = shlex.shlex(search, posix=True)
+    lexer.whitespace_split, lexer.commenters, lexer.quotes = True, "", '"'  # a name can have an apostrophe
+    try:
+        return list(lexer)
+    except ValueError:
+        raise InvalidInput("search", f"expected a closing quotation mark, found {short_repr(search)}") from None

@@ -1,0 +1,143 @@
+"""The pages of calls: the search, one call, and the confirmation of an action on all that match."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from werkzeug.exceptions import NotFound
+
+from qstore.calls.reading import Calls
+from qstore.calls.records import STATES, CallPage, CallStatus, parse_ref
+from qstore.dashboard.call_search import CONDITIONS, call_filter, call_stores, search_for
+from qstore.dashboard.pages.arguments import chosen_queue, integer, required
+from qstore.dashboard.pages.payloads import indented
+from qstore.dashboard.pages.queues import about_message
+from qstore.dashboard.rendering import render, url
+from qstore.dashboard.visit import Visit
+from qstore.errors import InvalidInput, short_repr
+from qstore.explore.charts.task_figures import records_calls
+
+MOST_CALLS = 50
+
+SEARCH_SECONDS = 1.2
+"""The time after which a search stops, and offers to continue."""
+
+COUNT_SECONDS = 10.0
+"""The time after which a confirmation stops counting."""
+
+LONGEST_VALUE = 65_536
+"""The characters of an argument or result that a page shows."""
+
+
+def calls(visit: Visit) -> str:
+    """List the calls that match the search and the filter, the newest first."""
+    view, args, now = visit.view, visit.args, visit.view.browse.now()
+    queues = sorted(visit.task_queues)
+    page, problem, is_chosen = None, None, False
+    if queues and _keeps_calls(visit, args.get("queue")):
+        reader, ref = Calls(call_stores(view)), args.get("search", "").strip()
+        try:
+            if (named := parse_ref(ref)) and named[0] in queues:
+                page = CallPage(list(filter(None, [reader.status(ref)])), None)
+            else:
+                chosen = call_filter(args, now, show_payloads=visit.show_payloads)
+                # More than 12 statements: two for each queue, and on the last page two more for undated calls.
+                page = reader.find(chosen, MOST_CALLS, after=args.get("after"), seconds=SEARCH_SECONDS)
+                is_chosen = not chosen.is_empty
+        except InvalidInput as error:
+            problem = str(error)
+    return render(
+        "calls.html",
+        visit,
+        "calls",
+        now=now,
+        queues=queues,
+        states=STATES,
+        conditions=_conditions(visit),
+        page=page,
+        problem=problem,
+        is_chosen=is_chosen,
+        is_costly=page is not None and page.is_cut,
+    )
+
+
+def call(visit: Visit) -> str:
+    """Show the call with a `ref`."""
+    ref = required(visit, "ref")
+    if (named := parse_ref(ref)) is None or named[0] not in visit.view.queues:
+        raise NotFound(f"There is no call {short_repr(ref)}. A ref has a queue and an id, as in default:41.")
+    return _message_or_call(visit, "call", *named)
+
+
+def message(visit: Visit) -> str:
+    """Show the message with a `queue` and an `id`."""
+    return _message_or_call(visit, "message", chosen_queue(visit).name, integer(visit, "id"))
+
+
+def _message_or_call(visit: Visit, address: str, queue: str, id: int) -> str:
+    """Show a call with its arguments, progress, result and attempts. Any other message is shown with its payload."""
+    reader, status = Calls(call_stores(visit.view)), None
+    lacks_revision = visit.has_calls(queue) and not _keeps_calls(visit, queue)
+    if visit.has_calls(queue) and not lacks_revision:
+        status = reader.status(f"{queue}:{id}")
+    if status is None:
+        about = about_message(visit, queue, id)
+        return render("message.html", visit, address, **about, lacks_revision=lacks_revision and address == "call")
+    # With `explain`, a call of an ordered queue needs more than 12 statements.
+    result = reader.result_json(status.ref) if status.state == "succeeded" and visit.show_payloads else None
+    return render(
+        "call.html",
+        visit,
+        address,
+        **about_message(visit, queue, id, has_left=status.state not in ("queued", "running", "dead")),
+        call=status,
+        arguments=_arguments(status) if visit.show_payloads else None,
+        result=None if result is None else _shortened(indented(result.decode(errors="replace"))),
+    )
+
+
+def confirm_calls(visit: Visit, action: str) -> str:
+    """Count the calls that `cancel` or `retry` would change, and show its form."""
+    now, conditions = visit.view.browse.now(), _conditions(visit)
+    chosen = call_filter(conditions, now, show_payloads=visit.show_payloads)
+    chosen.require_condition()
+    count = Calls(call_stores(visit.view)).count(chosen, seconds=COUNT_SECONDS, to=action)
+    up_to = ",".join(f"{queue}:{id}" for queue, id in count.up_to.items())
+    return render(
+        "confirm_calls.html",
+        visit,
+        "confirm",
+        now=now,
+        action=action,
+        count=count,
+        conditions=conditions,
+        fields=conditions | {"up_to": up_to, "counted_at": round(now.timestamp() * 1e6)},
+        back=url("calls", conditions),
+    )
+
+
+def _keeps_calls(visit: Visit, queue: str | None) -> bool:
+    """Whether a queue of tasks has the revision for calls. With any other name, whether all have it."""
+    names, sources = visit.task_queues, filter(records_calls, visit.view.activity.sources(None))
+    return ({queue} if queue in names else names) <= {name for source in sources for name in source.names.values()}
+
+
+def _conditions(visit: Visit) -> dict[str, str]:
+    return {name: visit.args[name] for name in CONDITIONS if name in visit.args}
+
+
+def _arguments(status: CallStatus) -> list[dict[str, Any]]:
+    """Describe each argument. A short one has the `search` for the calls with the same value."""
+    rows = []
+    for name, value in (status.arguments or {}).items():
+        text = json.dumps(value, ensure_ascii=False)
+        typed = value if isinstance(value, str) else text
+        is_short = len(typed) <= 200 and typed.isprintable() and not isinstance(value, (dict, list))
+        search = search_for(name, typed) if is_short else None
+        rows.append({"name": name, "value": _shortened(indented(text)), "search": search})
+    return rows
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= LONGEST_VALUE else f"{text[:LONGEST_VALUE]}…"
