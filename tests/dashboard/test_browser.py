@@ -15,6 +15,7 @@ from sqlalchemy.orm import DeclarativeBase, sessionmaker
 from werkzeug import Response
 
 import qstore
+from qstore.tasks.schedules import Ticker
 from tests.dashboard import served
 
 pytestmark = pytest.mark.slow
@@ -145,9 +146,14 @@ def each_page(page: Page, engine: Engine, text: str) -> Iterator[bool]:
         ("dead-letters", {"queue": "orders"}),
         ("confirm", {"action": "redrive", "queue": "orders", "reason": text}),
         ("key", {"key": text}),
+        ("calls", {}),
+        ("call", {"ref": "orders:2"}),
+        ("confirm", {"action": "cancel", "group": text}),
+        ("tasks", {}),
+        ("task", {"name": text}),
     ):
         page.goto(urljoin(home, f"./{address}?{urlencode(query)}"))
-        yield address not in ("workers", "schedules") and query != {"name": "mails"}
+        yield address not in ("workers", "schedules", "tasks") and query != {"name": "mails"}
 
 
 @pytest.mark.parametrize("server", [served.by_the_command, served.in_fastapi, served.in_flask])
@@ -188,6 +194,38 @@ def test_an_operator_finds_a_failure_redrives_all_that_match_and_pauses_a_queue(
     assert pauses(shop) == {}
     work(shop)
     assert mails(shop)[0] == []
+
+
+def test_an_operator_searches_for_a_call_and_sees_what_happened(page: Page) -> None:
+    page.get_by_label("Find calls").fill("to=linus")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("link", name="mails:")).to_have_text(["mails:2"])
+    link(page, "mails:2").click()
+    expect(page.locator("pre", has_text="Traceback")).to_contain_text("ValueError: linus is no address")
+
+
+def test_an_operator_cancels_all_calls_that_match(page: Page, shop: Engine) -> None:
+    send_mail.send(shop, "ada@example.org")
+    link(page, "Calls").click()
+    page.get_by_label("Search").fill("send_mail to=ada@example.org")
+    page.get_by_label("State").select_option("dead")
+    button(page, "Search").click()
+    link(page, "Cancel all that match").click()
+    expect(page.get_by_role("heading", name="Cancel 2 calls?")).to_be_visible()
+    assert mails(shop) == (["ada@example.org"], [1, 2, 3, 4])
+    button(page, "Cancel 2 calls").click()
+    expect(page.get_by_role("status")).to_have_text("Cancelled 2 calls.")
+    assert mails(shop) == (["ada@example.org"], [2, 3])
+
+
+def test_an_operator_runs_a_schedule_now(page: Page, shop: Engine) -> None:
+    Ticker(tasks.schedules, "mails")(shop)
+    link(page, "Schedules").click()
+    button(page, "Run now").click()
+    expect(page.get_by_role("table")).to_contain_text("queued")
+    assert mails(shop)[0] == ["report@example.org"]
+    work(shop)
+    expect(page.get_by_role("table")).to_contain_text("dead")
 
 
 def test_an_open_page_refreshes_itself_and_keeps_typed_text(page: Page, shop: Engine) -> None:

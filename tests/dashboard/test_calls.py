@@ -128,7 +128,7 @@ def test_the_pages_of_calls_have_each_once_and_a_stopped_search_can_go_on(file, 
         monkeypatch.setattr(pages, "SEARCH_SECONDS", 0)
         monkeypatch.setattr(scan, "MOST", 2)
         stopped = visit(search("account=rare"))
-        assert "The search stopped after the newest 2 calls" in stopped.text
+        assert "The search stopped after 2 of the newest calls" in stopped.text
         assert "No call matches" not in stopped.text
         assert "refresh.js" not in stopped.source
         monkeypatch.setattr(pages, "SEARCH_SECONDS", 60)
