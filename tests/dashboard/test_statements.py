@@ -13,7 +13,12 @@ pytestmark = pytest.mark.usefixtures("without_doctor")
 
 MOST = 12
 
-NEEDS_MORE = {"queue?name=orders&group=a": 15, "message?queue=orders&id=2": 13, "calls": 18}
+NEEDS_MORE = {
+    "queue?name=orders&group=a": 15,
+    "message?queue=mails&id=1": 14,
+    "message?queue=orders&id=2": 15,
+    "calls": 19,
+}
 """A comment in the code of each of these pages says why."""
 
 ADDRESSES = [

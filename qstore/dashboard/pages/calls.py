@@ -84,7 +84,7 @@ def _message_or_call(visit: Visit, address: str, queue: str, id: int) -> str:
     if status is None:
         about = about_message(visit, queue, id)
         return render("message.html", visit, address, **about, lacks_revision=lacks_revision and address == "call")
-    # With `explain`, a call of an ordered queue needs more than 12 statements.
+    # With `explain`, a dead call or one in an ordered queue needs more than 12 statements.
     result = reader.result_json(status.ref) if status.state == "succeeded" and visit.show_payloads else None
     return render(
         "call.html",
