@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
 from io import StringIO
-from itertools import islice
+from itertools import chain, islice
 from math import inf
 from typing import Annotated, Any
 
@@ -34,7 +34,6 @@ from qstore.cli.output import (
     print_json,
     print_list,
     shortened,
-    stdout,
 )
 from qstore.errors import InvalidInput
 from qstore.escaping import escape
@@ -178,20 +177,18 @@ def _print_json(found: Iterable[CallStatus]) -> None:
 
 def _print_csv(found: Iterable[CallStatus]) -> None:
     """Print UTF-8 with the line ends of CSV, whatever the system uses."""
-    output, is_terminal = stdout(), sys.stdout.isatty()
+    is_terminal = sys.stdout is not None and sys.stdout.isatty()
 
     def write(cells: Iterable[str]) -> None:
         line = StringIO()
         csv.writer(line).writerow(map(escape, cells) if is_terminal else cells)
-        output.write(line.getvalue().encode(errors="replace"))
+        typer.echo(line.getvalue().encode(errors="replace"), nl=False)
 
     rest = iter(found)
     first = list(islice(rest, 1))  # an error must come before the headings
     write(each.name for each in COLUMNS)
-    for calls in (first, rest):
-        for call in calls:
-            write(map(_csv_cell, as_record(call).values()))
-    output.flush()
+    for call in chain(first, rest):
+        write(map(_csv_cell, as_record(call).values()))
 
 
 def _csv_cell(value: Any) -> str:
