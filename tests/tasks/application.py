@@ -146,6 +146,13 @@ class Application:
             return list(session.scalars(select(self.tasks.stores.KvEntry.key)))
 
 
+def message() -> qstore.CurrentMessage:
+    """Return the message of the running task."""
+    found = qstore.current_message()
+    assert found is not None
+    return found
+
+
 def notes_in(session: Session) -> list[str]:
     return list(session.scalars(select(Note.text).order_by(Note.id)))
 

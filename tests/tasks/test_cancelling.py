@@ -10,7 +10,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
-from tests.tasks.application import BOTH_KINDS, Note, wait_until
+from tests.tasks.application import BOTH_KINDS, Note, message, wait_until
 
 
 def state(app, call):
@@ -56,7 +56,7 @@ def test_a_running_call_learns_of_it_and_its_group_waits_for_its_end(each_app, q
     def work(number: int) -> None:
         app.calls.append(f"begin {number}")
         if number == 1:
-            wait_until(lambda: qstore.current_message().should_stop)
+            wait_until(lambda: message().should_stop)
             app.calls.append("noticed")
             go.wait(60)
         app.calls.append(f"end {number}")
@@ -88,7 +88,7 @@ def test_after_the_cancellation_a_call_commits_nothing_and_is_not_repeated(each_
 
     @app.task(queue=queue, atomic=ending == "atomic", keep_result=60)
     def work(session: Session) -> None:
-        app.calls.append(app.tasks.cancel(app.engine, qstore.current_message().ref))
+        app.calls.append(app.tasks.cancel(app.engine, message().ref))
         if ending == "fails":
             raise ValueError
         if ending != "returns":
@@ -110,7 +110,7 @@ def test_a_call_whose_cancellation_causes_a_conflict_is_not_repeated(on_server, 
     @app.tasks.task(queue=queue)
     def work(session: Session) -> None:
         session.execute(select(Note))
-        app.calls.append(app.tasks.cancel(app.engine, qstore.current_message().ref))
+        app.calls.append(app.tasks.cancel(app.engine, message().ref))
         session.add(Note(text="late"))
 
     work.send(app.engine)
@@ -133,7 +133,7 @@ def test_an_async_task_is_cancelled(each_database, queue):
             app.calls.append("cancelled")
             raise
 
-    async def cancel() -> bool:
+    async def cancel():
         async with app.async_engine() as engine:
             return await app.tasks.cancel(engine, sent)
 
@@ -166,13 +166,13 @@ def test_a_task_that_stops_for_a_shutdown_uses_no_attempt(each_app, queue):
 
     @app.task(queue=queue, max_attempts=1)
     def work() -> None:
-        message = qstore.current_message()
-        message.raise_if_stopped()
-        app.calls.append(message.attempt)
+        current = message()
+        current.raise_if_stopped()
+        app.calls.append(current.attempt)
         if len(app.calls) == 1:
-            wait_until(lambda: message.should_stop)
+            wait_until(lambda: current.should_stop)
             try:
-                message.raise_if_stopped()
+                current.raise_if_stopped()
             except Exception:  # noqa: BLE001
                 app.calls.append("caught")
 
@@ -186,7 +186,7 @@ def test_a_task_that_stops_for_a_shutdown_uses_no_attempt(each_app, queue):
 def test_a_task_should_stop_at_its_timeout(app):
     @app.task(timeout=0.05, max_attempts=1)
     def work() -> None:
-        wait_until(lambda: qstore.current_message().should_stop)
+        wait_until(lambda: message().should_stop)
         app.calls.append("stopped")
 
     work.send(app.engine)

@@ -11,7 +11,7 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session
 
 import qstore
-from tests.tasks.application import BOTH_KINDS, Note, wait_until
+from tests.tasks.application import BOTH_KINDS, Note, message, wait_until
 
 
 class File(BaseModel):
@@ -40,7 +40,7 @@ def test_a_result_is_kept_with_the_rows_of_its_task_also_without_a_history(each_
     assert export.result(each_app.engine, good) == export.result(each_app.sessions, good.ref) == FILE
     with pytest.raises(qstore.CallFailed, match="is dead") as failed:
         export.result(each_app.engine, bad)
-    assert (failed.value.state, "IntegrityError" in failed.value.error) == ("dead", True)
+    assert (failed.value.state, "IntegrityError" in str(failed.value.error)) == ("dead", True)
     assert each_app.stored_keys() == [f"qstore:result:{good.ref}"]
     each_app.clock.advance(61)
     with pytest.raises(qstore.NoResult):
@@ -50,7 +50,7 @@ def test_a_result_is_kept_with_the_rows_of_its_task_also_without_a_history(each_
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 def test_tasks_without_a_session_keep_their_results_in_a_batch(each_app, queue):
     @each_app.task(queue=queue, keep_result=60)
-    def double(number: int):
+    def double(number: int) -> Any:
         return {"twice": 2 * number, "at": FILE.made_at}
 
     calls = double.send_many(each_app.engine, [{"number": number} for number in range(20)])
@@ -65,7 +65,7 @@ def test_a_result_that_cannot_be_stored_makes_a_dead_letter_at_once(each_app, va
     def count(session: Session) -> int:
         each_app.calls.append(1)
         session.add(Note(text="undone"))
-        return value
+        return value  # type: ignore[no-any-return]
 
     count.send(each_app.engine)
     each_app.drain(retry_delay=0)
@@ -95,9 +95,14 @@ def test_result_waits_without_a_connection(each_app):
         go.wait(60)
         return 7
 
+    def count_look(*_):
+        looks.append(1)
+        if len(looks) > 5:
+            go.set()
+
     async def wait() -> Any:
         async with each_app.async_engine() as engine:
-            event.listen(engine.sync_engine, "checkin", lambda *_: looks.append(1) or (len(looks) > 5 and go.set()))
+            event.listen(engine.sync_engine, "checkin", count_look)
             with pytest.raises(qstore.NotFinished):
                 await slow.result(engine, sent, timeout=0.01)
             return await slow.result(engine, sent, timeout=60)
@@ -126,17 +131,17 @@ def test_a_finished_call_keeps_its_arguments_unless_its_task_forbids_it(each_app
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)
 def test_a_task_knows_its_ref_and_when_it_was_sent(each_app, queue):
-    look = each_app.task(name="look", queue=queue)(lambda: each_app.calls.append(qstore.current_message()))
+    look = each_app.task(name="look", queue=queue)(lambda: each_app.calls.append(message()))
     sent = look.send(each_app.engine)
     sent_at = each_app.tasks.status(each_app.engine, sent).sent_at
     each_app.clock.advance(5)
 
     each_app.drain()
 
-    [message] = each_app.calls
-    assert message.ref == sent.ref == f"{queue}:{sent.id}"
+    [seen] = each_app.calls
+    assert seen.ref == sent.ref == f"{queue}:{sent.id}"
     assert sent_at is not None
-    assert message.sent_at == sent_at == each_app.tasks.status(each_app.engine, sent).sent_at
+    assert seen.sent_at == sent_at == each_app.tasks.status(each_app.engine, sent).sent_at
 
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)
@@ -145,11 +150,11 @@ def test_others_see_the_newest_progress_while_the_call_runs(each_app, queue):
 
     @each_app.task(queue=queue)
     def export() -> None:
-        message = qstore.current_message()
+        current = message()
         for done in range(41):
-            message.report_progress(done, of=200, note="invoices")
+            current.report_progress(done, of=200, note="invoices")
         steps[0].wait(60)
-        message.report_progress(41)
+        current.report_progress(41)
         steps[1].wait(60)
 
     def progress():
@@ -167,7 +172,7 @@ def test_others_see_the_newest_progress_while_the_call_runs(each_app, queue):
 
 @pytest.mark.parametrize("arguments", [("1",), (-1,), (1, float("nan")), (1, 2, 3)])
 def test_progress_is_checked(app, arguments):
-    app.task(name="report")(lambda: qstore.current_message().report_progress(*arguments)).send(app.engine)
+    app.task(name="report")(lambda: message().report_progress(*arguments)).send(app.engine)
 
     with app.sessions() as session, pytest.raises(qstore.InvalidInput):
         app.tasks.drain(session)
