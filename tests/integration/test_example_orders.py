@@ -256,6 +256,49 @@ def test_an_order_and_its_event_are_committed_together_or_not_at_all(shop: Shop,
     assert shop.rows(published) == [("ada", "order-17"), ("ada", second["id"])]
 
 
+def _visit(shop: Shop, method: str, path: str) -> tuple[int, str]:
+    """Return the status, and the address of a redirect or else the body."""
+    with closing(shop.client()) as client:
+        client.request(method, path)
+        with client.getresponse() as response:
+            return response.status, response.getheader("Location") or response.read().decode()
+
+
+@pytest.mark.slow  # starts a server and a worker
+@pytest.mark.parametrize("server", SERVERS)
+def test_an_export_shows_its_progress_and_can_be_cancelled(shop: Shop, engine: Engine, server: str) -> None:
+    with engine.begin() as connection:
+        connection.execute(text("INSERT INTO orders VALUES (:id, 'ada', 1)"), [{"id": n} for n in range(1000)])
+    shop.start_server(server)
+    assert 'action="/exports"' in _visit(shop, "GET", "/exports")[1]
+    _, long = _visit(shop, "POST", "/exports")
+    assert "is queued" in _visit(shop, "GET", long)[1]
+    shop.start_worker()
+    _until(lambda: 'max="1000"' in _visit(shop, "GET", long)[1])
+    assert f'action="{long}/cancel"' in _visit(shop, "GET", long)[1]
+    assert _visit(shop, "POST", f"{long}/cancel") == (303, long)
+    assert "is cancelled" in _visit(shop, "GET", long)[1]
+    assert _visit(shop, "GET", f"{long}/orders.json")[0] == 404
+
+    with engine.begin() as connection:
+        connection.execute(text("DELETE FROM orders WHERE id <> '7'"))
+    _, short = _visit(shop, "POST", "/exports")
+    _until(lambda: "is ready" in _visit(shop, "GET", short)[1])  # the only thread of the queue is free again
+    _visit(shop, "POST", f"{short}/cancel")
+    exported = json.loads(_visit(shop, "GET", f"{short}/orders.json")[1])
+    assert exported == [{"id": "7", "customer": "ada", "cents": 1, "charged": False}]
+
+
+def test_the_pages_of_exports_do_not_reach_other_calls(shop: Shop, engine: Engine) -> None:
+    seq = STORES.transport(engine, name="orders").publish("ada", _call("charge", customer="ada", order_id="a", cents=1))
+    shop.start_server(SERVERS[0])
+    for ref in (f"orders:{seq}", "reports:99", "nonsense"):
+        assert _visit(shop, "GET", f"/exports/{ref}")[0] == 404
+        assert _visit(shop, "GET", f"/exports/{ref}/orders.json")[0] == 404
+        assert _visit(shop, "POST", f"/exports/{ref}/cancel")[0] == 404
+    assert not shop.drained()
+
+
 def test_the_revision_of_the_application_creates_and_drops_the_stores(shop: Shop) -> None:
     there = shop.rows("SELECT name, sql FROM sqlite_master ORDER BY name")
     assert ("qstore_orders_transport_messages",) in shop.rows("SELECT name FROM sqlite_master")

@@ -7,6 +7,7 @@ from uuid import uuid4
 from fastapi import HTTPException, status
 
 from qstore import async_write_session
+from shop import exports
 from shop.answers import ClientsId, NewOrder, OrderShown, new_app
 from shop.database import AsyncSession
 from shop.models import Order
@@ -15,6 +16,7 @@ from shop.tasks import charge
 __all__ = ["app"]
 
 app = new_app()
+app.include_router(exports.router)
 
 
 @app.post("/orders", status_code=status.HTTP_201_CREATED)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import logging
+import time
 
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from shop.models import Balance, Charge, tasks
+from qstore import current_message
+from shop.answers import OrderShown
+from shop.models import Balance, Charge, Order, tasks
 
-__all__ = ["charge", "record_balance", "tasks"]
+__all__ = ["charge", "export_orders", "record_balance", "tasks"]
 
 logger = logging.getLogger(__name__)
 
@@ -25,3 +28,17 @@ def charge(session: Session, customer: str, order_id: str, cents: int) -> None:
 def record_balance(session: Session) -> None:
     """Record the sum of all charges, each night at 04:00 UTC."""
     session.add(Balance(cents=session.scalar(select(func.sum(Charge.cents))) or 0))
+
+
+@tasks.task(queue="reports", atomic=False, keep_result=3600, expires=600)
+def export_orders(session: Session) -> list[OrderShown]:
+    """Return all orders. With `atomic=False`, this slow task does not hold the write lock."""
+    orders, message = session.scalars(select(Order).order_by(Order.id)).all(), current_message()
+    exported: list[OrderShown] = []
+    for order in orders:
+        if message:
+            message.raise_if_stopped()
+            message.report_progress(len(exported), of=len(orders))
+        time.sleep(0.5)  # stands for slow work, so that you can watch the progress
+        exported.append(OrderShown.of(order))
+    return exported
