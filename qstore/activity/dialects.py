@@ -18,6 +18,7 @@ class Dialect(dict[str, Statement]):
 
     `<ago :name>`: the time that is `dialect.ago(tx, seconds)` before the store's. `<minute>`: the present minute.
     `<time :name>`: a time that a statement has returned. `<bounded>`: a true condition that limits the wait for locks.
+    `<now>`: epoch seconds. `<among :ids>`: compares with a list. `<each :ids>`: a table of its `value`s.
     `<epoch :name>`: the time `dialect.time(seconds)`.
     `<in> (query)`: compares with the rows of a query. `<skip locked>`: leaves out rows that others have locked.
     `<row id>`: the database's own address of a row. `<successes up to :id>`: a condition that uses their index.
@@ -52,6 +53,9 @@ class _SQLite(Dialect):
         r"<(?:ago|epoch|time) (:\w+)>": r"\1",
         "<minute>": ":minute",
         "<bounded>": "1 = 1",
+        "<now>": ":now",
+        "<among :ids>": "IN (SELECT value FROM json_each(:ids))",
+        "<each :ids>": "json_each(:ids)",
         "<in>": "IN",
         "<row id>": "rowid",
         r"<successes up to (:\w+)>": r"outcome = 'succeeded' AND id <= \1",
@@ -68,6 +72,9 @@ class _PostgreSQL(Dialect):
         r"<time (:\w+)>": r"CAST(\1 AS timestamptz)",
         "<minute>": f"(SELECT to_timestamp(floor({SERVER_NOW} / 60) * 60))",
         "<bounded>": LIMIT_LOCK_WAIT,
+        "<now>": f"(SELECT {SERVER_NOW})",
+        "<among :ids>": "= ANY (CAST(:ids AS bigint[]))",
+        "<each :ids>": "unnest(CAST(:ids AS bigint[])) AS value",
         # With an array, the planner looks up each row, and does not join the whole table.
         r"<in> \((.*<skip locked>)\)": r"= ANY (ARRAY(\1))",
         "<skip locked>": "FOR UPDATE SKIP LOCKED",

@@ -1,6 +1,6 @@
 """`activity.v1`: attempts, totals, workers and pauses of the queues of a mount or of a native file."""
 
-from sqlalchemy import BigInteger, Boolean, Column, DateTime, Index, MetaData, Table, Text
+from sqlalchemy import BigInteger, Boolean, Column, DateTime, Double, Index, MetaData, Table, Text
 
 from qstore.formats.format import Format, Schema
 from qstore.formats.revision import Revision
@@ -113,6 +113,52 @@ V1_1 = Revision(
             Index("idx_calls_kept", "kept_until"),
             Index("idx_calls_running", "was_running", "message_id"),
         ),
+        Table(
+            "parked",
+            MetaData(),
+            Column("queue", Text, primary_key=True),
+            Column("message_id", BigInteger, primary_key=True, autoincrement=False),
+            Column("kind", Text, nullable=False),
+            Column("reason", Text, nullable=False),
+            Column("key", Text, nullable=False),
+            Column("waits_for", Text, nullable=False),
+            Column("witness", BigInteger),
+            Column("calls", Text),
+            Column("until", Double, nullable=False),
+            Index("idx_parked_reason", "reason", "key", "queue", "message_id"),
+        ),
+        Table(
+            "starts",
+            MetaData(),
+            Column("key", Text, primary_key=True),
+            Column("token", Text, primary_key=True),
+            Column("queue", Text, primary_key=True),
+            Column("message_id", BigInteger, nullable=False),
+            Column("has_place", Boolean, nullable=False),
+            Column("started_at", Double, nullable=False),
+            Column("kept_until", Double, nullable=False),
+            Index("idx_starts_recent", "key", "started_at"),
+            Index("idx_starts_places", "has_place", "key"),
+        ),
+        Table(
+            "steps",
+            MetaData(),
+            Column("queue", Text, primary_key=True),
+            Column("message_id", BigInteger, primary_key=True, autoincrement=False),
+            Column("name", Text, primary_key=True),
+            Column("kind", Text, nullable=False),
+            Column("result", Text),
+            Column("until", Double),
+            Column("kept_at", Double, nullable=False),
+        ),
+        Table(
+            "signals",
+            MetaData(),
+            Column("name", Text, primary_key=True),
+            Column("value", Text, nullable=False),
+            Column("kept_until", Double, nullable=False),
+            Index("idx_signals_kept", "kept_until"),
+        ),
     ),
     columns=(("attempts", Column("data", Text)), ("attempts", Column("sent_at", _TIME))),
 )
@@ -120,8 +166,9 @@ V1_1 = Revision(
 
 `calls` has the calls that were cancelled or have expired, and those that have succeeded while their result is kept.
 Workers of 0.2.0 name the columns of `attempts` that they write, so they leave the new ones NULL.
+`qstore.activity.waiting` describes the other tables.
 
-Each table has `queue` in its primary key: its rows are moved and dropped with their queue.
+Each table but `signals` has `queue` in its primary key: its rows are moved and dropped with their queue.
 """
 
 REVISIONS = (Revision("activity.v1", ACTIVITY), V1_1)
