@@ -3,7 +3,7 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from qstore import migrate
+from qstore import migrate, steps
 from qstore.activity import ActivityRepository, AsyncActivityRepository
 from qstore.backends.engines import Checkpoint, checkpoint, log_size, open_async_engine, open_engine
 from qstore.calls.records import CallStatus, Progress
@@ -30,7 +30,7 @@ from qstore.mounting import MountedQueue, MountedStores, mount
 from qstore.naming import NATIVE, Naming
 from qstore.queues.records import QueuedMessage
 from qstore.repository import Opening
-from qstore.tasks import CurrentMessage, Sender, Sent, SentCall, Task, Tasks, current_message
+from qstore.tasks import CurrentMessage, Limit, Sender, Sent, SentCall, Task, Tasks, current_message
 from qstore.transport import AsyncTransportRepository, Event, Lease, TransportRepository
 from qstore.validation import Seconds
 from qstore.version import __version__
@@ -95,6 +95,7 @@ __all__ = [
     "InvalidType",
     "KeyEntry",
     "Lease",
+    "Limit",
     "LocalKvRepository",
     "LocalQueueRepository",
     "Matches",
@@ -142,5 +143,6 @@ __all__ = [
     "open_async_engine",
     "open_engine",
     "open_view",
+    "steps",
     "write_session",
 ]

@@ -308,6 +308,21 @@ def as_guest(repository: Repository[Any] | AsyncRepository, transaction: Transac
     return sync
 
 
+def in_one_transaction(
+    repository: Repository[Any] | AsyncRepository, work: Callable[[Callable[[Any], Any]], Any]
+) -> Any:
+    """Call a function in a transaction of a store on an engine. For an async store, await the result.
+
+    The function gets `as_guest` for this transaction. On SQLite, it may run in another thread.
+    """
+
+    def run(tx: Transaction) -> Any:
+        with tx.atomic():
+            return work(lambda other: as_guest(other, tx))
+
+    return _sync_of(repository)._database.write(run)
+
+
 def place_of(repository: Repository[Any] | AsyncRepository) -> object:
     """Return a value that is equal for the repositories of one store on one engine."""
     database = _sync_of(repository)._database

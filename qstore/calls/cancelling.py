@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from qstore.activity.records import EndedCall
+from qstore.activity.waiting import Parked, Steps
 from qstore.calls.fields import KEPT_FOR, kept_arguments, parse_fields, time_in, unique_key_in
 from qstore.errors import UndecodablePayload
 from qstore.queues.cancelling import Locked
@@ -58,6 +59,8 @@ def _cancel(queue: Any, localkv: Any, name: str, ids: list[int]) -> list[int]:
         queue.delete_dead_letters(dead)
     if ended:
         queue.activity.note_ended(ended)
+        for table in (Parked(queue.activity), Steps(queue.activity)):
+            table.forget(name, [each.message_id for each in ended])
     return [each.message_id for each in ended]
 
 

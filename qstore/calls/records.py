@@ -51,6 +51,8 @@ class CallStatus:
     """That of the last failed attempt."""
     progress: Progress | None = None
     """None unless the present attempt has reported and still runs."""
+    waits_for: str | None = None
+    """Why a queued call is parked: for a limit, for other calls, in a sleep or for a signal."""
 
     @property
     def id(self) -> int:

@@ -96,6 +96,13 @@ class Rows:
         recorded = _lookup(rows, rows.c.error, rows.c.id == self._last_attempt(id, has_failed=True))
         return func.coalesce(recorded, reason, type_=Text)
 
+    def waits_for(self, id: Sql) -> Sql:
+        """Return why a call is parked, or NULL."""
+        rows = table(self._mount, ACTIVITY.name, "parked", "queue", "message_id", "waits_for", "until")
+        return _lookup(
+            rows, rows.c.waits_for, rows.c.queue == self._name, rows.c.message_id == id, rows.c.until > self.now
+        )
+
     def _last_attempt(self, id: Sql, *, has_failed: bool) -> Sql:
         rows = self._attempts()
         failed = [~_has_succeeded(rows)] if has_failed else []
@@ -117,7 +124,7 @@ class Rows:
             group=NO_TEXT,
             attempts=rows.c.attempt,
             sent_at=_seconds(rows.c.enqueued_at),
-            can_retry=is_hidden & ~is_held,
+            can_retry=is_hidden & ~is_held & self.waits_for(rows.c.id).is_(None),
         )
         return waiting, _dead(
             dead,
@@ -147,7 +154,7 @@ class Rows:
             group=rows.c.group_id,
             attempts=case((has_worker, _ONE), else_=_ZERO) + ended,
             sent_at=None,
-            can_retry=~has_worker & is_locked,
+            can_retry=~has_worker & is_locked & self.waits_for(rows.c.seq).is_(None),
         )
         return waiting, _dead(
             dead, id=dead.c.seq, json=dead.c.event, group=dead.c.group_id, sent_at=None, finished_at=dead.c.dead_at

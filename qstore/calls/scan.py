@@ -34,7 +34,7 @@ class Scan:
     """The calls of a queue that match a filter.
 
     `is_dated`: only the calls with a `sent_at`, or only those without. `states`: narrows those of the filter.
-    `with_history`: whether to read `started_at` and `error`.
+    `with_history`: whether to read `started_at`, `error` and `waits_for`.
     """
 
     def __init__(
@@ -118,12 +118,15 @@ class Scan:
         parts = [select(self._of_part(part, ids).subquery()) for part in self._parts]
         united = union_all(*parts).subquery()
         found = select(united).order_by(united.c.id.desc()).limit(_MOST).subquery()
-        history = [NO_TIME, NO_TEXT]
+        history = [NO_TIME, NO_TEXT, NO_TEXT]
         if self._with_history:
-            history = [self._rows.started_at(found.c.id), self._rows.error(found.c.id, found.c.reason)]
+            rows, id = self._rows, found.c.id
+            history = [rows.started_at(id), rows.error(id, found.c.reason), rows.waits_for(id)]
         columns = found.c.id, found.c.state, found.c.task, found.c.json, found.c.group, found.c.attempts
         times = found.c.sent_at, found.c.finished_at, history[0].label("started_at")
-        return select(*columns, *times, history[1].label("error")).order_by(found.c.id.desc())
+        return select(*columns, *times, history[1].label("error"), history[2].label("waits_for")).order_by(
+            found.c.id.desc()
+        )
 
     def _of_part(self, part: Part, ids: Sequence[int] | None) -> Select[Any]:
         columns = {
@@ -172,7 +175,7 @@ class Scan:
         return [call for call in map(self._match, rows) if call is not None]
 
     def _match(self, row: Sequence[Any]) -> CallStatus | None:
-        id, state, task, json, group, attempts, sent, finished, started, error = row
+        id, state, task, json, group, attempts, sent, finished, started, error, waits_for = row
         arguments = _object(json)
         if task is None:
             message = arguments or {}
@@ -196,6 +199,7 @@ class Scan:
             started_at=_datetime(started),
             finished_at=_datetime(finished),
             error=error,
+            waits_for=waits_for if state == "queued" else None,
         )
 
     def _is_in_time(self, sent_at: datetime | None) -> bool:

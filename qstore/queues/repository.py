@@ -17,6 +17,7 @@ from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import CountAvailable, EndableWait, Wait
 from qstore.backends.sql import Rider
 from qstore.queues import cancelling
+from qstore.queues.lapsed import end_lapsed
 from qstore.queues.locks import MessageState, lock_dead_letters, lock_message
 from qstore.repository import AsyncRepository, OperationsT, Repository, awaited
 from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_text, seconds
@@ -112,6 +113,9 @@ class QueueRepository(Repository[OperationsT]):
 
     def _leave_stub(self, id: int) -> None:
         self._database.write(cancelling.leave_stub, self._database.dialect, id)
+
+    def _end_lapsed(self, id: int) -> None:
+        self._database.write(end_lapsed, self._database.dialect, self._key, id)
 
     @staticmethod
     def _history(tx: Transaction, attempt: Attempt) -> Rider:

@@ -6,5 +6,6 @@ from qstore.tasks.running.calls import current_message
 from qstore.tasks.running.current_message import CurrentMessage
 from qstore.tasks.running.in_tests import SentCall
 from qstore.tasks.sending import Sender, Sent
+from qstore.tasks.waiting.limit import Limit
 
-__all__ = ["CurrentMessage", "Sender", "Sent", "SentCall", "Task", "Tasks", "current_message"]
+__all__ = ["CurrentMessage", "Limit", "Sender", "Sent", "SentCall", "Task", "Tasks", "current_message"]

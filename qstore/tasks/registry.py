@@ -25,6 +25,7 @@ from qstore.tasks.running.in_tests import Around, SentCall
 from qstore.tasks.running.worker import create_worker
 from qstore.tasks.schedules import Schedules
 from qstore.tasks.sending.outgoing import check_bind
+from qstore.tasks.signals import Signalling
 from qstore.tasks.tracer import Tracer
 from qstore.validation import Seconds, check_choice, check_list
 from qstore.worker import AsyncWorker, Worker
@@ -60,7 +61,7 @@ class ContextTaskDecorator(Protocol):
         """Register a function whose first parameter is for its context."""
 
 
-class Tasks(Asking):
+class Tasks(Asking, Signalling):
     """Mounts named queues on the base of your models, and registers the functions that workers call.
 
     The first of `queues` is the default of each task. In `ordered_queues`, the messages of a group are handled one at a
@@ -142,6 +143,7 @@ class Tasks(Asking):
         - `retry_on`: the exceptions after which the task is tried again. Others make a dead letter at once.
         - `keep_result`: seconds for which `result` gives the return value. `keep_arguments`: with False, a finished
           call shows none. `expires`: seconds after which a call that is due no longer starts.
+        - `limit`: a `Limit` for how many calls run at a time, or start in a period.
         - `cron`, `every`, `timezone`: a schedule, as in `schedule`.
         """
         if unknown := options.keys() - OPTIONS:
@@ -260,7 +262,8 @@ class Tasks(Asking):
 
         Returns their number. Commits and rollbacks of the tasks stay inside the session's transaction. If a task
         fails, its changes are undone, its message stays, and you get its exception. With `atomic=False`, what it has
-        committed stays. `around`: as in `worker`.
+        committed stays. `around`: as in `worker`. It ignores sleeps and limits. A call that waits for a missing signal,
+        or for a call that does not end, stays in its queue.
         """
         check_callbacks({"around": around}, awaited=False)
         if isinstance(session, scoped_session) or is_scoped_session(session):

@@ -125,6 +125,10 @@ class Claiming:
         self._was_empty = not messages
         if messages:
             self._receive(messages)
+        elif is_last_look and self._runtime.call_with_engine(
+            self._settings.handler.wake_for_drain, consumer.queue.engine
+        ):
+            claims.latest = object()
         elif is_last_look:
             self.empty_after = latest
         else:

@@ -15,6 +15,8 @@ from qstore.worker.rules import Rules
 Join = Callable[[Any], Any]
 """Returns the sync repository of a store in a transaction that the worker has begun."""
 
+Write = Callable[[Join], None]
+
 
 class State(Enum):
     """Where a delivery is. The lease is renewed only in the first two states."""
@@ -78,8 +80,8 @@ class Delivery:
     """Whether the worker shuts down."""
     progress: tuple[str, bytes] | None = None
     """The key and the value that the localkv should have while the handler runs."""
-    last_write: Callable[[Join], None] | None = None
-    """Runs in the transaction of the ack."""
+    last_writes: tuple[Write, ...] = ()
+    """They run in the transaction of the ack."""
 
     @property
     def duration(self) -> float:

@@ -45,11 +45,18 @@ class Handler:
         """Return the kinds and the schedules that the handler has. None if it takes any message."""
         return None
 
+    def begin_run(self, look_again: Callable[[], None]) -> None:
+        """Called before the first claim. `look_again` ends the wait of a claim."""
+
+    def wake_for_drain(self, engine: Engine) -> bool:  # noqa: ARG002  for subclasses
+        """When a worker has drained its queues: make more messages due. Returns whether there can be some."""
+        return False
+
     def warnings(self) -> list[str]:
         """Return what the worker logs when it starts."""
         return []
 
-    def name_of(self, message: Message) -> str:  # noqa: ARG002  for subclasses
+    def name_of(self, message: Message) -> str:  # noqa: ARG002  the same
         """Return what advice calls the code for a message."""
         return f"the handler {self.label}"
 
@@ -69,7 +76,7 @@ class Handler:
         """Return the rules for a message. `rules`: those of the worker and its `options_for`."""
         return rules
 
-    def surround(self, delivery: Delivery) -> AbstractContextManager[object]:  # noqa: ARG002  the same
+    def surround(self, delivery: Delivery, leases: Any) -> AbstractContextManager[object]:  # noqa: ARG002  the same
         """Surround an attempt, and the context manager of `around`."""
         return nullcontext()
 

@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from qstore.backends.database.errors import ERRORS
 from qstore.backends.zope import current_transaction
+from qstore.commit_writes import has_pending
 from qstore.errors import QstoreError
 from qstore.worker.delivery import Delivery
 
@@ -62,6 +63,11 @@ class HandlerSession(ABC):
     @abstractmethod
     def is_connected(self) -> bool:
         """Whether the session has a connection of the pool."""
+
+    @property
+    def has_written(self) -> bool:
+        """Whether the present transaction has sent changes to the database."""
+        return False
 
     def begin(self) -> None:
         """Prepare for the handler."""
@@ -114,6 +120,13 @@ def sync_session(session: Any) -> Session:
     """Return a Session, or the one inside an AsyncSession."""
     found: Session = getattr(session, "sync_session", session)
     return found
+
+
+def has_uncommitted_changes(session: Session) -> bool:
+    """Whether a commit of a handler's session would change anything."""
+    if session.new or session.deleted or any(map(session.is_modified, session.dirty)) or has_pending(session):
+        return True
+    return session in _open and _open[session].has_written
 
 
 def has_snapshot(bind: Engine | Connection) -> bool:

@@ -149,7 +149,7 @@ class Handling:
 
     def _attempt(self, delivery: Delivery, *, may_repeat: bool) -> bool:
         """Run the handler, and tell the store the result. Returns False after a conflict: then run it again."""
-        is_repeated, delivery.last_write = False, None
+        is_repeated, delivery.last_writes = False, ()
         try:
             self._surround(delivery)
             if self._sessions is None:  # a failure of `around` counts, because nothing was committed
@@ -209,7 +209,7 @@ class Handling:
         session = None if self._sessions is None else AttemptSession(self._sessions, delivery)
         session_of_attempt.set(None if session is None else session.get)
         try:
-            with self._settings.handler.surround(delivery):
+            with self._settings.handler.surround(delivery, self.leases):
                 if self._settings.around is None:
                     self._run_handler(delivery, session, None)
                     return

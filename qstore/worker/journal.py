@@ -75,21 +75,10 @@ class Journal:
         self, queue: Queue, ack: Callable[[Queue, T], None], deliveries: Sequence[Delivery]
     ) -> Callable[[T], None]:
         """Return a method of the queue that acks. With `history`, it also records the successes."""
-        queue = self.with_last_writes(queue, deliveries)
+        queue = queue.with_writes([write for each in deliveries for write in each.last_writes])
         if not (self._settings.history and self.activity.exists):
             return partial(ack, queue)
         return partial(self._call_and_record, queue, ack, [self._attempt(each, "succeeded") for each in deliveries])
-
-    def with_last_writes(self, queue: Queue, deliveries: Sequence[Delivery]) -> Queue:
-        """Return the queue for an ack, whose transaction also has the `last_write` of each message."""
-        if not (writes := [each.last_write for each in deliveries if each.last_write is not None]):
-            return queue
-
-        def write_all(tx: Transaction) -> None:
-            for write in writes:
-                write(lambda repository: as_guest(repository, tx))
-
-        return queue.followed_by(write_all)
 
     def failing(
         self,
@@ -121,8 +110,8 @@ class Journal:
                 self.activity.failed(RECORD, error)
                 if connection.invalidated or not is_in_transaction(connection):
                     raise NotRecorded from error
-        if delivery.last_write is not None:
-            delivery.last_write(lambda repository: on_connection(repository, connection))
+        for write in delivery.last_writes:
+            write(lambda repository: on_connection(repository, connection))
 
     def _ack_on_server(self, consumer: Consumer, queue: Queue, delivery: Delivery, connection: Connection) -> None:
         # A savepoint takes a round trip. So it is only for a store that may be broken, or a handler that must run once.

@@ -52,6 +52,7 @@ class Lane:
         self.handling: Handling = Handling(
             settings, runtime, self.consumer, turns or WriteTurns(runtime), self.report, self.journal, self.on_error
         )
+        settings.handler.begin_run(self.consumer.end_wait)
         self.claiming = Claiming(settings, runtime, self.consumer, self.handling, claims)
 
     def is_stuck(self, threads: int) -> bool:

@@ -9,7 +9,8 @@ from contextlib import nullcontext, suppress
 
 from qstore.backends.database.errors import in_one_line
 from qstore.worker.consumer import STALE, TRANSIENT, Consumer
-from qstore.worker.delivery import Delivery, State
+from qstore.worker.delivery import Delivery, State, Write
+from qstore.worker.handler_session import LeaseLost
 from qstore.worker.reports import Reporter, log
 from qstore.worker.retries import Retries
 from qstore.worker.settings import Settings
@@ -90,6 +91,15 @@ class Leases:
                     left = max(0, delivery.ends_at - time.monotonic())
                     self._consumer.renew(delivery, self._settings.visibility + left)
                     delivery.renew_at = math.inf
+
+    def write_with_lease(self, delivery: Delivery, write: Write) -> None:
+        """Write to other stores in a transaction that renews a lease. LeaseLost if the worker no longer has it."""
+        consumer = self._consumer
+        try:
+            with nullcontext() if self._is_sqlite else delivery.lock:
+                consumer.call_with_lease(consumer.own.with_writes([write]).renew, delivery, consumer.visibility)
+        except STALE as error:
+            raise LeaseLost(delivery) from error
 
     def is_still_held(self, delivery: Delivery) -> bool:
         """Whether the store has the message with the worker's lease."""

@@ -54,6 +54,11 @@ class OrdinarySession(HandlerSession):
     def is_connected(self) -> bool:
         return bool(self._writes)
 
+    @property
+    @override
+    def has_written(self) -> bool:
+        return any(writes.exist() for writes in self._writes.values())
+
     @override
     def begin(self) -> None:
         super().begin()

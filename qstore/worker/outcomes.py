@@ -6,7 +6,7 @@ import math
 import random
 import traceback
 from collections.abc import Callable, Iterator
-from typing import Literal
+from typing import Any, Literal
 
 from qstore.backends.database.errors import ERRORS, is_busy, is_conflict_error
 from qstore.errors import InvalidInput, InvalidType, StoreBusy
@@ -52,6 +52,9 @@ class Interrupted(BaseException):
 
     delay: float | None = 0.0
     count = False
+
+    def write(self, join: Callable[[Any], Any]) -> None:
+        """Runs in the transaction that gives the message back."""
 
 
 class Dropped(Exception):

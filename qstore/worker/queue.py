@@ -10,8 +10,9 @@ from sqlalchemy import Connection, Engine
 from qstore.activity.records import Attempt
 from qstore.backends.database.transaction import Transaction
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
-from qstore.repository import engine_behind, followed_by, on_connection, with_own_pool
+from qstore.repository import as_guest, engine_behind, followed_by, on_connection, with_own_pool
 from qstore.transport import AsyncTransportRepository, TransportRepository
+from qstore.worker.delivery import Write
 from qstore.worker.message import Message
 from qstore.worker.runtime import Runtime
 
@@ -50,6 +51,15 @@ class Queue:
     def followed_by(self, then: Callable[[Transaction], object]) -> Queue:
         """Return a queue whose writes call a function before their commit."""
         return self._of(followed_by(self._methods, then))
+
+    def with_writes(self, writes: Sequence[Write]) -> Queue:
+        """Return a queue whose transactions also write to other stores."""
+
+        def write_all(tx: Transaction) -> None:
+            for write in writes:
+                write(lambda repository: as_guest(repository, tx))
+
+        return self.followed_by(write_all) if writes else self
 
     def claim(self, worker_id: str, count: int, visibility: float, min_priority: int, wait: float) -> list[Message]:
         """Take messages. If there are none, wait for one."""

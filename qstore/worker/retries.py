@@ -11,7 +11,7 @@ from qstore.worker.consumer import Consumer
 from qstore.worker.delivery import Delivery
 from qstore.worker.journal import Journal
 from qstore.worker.message import Message
-from qstore.worker.outcomes import Dropped, Reject, decision, describe, exponential, is_retried
+from qstore.worker.outcomes import Dropped, Interrupted, Reject, decision, describe, exponential, is_retried
 from qstore.worker.queue import Queue
 from qstore.worker.reports import Name, Reporter, log
 
@@ -27,7 +27,7 @@ class Retries:
     def fail(self, queue: Queue, delivery: Delivery, error: BaseException) -> None:
         """Try a message again later, or make it a dead letter."""
         if isinstance(error, Dropped):
-            is_dropped = self._settle(self._journal.with_last_writes(queue, [delivery]).ack, delivery)
+            is_dropped = self._settle(queue.with_writes(delivery.last_writes).ack, delivery)
             if error.event is not None:
                 self._report(error.event if is_dropped else "lost", delivery, reason=str(error))
             return
@@ -42,7 +42,8 @@ class Retries:
         else:
             name = "postponed" if is_postponed else "failed"
             delay = self._delay(delivery) if wish is None or wish.delay is None else wish.delay
-            call: Callable[[Message, float], None] = queue.give_back
+            writes = [wish.write] if isinstance(wish, Interrupted) else []
+            call: Callable[[Message, float], None] = queue.with_writes(writes).give_back
             if not is_postponed:
                 call = self._journal.failing(queue, Queue.nack, delivery, name, reason, error)
             is_settled = self._settle(call, delivery, delay)

@@ -140,6 +140,16 @@ class Application:
         with self.sessions() as session:
             return notes_in(session)
 
+    def rows_of_waiting(self) -> dict[str, int]:
+        """Count the rows of those tables for waiting calls that have any."""
+        name = self.tasks.stores.naming.name
+        with self.engine.connect() as connection:
+            counts = {
+                table: connection.exec_driver_sql(f"SELECT count(*) FROM {name('activity', table)}").scalar_one()
+                for table in ("parked", "starts", "steps", "signals")
+            }
+        return {table: count for table, count in counts.items() if count}
+
     def stored_keys(self) -> list[str]:
         """Return the keys that are stored in the localkv, also the expired ones."""
         with self.sessions() as session:

@@ -63,7 +63,7 @@ def _empty(application: Application) -> None:
     with application.engine.begin() as connection:
         for mapped in (*classes, stores.queue("orders").Group):
             connection.execute(delete(mapped))
-        for table in ("attempts", "calls"):
+        for table in ("attempts", "calls", "parked", "starts", "steps", "signals"):
             connection.exec_driver_sql(f"DELETE FROM {stores.naming.name('activity', table)}")
 
 

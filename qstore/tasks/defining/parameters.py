@@ -6,11 +6,12 @@ import inspect
 import json
 import re
 from collections.abc import Callable, Mapping
-from functools import cached_property
+from functools import cached_property, lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, get_type_hints
 
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
+from pydantic_core import to_jsonable_python
 from sqlalchemy import inspect as inspect_orm
 from sqlalchemy.orm import InstanceState
 
@@ -106,7 +107,7 @@ class Parameters:
             try:
                 fields = unpacked(self._annotation(self._rest))
             except UNRESOLVED as error:
-                raise self._unresolved(self._rest.name, error) from error
+                raise _unresolved(self._rest.name, self._name, error) from error
             parameters[-1:] = [self._rest] if fields is None else fields
         return inspect.Signature(parameters)
 
@@ -153,6 +154,34 @@ class Parameters:
             except ValidationError as error:
                 raise InvalidInput(name, problems(error)) from error
         return data_types.restore(arguments, fields[data_types.FIELD]) if data_types.FIELD in fields else arguments
+
+    def stored_value(self, name: str, data: Mapping[str, Any]) -> Any:
+        """Return the JSON value of an argument in a message, or that of its default."""
+        if not isinstance(data, Mapping):
+            raise self._unfit(f" in a dict, found a {type(data).__name__}")
+        if name in data:
+            return data[name]
+        return to_jsonable_python(self.all[name].default, fallback=str)
+
+    @staticmethod
+    def of_result(function: Callable[..., Any]) -> Parameters:
+        """Return what encodes the results of any callable, by its return annotation."""
+        inner = inspect.unwrap(function)
+        while isinstance(inner, partial):
+            inner = inspect.unwrap(inner.func)
+        inner = getattr(inner, "__func__", inner)
+        hint = inner if isinstance(inner, type) else Any
+        if inspect.isfunction(inner) and (annotation := return_annotation(inner)) is not Parameter.empty:
+            try:
+                holder = SimpleNamespace(__annotations__={RESULT: annotation})
+                hint = get_type_hints(holder, inner.__globals__, include_extras=True)[RESULT]
+            except UNRESOLVED as error:
+                raise _unresolved(RESULT, inner.__name__, error) from error
+        name = getattr(inner, "__name__", "the step")
+        try:
+            return _returning(name, hint)
+        except TypeError:  # `Annotated` can have values without a hash
+            return _returning.__wrapped__(name, hint)
 
     def encode_result(self, value: Any) -> bytes:
         """Return the JSON of a return value. InvalidInput if it would not arrive as it is."""
@@ -245,20 +274,29 @@ class Parameters:
             found = f"found {short_repr(parameter.annotation)}{self._wrapped()}"
             raise InvalidType(name, f"expected a type that pydantic knows in {self._name}, {found}") from error
         except UNRESOLVED as error:
-            raise self._unresolved(name, error) from error
+            raise _unresolved(name, self._name, error) from error
         self._adapters[name] = adapter
         return adapter
-
-    def _unresolved(self, name: str, error: Exception) -> InvalidInput:
-        reason = str(error).partition("\n")[0]
-        advice = "Import or define the type at the top level of its module, and not under TYPE_CHECKING"
-        return InvalidInput(name, f"its type in {self._name} cannot be resolved: {reason}. {advice}")
 
     def _annotation(self, parameter: Parameter) -> Any:
         if parameter.annotation is parameter.empty:
             return Any
         holder = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
         return get_type_hints(holder, self._globals, include_extras=True)[parameter.name]
+
+
+def _unresolved(name: str, function: str, error: Exception) -> InvalidInput:
+    reason = str(error).partition("\n")[0]
+    advice = "Import or define the type at the top level of its module, and not under TYPE_CHECKING"
+    return InvalidInput(name, f"its type in {function} cannot be resolved: {reason}. {advice}")
+
+
+@lru_cache(1000)
+def _returning(name: str, hint: Any) -> Parameters:
+    def function() -> None: ...
+
+    function.__name__, function.__annotations__ = name, {RESULT: hint}
+    return Parameters(function, takes_context=False)
 
 
 def _orm_object(value: Any, depth: int = 3) -> object:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from dataclasses import replace
 from functools import update_wrapper
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, overload
 
@@ -14,6 +15,7 @@ from qstore.tasks.defining import results
 from qstore.tasks.defining.parameters import Parameters
 from qstore.tasks.sending.message import Sent
 from qstore.tasks.sending.sender import DefaultSender
+from qstore.tasks.waiting.limit import Limit
 from qstore.validation import Seconds, check_list, check_text, seconds
 from qstore.worker import MessageOptions
 from qstore.worker.rules import check_atomic, check_max_attempts, check_retry_delay, check_retry_on, check_timeout
@@ -43,6 +45,7 @@ class TaskOptions(TypedDict, total=False):
     keep_result: Seconds | None
     keep_arguments: bool
     expires: Seconds | None
+    limit: Limit | None
     cron: str
     every: Seconds
     timezone: str
@@ -74,13 +77,10 @@ class Task(DefaultSender[P], Generic[P, F]):
         self.keep_result, self.keep_arguments, self.expires = _call_options(options)
         super().__init__(self)
         if self.group is not None:
-            names = [name for name, each in parameters.all.items() if each.kind is not each.VAR_KEYWORD]
-            names = names[parameters.takes_context or parameters.begins_with_session() :]
             if not self._options.is_ordered:
                 raise InvalidInput("group", f"expected none, because {self.queue!r} is not one of the ordered_queues")
-            if self.group not in names:
-                expected = f"a parameter of {self.name} ({', '.join(names) or 'it has none'})"
-                raise InvalidInput("group", f"expected {expected}, found {self.group!r}")
+            self._check_parameter("group", self.group)
+        self.limit: Limit | None = self._named_limit(_limit_in(options))
 
     if TYPE_CHECKING:
 
@@ -148,6 +148,26 @@ class Task(DefaultSender[P], Generic[P, F]):
         expected = "expected a function that takes the message and returns a context manager"
         return InvalidInput("around", f"{expected}, because the task {self.name} has context=True. Found none")
 
+    def _check_parameter(self, option: str, name: str) -> None:
+        parameters = self.parameters
+        names = [name for name, each in parameters.all.items() if each.kind is not each.VAR_KEYWORD]
+        names = names[parameters.takes_context or parameters.begins_with_session() :]
+        if name not in names:
+            expected = f"a parameter of {self.name} ({', '.join(names) or 'it has none'})"
+            raise InvalidInput(option, f"expected {expected}, found {name!r}")
+
+    def _named_limit(self, limit: Limit | None) -> Limit | None:
+        if limit is None:
+            return None
+        if limit.by is not None:
+            self._check_parameter("by", limit.by)
+        limit = replace(limit, name=limit.name or self.name)
+        for other in self.tasks.registered.values():
+            if other.name != self.name and other.limit and other.limit.name == limit.name and other.limit != limit:
+                found = f"the task {other.name} has another limit of this name: {other.limit}"
+                raise InvalidInput("limit", f"{found}. Pass the same Limit, or another name=")
+        return limit
+
     def __repr__(self) -> str:
         return f"<task {self.name} of the queue {self.queue}>"
 
@@ -166,6 +186,7 @@ def check_defaults(tasks: Tasks, defaults: Mapping[str, Any] | None) -> dict[str
     _takes_context(defaults)
     _message_options(defaults)
     _call_options(defaults)
+    _limit_in(defaults)
     return dict(defaults)
 
 
@@ -173,6 +194,12 @@ def _takes_context(options: Mapping[str, Any]) -> bool:
     if not isinstance(value := options.get("context", False), bool):
         raise InvalidType.of("context", value, "bool")
     return value
+
+
+def _limit_in(options: Mapping[str, Any]) -> Limit | None:
+    if (limit := options.get("limit")) is not None and not isinstance(limit, Limit):
+        raise InvalidType.of("limit", limit, "a qstore.Limit, such as Limit(at_once=3)")
+    return limit
 
 
 def _call_options(options: Mapping[str, Any]) -> tuple[float | None, bool, float | None]:

@@ -15,15 +15,21 @@ from qstore.tasks.running.current_message import CurrentMessage
 if TYPE_CHECKING:
     from qstore.tasks.defining.task import Task
     from qstore.tasks.registry import Tasks
+    from qstore.tasks.waiting.parking import Stores
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Call:
-    """A task with its arguments."""
+    """A task with its arguments, in one run."""
 
     task: Task[..., Any]
     arguments: dict[str, Any]
     message: CurrentMessage
+    is_atomic: bool = True
+    stores: Stores | None = None
+    """Those of the worker."""
+    memory: Any = None
+    """Its `Memory`, from its first step on."""
 
     def run(self, first: Any) -> Any:
         """Call the function. `first`: its session or its context, if it takes one."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from qstore.activity.records import EndedCall
@@ -10,12 +9,10 @@ from qstore.calls.fields import KEPT_FOR, kept_arguments
 from qstore.calls.keys import result_key
 from qstore.errors import InvalidInput
 from qstore.worker import Reject
-from qstore.worker.delivery import Join
+from qstore.worker.delivery import Join, Write
 
 if TYPE_CHECKING:
     from qstore.tasks.defining.task import Task
-
-Write = Callable[[Join], None]
 
 
 class Ended(NamedTuple):

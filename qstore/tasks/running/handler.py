@@ -6,13 +6,14 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Never
 
+from sqlalchemy import Engine
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.util import await_only
 from typing_extensions import override
@@ -23,10 +24,15 @@ from qstore.errors import InvalidInput, QstoreError, StoreBusy, short_repr
 from qstore.queues.cancelling import STUB
 from qstore.tasks.running import endings
 from qstore.tasks.running.calls import Call, current_call, read_call
+from qstore.tasks.waiting.gate import Gate
+from qstore.tasks.waiting.parking import Stores
+from qstore.tasks.waiting.watch import Watch
 from qstore.worker import MessageOptions, Reject, Retry
 from qstore.worker.current import loop_of_thread
 from qstore.worker.delivery import Delivery
 from qstore.worker.handler import GetSession, Handler, Known, PeriodicFunction
+from qstore.worker.handler_session import LeaseLost
+from qstore.worker.leases import Leases
 from qstore.worker.message import Message
 from qstore.worker.outcomes import Dropped
 from qstore.worker.reports import log
@@ -49,7 +55,7 @@ NO_KIND = 'expected a message such as {"kind": "name of a task", "data": {…}},
 
 
 class TaskHandler(Handler):
-    """Calls the tasks of one queue. `repository` and `localkv`: those on the worker's engine."""
+    """Calls the tasks of one queue. `stores` and `localkv`: those on the worker's engine."""
 
     label = "tasks"
     can_report_later = True
@@ -58,15 +64,17 @@ class TaskHandler(Handler):
         self,
         tasks: Tasks,
         queue: str,
-        repository: Any,
+        stores: Stores,
         localkv: Any,
+        watch: Watch,
         periodic: Sequence[PeriodicFunction],
         *,
         is_async: bool,
         has_around: bool,
     ) -> None:
         self._tasks, self._queue, self.localkv, self._is_async = tasks, queue, localkv, is_async
-        self._repository = repository
+        self._stores, self._repository, self._watch = stores, stores.queue(queue), watch
+        self._gate = Gate(stores, queue, watch, _result)
         self.shared_periodic, self._has_around = periodic, has_around
 
     @override
@@ -78,6 +86,14 @@ class TaskHandler(Handler):
             [name for task in fit for name in (task.name, *task.former_names)],
             [name for name, each in schedules.items() if each.task.queue == self._queue],
         )
+
+    @override
+    def begin_run(self, look_again: Callable[[], None]) -> None:
+        self._watch.on_woken[self._queue] = look_again
+
+    @override
+    def wake_for_drain(self, engine: Engine) -> bool:
+        return self._watch.look(engine)
 
     @override
     def warnings(self) -> list[str]:
@@ -107,15 +123,27 @@ class TaskHandler(Handler):
 
     @override
     @contextmanager
-    def surround(self, delivery: Delivery) -> Iterator[None]:
-        with used_for(Use.QSTORE):
-            call = self._prepare(delivery)
+    def surround(self, delivery: Delivery, leases: Leases) -> Iterator[None]:
+        message, leave = delivery.message, None
         try:
-            with call.as_current():
-                yield
-        except Exception:
-            self._forget_postponement(delivery.message)
-            raise
+            with used_for(Use.QSTORE):
+                call = self._read(delivery)
+                if call.task.limit is not None or "after" in message.payload or "unique" in message.payload:
+                    with self._before_task(message):
+                        if "after" in message.payload:
+                            self._gate.wait_for_others(delivery)
+                        leave = self._gate.enter(delivery, leases)
+                        self._free_key(message)
+            try:
+                with call.as_current():
+                    yield
+            except Exception:
+                self._forget_postponement(message)
+                raise
+        finally:
+            if leave is not None:
+                with suppress(*STORE_ERRORS), used_for(Use.QSTORE):  # then the place ends with the lease
+                    leave()
 
     @override
     def call(self, delivery: Delivery, get_session: GetSession | None, context: object) -> Any:
@@ -137,21 +165,22 @@ class TaskHandler(Handler):
 
     def _keep(self, call: Call, delivery: Delivery, value: Any) -> None:
         ended = self._ended(delivery.message, delivery.message.attempt)
-        delivery.last_write = endings.with_result(ended, call.task, value, self._repository, self.localkv)
+        delivery.last_writes += (endings.with_result(ended, call.task, value, self._repository, self.localkv),)
 
     def _ended(self, message: Message, attempts: int) -> endings.Ended:
         return endings.Ended(self._queue, message.id, message.group, message.payload, attempts, self.sent_at(message))
 
-    def _prepare(self, delivery: Delivery) -> Call:
-        """Read the call, and free its unique key. Raises Retry, Reject or Dropped if the task must not run."""
+    def _read(self, delivery: Delivery) -> Call:
+        """Return the call in a message. Raises Retry, Reject or Dropped if the task must not run."""
         message = delivery.message
         if (fields := fields_of(message.payload)) is None:
             raise Dropped if message.payload == STUB else Reject(NO_KIND)
         if (deadline := time_in(fields, "expires_at")) is not None:
             with self._before_task(message):
-                if _result(self.localkv.now()) > deadline:
+                if _result(self.localkv.now()) > deadline and not self._has_steps(message):
                     self._free_key(message)
-                    delivery.last_write = endings.expired(self._ended(message, message.attempt - 1), self._repository)
+                    ended = self._ended(message, message.attempt - 1)
+                    delivery.last_writes = (endings.expired(ended, self._repository),)
                     raise Dropped("expired")
         try:
             call = read_call(
@@ -169,11 +198,15 @@ class TaskHandler(Handler):
                 raise call.task.without_context()
         except InvalidInput as error:
             self._postpone(message, fields["kind"], error)
-        if "unique" in fields:
-            with self._before_task(message):
-                self._free_key(message)
+        call.is_atomic, call.stores = delivery.rules.atomic, self._stores
         call.message._follow(delivery)
         return call
+
+    def _has_steps(self, message: Message) -> bool:
+        def look(stores: Stores) -> bool:
+            return stores.activity.has_calls() and stores.steps.exist(self._queue, message.id)
+
+        return bool(_result(self._stores.transaction(look)))
 
     def _free_key(self, message: Message) -> None:
         """Wait for senders that have skipped a message, so that the task sees their changes."""
@@ -185,6 +218,8 @@ class TaskHandler(Handler):
         """The task has not run, so an error of the store must not use up its attempts."""
         try:
             yield
+        except LeaseLost:
+            raise
         except StoreBusy as error:
             raise Retry(1, count=False) from error
         except STORE_ERRORS as error:

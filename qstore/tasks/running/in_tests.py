@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Never
+from typing import TYPE_CHECKING, Any, NamedTuple, Never
 
 from pydantic import TypeAdapter
 from sqlalchemy import event
@@ -16,6 +16,7 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session, scoped_session
 from sqlalchemy.util import await_only
 
+from qstore.activity.waiting import ParkedCall
 from qstore.backends.zope import current_transaction
 from qstore.calls.fields import fields_of, time_in
 from qstore.commit_writes import has_pending, write_pending
@@ -25,6 +26,8 @@ from qstore.queues.records import QueuedMessage
 from qstore.tasks.running import endings
 from qstore.tasks.running.calls import Call, read_call
 from qstore.tasks.running.savepoints import Savepoints
+from qstore.tasks.waiting import after
+from qstore.tasks.waiting.parking import Park, Stores
 from qstore.transport import Lease
 from qstore.worker.current import NOT_IN_THREAD, using
 from qstore.worker.settings import Settings
@@ -56,6 +59,17 @@ class SentCall:
     arguments: dict[str, Any]
 
 
+_Entry = tuple[tuple[str, QueuedMessage], int]
+"""A queue with one of its messages, and the length of the chain of tasks that has sent it."""
+
+
+class _Held(NamedTuple):
+    """A call that waits for other calls or for a signal, and after it the later ones of its group."""
+
+    reason: ParkedCall
+    entries: list[_Entry]
+
+
 def sent(tasks: Tasks, bind: Any) -> list[SentCall]:
     """Return the waiting messages."""
     calls = []
@@ -75,20 +89,41 @@ def drain(tasks: Tasks, session: Session, given: Any, around: Around | None) -> 
     session.flush()
     loaded = {} if given is session else {state: set(state.dict) for state in session.identity_map.all_states()}
     pending = deque((each, 1) for each in _waiting(tasks, session, last_ids))
+    parked: dict[tuple[str, object], _Held] = {}
     try:
-        while pending:
-            (queue, message), length = pending.popleft()
+        while pending or (pending := _woken(Stores.on(tasks, session), parked)):
+            (queue, message), length = entry = pending.popleft()
             if length > LONGEST_CHAIN:
                 kind = (_fields_of(message) or {}).get("kind")
                 raise QstoreError(f"tasks have sent each other more than {LONGEST_CHAIN} times, last {kind!r}")
+            if (place := (queue, message.group_id or message.id)) in parked:
+                parked[place].entries.append(entry)
+                continue
             session.expire_all()
-            count += _run(tasks, session, given, around, queue, message)
+            try:
+                count += _run(tasks, session, given, around, queue, message)
+            except Park as park:
+                parked[place] = _Held(park.reason, [entry])
             pending.extend((each, length + 1) for each in _waiting(tasks, session, last_ids))
     finally:
         session.expire_all()
         if given is not session and session.is_active:
             _reload(session, loaded)
     return count
+
+
+def _woken(stores: Stores, parked: dict[tuple[str, object], _Held]) -> deque[_Entry]:
+    """Take out the parked calls whose reason has gone."""
+    woken = deque[_Entry]()
+    for place, (reason, entries) in tuple(parked.items()):
+        (queue, message), _ = entries[0]
+        if reason.reason == "signal":
+            is_free = stores.parked.signal(reason.key) is not None
+        else:
+            is_free = after.still_waits(stores, queue, message.id) is None
+        if is_free:
+            woken += parked.pop(place).entries
+    return woken
 
 
 def _reload(session: Session, loaded: dict[InstanceState[Any], set[str]]) -> None:
@@ -130,10 +165,15 @@ def _run(tasks: Tasks, session: Session, given: Any, around: Around | None, queu
         return False
     sent_at = time_in(fields, "sent_at") if locked[0].enqueued_at is None else locked[0].enqueued_at / 1000
     ended = endings.Ended(queue, message.id, message.group_id, fields, message.attempts + 1, sent_at)
-    if (deadline := time_in(fields, "expires_at")) is not None and repository.now() > deadline:
+    stores, deadline = Stores.on(tasks, session), time_in(fields, "expires_at")
+    if deadline is not None and repository.now() > deadline and not stores.steps.exist(queue, message.id):
         repository.delete(message.id)
         endings.expired(ended._replace(attempts=message.attempts), repository)(lambda it: it)
         return False
+    if "after" in fields:
+        if (reason := after.still_waits(stores, queue, message.id)) is not None:
+            raise Park(stores, (queue, message.id), reason, 0)
+        stores.parked.forget(queue, [message.id])
     call = read_call(
         tasks,
         queue,
@@ -147,7 +187,7 @@ def _run(tasks: Tasks, session: Session, given: Any, around: Around | None, queu
     )
     if call.task.parameters.takes_context and around is None:
         raise call.task.without_context()
-    atomic = call.task.message_options.get("atomic", True)
+    atomic = call.is_atomic = call.task.message_options.get("atomic", True)
     savepoints = Savepoints(session, atomic=atomic)
     with (
         savepoints.in_place_of_commits(),
@@ -166,6 +206,8 @@ def _run(tasks: Tasks, session: Session, given: Any, around: Around | None, queu
             value = _call(call, given, context, is_async=given is not session)
             if not atomic:
                 repository.delete(message.id)
+            if call.memory is not None:
+                call.memory.forget(lambda it: it)
             if call.task.keep_result is None:
                 endings.succeeded(ended, repository)(lambda it: it)
             else:

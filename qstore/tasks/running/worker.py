@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 from qstore.backends.aio.binds import is_async
 from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks.running.handler import TaskHandler
+from qstore.tasks.waiting.parking import Stores
+from qstore.tasks.waiting.watch import Watch
 from qstore.validation import check_list
 from qstore.worker import AsyncWorker, Worker
 from qstore.worker.arguments import check_callbacks, check_periodic, new_worker_id
@@ -48,16 +50,20 @@ def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, op
     shared = {"history": HISTORY, **options}
     if shared.get("worker_id") is None:
         shared["worker_id"] = new_worker_id()
-    periodic = list(check_periodic(shared.pop("periodic", ())))
+    watch = Watch(tasks)
+    periodic = [*check_periodic(shared.pop("periodic", ())), watch]
     factory = getattr(sessions, "session_factory", sessions)
     kind: Any = AsyncWorker if awaited else Worker
-    workers = []
+    try:
+        repositories, localkv = (
+            {name: tasks.repository(factory, name) for name in tasks.all_queues},
+            tasks.localkv(factory),
+        )
+    except RuntimeError as error:  # as Flask-SQLAlchemy raises
+        raise InvalidInput("sessions", NO_ENGINE) from error
+    stores, workers = Stores(tasks, repositories.__getitem__), []
     for name in names:
-        try:
-            queue, localkv = tasks.repository(factory, name), tasks.localkv(factory)
-        except RuntimeError as error:  # as Flask-SQLAlchemy raises
-            raise InvalidInput("sessions", NO_ENGINE) from error
         own = {"concurrency": concurrency.get(name, 1), "periodic": tasks.schedules.periodic(name)}
-        handler = TaskHandler(tasks, name, queue, localkv, periodic, is_async=awaited, has_around=has_around)
-        workers.append(kind(queue, handler, session=sessions, **shared | own))
+        handler = TaskHandler(tasks, name, stores, localkv, watch, periodic, is_async=awaited, has_around=has_around)
+        workers.append(kind(repositories[name], handler, session=sessions, **shared | own))
     return kind.combine(workers)

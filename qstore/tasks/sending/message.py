@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -45,6 +45,8 @@ class SendOptions:
     unique_for: Any = None
     replace: bool = False
     expires: Any = None
+    after: Mapping[str, Sequence[int]] | None = None
+    despite_dead: bool = False
     headers: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -70,6 +72,7 @@ class SendOptions:
         dump_json("headers", self.headers, at_most=HIGHEST_INTEGER)
         self._check_queue()
         self._check_replace()
+        self._check_after()
 
     def delay_after(self, now: float) -> float:
         """Return the seconds until the call is due. `now` is only used with `at`."""
@@ -88,6 +91,19 @@ class SendOptions:
         elif self.delay is not None or self.at is not None:
             name = "delay" if self.at is None else "at"
             raise InvalidInput(name, f"expected none, because the queue {self.queue!r} is ordered. Use another queue")
+
+    def _check_after(self) -> None:
+        if not isinstance(self.despite_dead, bool):
+            raise InvalidType.of("despite_dead", self.despite_dead, "bool")
+        if self.after is None:
+            if self.despite_dead:
+                raise InvalidInput("despite_dead", "expected it together with a list of calls: add after=")
+        elif self.is_ordered:
+            raise InvalidInput(
+                "after", f"expected none, because the queue {self.queue!r} is ordered. Use another queue"
+            )
+        elif self.unique is not None:
+            raise InvalidInput("after", "expected only one of after and unique")
 
     def _check_replace(self) -> None:
         if not isinstance(self.replace, bool):

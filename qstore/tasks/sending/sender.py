@@ -12,6 +12,7 @@ from qstore.backends.binds import Bind
 from qstore.errors import InvalidInput
 from qstore.tasks.sending.message import SendOptions, Sent
 from qstore.tasks.sending.outgoing import Outgoing, check_bind, in_transaction, sync_session
+from qstore.tasks.waiting.after import check_calls
 from qstore.validation import Seconds, check_list, check_text
 
 if TYPE_CHECKING:
@@ -115,6 +116,8 @@ class DefaultSender(Sender[P]):
         replace: bool = False,
         headers: Mapping[str, Any] | None = None,
         expires: Seconds | datetime | None = None,
+        after: Iterable[Sent | str] | None = None,
+        despite_dead: bool = False,
     ) -> Sender[P]:
         """Return a sender with options.
 
@@ -122,7 +125,8 @@ class DefaultSender(Sender[P]):
         `unique`: send nothing if a message of this task with this key still waits for its first delivery. With
         `unique_for`: if one was sent within these seconds. `replace`: the waiting message gets the new arguments and
         headers. `headers`: JSON values for `current_message()`. `expires`: no attempt starts after this time, or so
-        many seconds after the call is due.
+        many seconds after the call is due. `after`: the call starts when none of these calls is queued or running any
+        more. A dead letter among them holds it back, unless `despite_dead`.
         """
         queue = self._task.queue if queue is None else self._task.tasks.check_queue(queue)
         options = SendOptions(
@@ -134,6 +138,8 @@ class DefaultSender(Sender[P]):
             unique=unique,
             unique_for=unique_for,
             replace=replace,
+            after=None if after is None else check_calls(after, self._task.tasks.all_queues),
+            despite_dead=despite_dead,
             expires=self._task.expires if expires is None else expires,
             headers={} if headers is None else headers,
         )

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 from qstore.errors import InvalidInput
 from qstore.tasks.sending import unique
 from qstore.tasks.sending.message import Message, Sent
+from qstore.tasks.waiting import after
+from qstore.tasks.waiting.parking import Stores, until_deadline
 
 if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks
@@ -44,12 +46,16 @@ def _add_times(transaction: Any, messages: list[Message]) -> None:
     now_of: dict[Tasks, float] = {}
     for message in messages:
         tasks, options = message.tasks, message.options
-        if options.expires is not None:
+        if options.expires is not None or options.after:
             if tasks not in now_of:
                 queue = tasks.repository(transaction, options.queue)
                 queue.activity.require_calls()
                 now_of[tasks] = queue.now()
-            message.fields["expires_at"] = options.deadline_after(now_of[tasks])
+            if options.expires is not None:
+                message.fields["expires_at"] = options.deadline_after(now_of[tasks])
+            if options.after:
+                delay = options.delay_after(now_of[tasks])
+                message.fields["after"] = delay and now_of[tasks] + delay  # when it is due at the earliest
         if options.is_ordered:  # by the host's clock: reading that of PostgreSQL would take a round trip
             message.fields["sent_at"] = round((tasks.clock or time.time)(), 3)
 
@@ -74,9 +80,9 @@ def _rank(tasks: Tasks, name: str) -> tuple[str, str, str]:
 
 
 def _write_to_queue(transaction: Any, queue: Any, messages: list[Message]) -> dict[Message, Sent]:
-    now = queue.now() if any(message.options.at for message in messages) else 0
+    now = queue.now() if any(message.options.at or message.options.after for message in messages) else 0
     sent = {}
-    for delay, run in groupby(messages, lambda message: message.options.delay_after(now)):
+    for delay, run in groupby(messages, lambda message: _delay_of(message, now)):
         batch = list(run)
         if batch[0].options.is_ordered:
             ids = queue.publish_many([(message.group, message.fields) for message in batch])
@@ -88,4 +94,13 @@ def _write_to_queue(transaction: Any, queue: Any, messages: list[Message]) -> di
             sent[message] = Sent(message.options.queue, id)
             if message.key:
                 unique.save_key(transaction, message, sent[message], delay)
+            if (options := message.options).after:
+                stores, kind = Stores.on(message.tasks, transaction), message.fields["kind"]
+                after.park(stores, (options.queue, id), kind, options.after, delay, despite_dead=options.despite_dead)
     return sent
+
+
+def _delay_of(message: Message, now: float) -> float:
+    if message.options.after:
+        return until_deadline(message.fields, after.PARKED_FOR, lambda: now)
+    return message.options.delay_after(now)

@@ -1,0 +1,37 @@
+"""Ends a lease that has expired for good. Until another worker claims the message, its worker could still renew it."""
+
+from __future__ import annotations
+
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.sql import SERVER_MILLISECONDS, SERVER_NOW, Statement
+from qstore.clock import milliseconds
+
+_IN_LOCALQUEUE = """UPDATE {{messages}} SET receipt_handle = 'lapsed'
+     WHERE id = CAST(:id AS bigint) AND receipt_handle IS NOT NULL AND visible_at <= {}"""
+
+_IN_FILE = {
+    "id": Statement(_IN_LOCALQUEUE.format(":now")),
+    "seq": Statement("""
+        UPDATE {messages} SET locked_by = 'lapsed' WHERE seq = :id AND locked_by <> '__parked__' AND lock_expiry < :now
+    """),
+}
+
+_ON_SERVER = {
+    "id": Statement(_IN_LOCALQUEUE.format(SERVER_MILLISECONDS)),
+    "seq": Statement(f"""
+        WITH g AS (
+          UPDATE {{groups}} SET holder = 'lapsed'
+           WHERE group_id = (SELECT group_id FROM {{messages}} WHERE seq = CAST(:id AS bigint))
+             AND head = CAST(:id AS bigint) AND holder <> '__parked__' AND until < {SERVER_NOW}
+          RETURNING head)
+        UPDATE {{messages}} SET locked_by = 'lapsed' WHERE seq = (SELECT head FROM g)
+    """),
+}
+
+
+def end_lapsed(tx: Transaction, dialect: str, key: str, id: int) -> None:
+    """Make the lease of a message invalid if it has expired. The next delivery still counts it as expired."""
+    if dialect == "postgresql":
+        tx.change(_ON_SERVER[key], id=id)
+    else:
+        tx.change(_IN_FILE[key], id=id, now=tx.now() if key == "seq" else milliseconds(tx.now()))

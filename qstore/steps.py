@@ -1,0 +1,109 @@
+"""Durable steps in a task with `atomic=False`.
+
+After a retry, a crash or a wait, the task runs again from its first line. A step that has ended is not run again.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from typing import Any, ParamSpec, TypeVar, overload
+
+from sqlalchemy.util import await_only, greenlet_spawn
+
+from qstore.errors import InvalidType, QstoreError
+from qstore.tasks.running.calls import current_call
+from qstore.tasks.running.memory import LONGEST_NAME, Memory, NoSignal
+from qstore.validation import Seconds, check_text, seconds
+from qstore.worker.current import current_session
+from qstore.worker.handler_session import sync_session
+
+__all__ = ["NoSignal", "run", "run_async", "sleep", "sleep_async", "wait", "wait_async"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+def run(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    """Call a function, unless an earlier run of the task has finished the step of this name. Returns its result.
+
+    The step ends with a commit of the task's session, which also stores the result. So its rows take effect exactly
+    once, and everything else at least once. If the function raises an exception, the session is rolled back.
+    """
+    if not callable(function) or inspect.iscoroutinefunction(function):
+        raise InvalidType.of("function", function, "a sync function, and then its arguments. Or await steps.run_async")
+    if (memory := _memory(is_async=False)) is None:
+        return function(*args, **kwargs)
+    result: R = memory.run(name, function, lambda: function(*args, **kwargs))
+    return result
+
+
+def sleep(name: str, seconds: Seconds) -> None:
+    """Go on after some seconds. Until then, the call holds no thread and no connection, and uses no attempt."""
+    duration = _duration("seconds", seconds)
+    if (memory := _memory(is_async=False)) is not None:
+        memory.sleep(name, duration)
+
+
+def wait(name: str, signal: str, timeout: Seconds) -> Any:
+    """Return the value of `tasks.signal`, and sleep until there is one. NoSignal after `timeout` seconds."""
+    checked = _check_wait(signal, timeout)
+    return _in_delivery(_memory(is_async=False)).wait(name, *checked)
+
+
+@overload
+async def run_async(name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+@overload
+async def run_async(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+async def run_async(name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """As `run`, in an async task. A sync function runs in the event loop."""
+    if not callable(function):
+        raise InvalidType.of("function", function, "a function, and then its arguments")
+
+    def call() -> Any:
+        return await_only(value) if inspect.isawaitable(value := function(*args, **kwargs)) else value
+
+    if (memory := _memory(is_async=True)) is None:
+        return await greenlet_spawn(call)
+    return await greenlet_spawn(memory.run, name, function, call)
+
+
+async def sleep_async(name: str, seconds: Seconds) -> None:
+    """As `sleep`, in an async task."""
+    duration = _duration("seconds", seconds)
+    if (memory := _memory(is_async=True)) is not None:
+        await greenlet_spawn(memory.sleep, name, duration)
+
+
+async def wait_async(name: str, signal: str, timeout: Seconds) -> Any:  # noqa: ASYNC109  it outlasts the task
+    """As `wait`, in an async task."""
+    checked = _check_wait(signal, timeout)
+    return await greenlet_spawn(_in_delivery(_memory(is_async=True)).wait, name, *checked)
+
+
+_duration = seconds
+
+
+def _check_wait(signal: str, timeout: Seconds) -> tuple[str, float]:
+    return check_text("signal", signal, at_most=LONGEST_NAME), seconds("timeout", timeout)
+
+
+def _in_delivery(memory: Memory | None) -> Memory:
+    if memory is None:
+        raise QstoreError("steps.wait needs a worker, but the task was called directly. In a test, use tasks.drain")
+    return memory
+
+
+def _memory(*, is_async: bool) -> Memory | None:
+    """Return the steps of the running task. None outside of a delivery."""
+    if (call := current_call.get(None)) is None:
+        return None
+    if call.is_atomic:
+        raise QstoreError(f"steps commit on their way, but the task {call.task.name} is atomic. Give it atomic=False")
+    if ((sync := sync_session(session := current_session())) is not session) != is_async:
+        advice = "Use steps.run, sleep and wait" if is_async else "Await steps.run_async, sleep_async and wait_async"
+        raise QstoreError(f"the task {call.task.name} is {'not ' if is_async else ''}async. {advice}")
+    if call.memory is None:
+        call.memory = Memory(call, sync)
+    found: Memory = call.memory
+    return found

@@ -1,0 +1,140 @@
+"""Calls that start after other calls."""
+
+import pytest
+from sqlalchemy.orm import Session
+
+import qstore
+from tests.tasks.application import Note, notes_in, wait_until
+
+
+def test_a_call_starts_after_those_of_all_queues_and_sees_their_rows(each_app):
+    app, write = each_app, each_app.writer()
+
+    @app.task(queue="reports")
+    def publish(session: Session) -> None:
+        app.calls.append(sorted(notes_in(session)))
+
+    with app.sessions.begin() as session:
+        calls = [write.options(delay=60).send(session, "a"), write.options(queue="orders").send(session, "b").ref]
+        calls += write.send_many(session, [{"text": "c"}])
+        sent = publish.options(after=calls).send(session)
+    assert app.drain() == 2
+    status = app.tasks.status(app.engine, sent)
+    assert (status.state, status.waits_for) == ("queued", f"the call {calls[0].ref}, and up to 1 more")
+    app.queue("reports").release(sent.id)
+    assert (app.drain(), app.tasks.retry_all(app.engine, task=publish)) == (0, 0)
+
+    app.clock.advance(60)
+    with app.running():
+        wait_until(lambda: app.calls)
+
+    assert (app.calls, app.rows_of_waiting()) == ([["a", "b", "c"]], {})
+
+
+@pytest.mark.parametrize("ending", ["cancel", "expire", "delete", "purge"])
+def test_a_call_that_has_gone_holds_back_nothing(each_database, ending):
+    app, record = each_database, each_database.recorder()
+    first = record.options(delay=60, expires=1).send(app.engine, "first")
+    record.options(queue="reports", after=[first]).send(app.engine, "second")
+    assert app.drain() == 0
+
+    {
+        "cancel": lambda: app.tasks.cancel(app.engine, first),
+        "expire": lambda: app.clock.advance(62),
+        "delete": lambda: app.queue("default").delete(first.id),
+        "purge": app.queue("default").purge,
+    }[ending]()
+
+    assert (app.drain(), app.calls) == (1, ["second"])
+
+
+def test_an_empty_list_old_calls_and_the_call_itself_hold_back_nothing(each_database):
+    app, record = each_database, each_database.recorder()
+    old = record.send(app.engine, 0)
+    app.drain()
+    for number, calls in enumerate([[], [old, "nonsense"], [f"default:{old.id + 3}", f"default:{old.id + 99}"]], 1):
+        record.options(after=calls).send(app.engine, number)
+
+    assert (app.drain(), sorted(app.calls)) == (3, [0, 1, 2, 3])
+
+
+@pytest.mark.parametrize("queue", ["default", "orders"])
+def test_a_dead_letter_holds_a_call_back_unless_despite_dead(each_database, queue):
+    app, record = each_database, each_database.recorder()
+    failing = app.task(name="failing", queue=queue, max_attempts=1)(lambda: 1 / len(app.calls)).send(app.engine)
+    record.options(after=[failing]).send(app.engine, "strict")
+    record.options(after=[failing], despite_dead=True).send(app.engine, "despite")
+    app.drain()
+    assert app.calls == ["despite"]
+
+    app.queue(queue).redrive()
+
+    assert (app.drain(), app.calls) == (2, ["despite", "strict"])
+
+
+def test_the_delay_and_the_deadline_of_a_waiting_call_hold(each_database):
+    app, record = each_database, each_database.recorder()
+    quick, slow = record.send(app.engine, "quick"), record.options(delay=600).send(app.engine, "slow")
+    record.options(after=[quick], delay=60).send(app.engine, "delayed")
+    expiring = record.options(after=[slow], expires=30).send(app.engine, "expiring")
+    assert app.drain() == 1
+
+    app.clock.advance(61)
+    app.drain()
+
+    assert (app.calls, app.tasks.status(app.engine, expiring).state) == (["quick", "delayed"], "expired")
+
+
+@pytest.mark.parametrize("removal", ["cancel", "delete"])
+def test_the_list_goes_with_its_call(each_database, removal):
+    app, record = each_database, each_database.recorder()
+    sent = record.options(after=[record.options(delay=60).send(app.engine)]).send(app.engine)
+    assert app.rows_of_waiting() == {"parked": 1}
+
+    if removal == "cancel":
+        app.tasks.cancel(app.engine, sent)
+    else:
+        app.queue("default").delete(sent.id)
+        app.drain()
+
+    assert app.rows_of_waiting() == {}
+
+
+def test_a_long_list_is_read_in_parts(each_database):
+    app, record = each_database, each_database.recorder()
+    first = record.options(queue="reports", delay=60).send(app.engine, "first")
+    record.options(after=[first, *(f"reports:{first.id + each}" for each in range(1, 12_000))]).send(app.engine, "last")
+    assert app.drain() == 0
+    app.clock.advance(60)
+
+    assert (app.drain(), app.calls) == (2, ["first", "last"])
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"after": [], "queue": "orders"}, "ordered"),
+        ({"after": [], "unique": "key"}, "only one of"),
+        ({"after": "default:1"}, "a list of calls"),
+        ({"after": [1]}, "ref"),
+        ({"after": ["other:1"]}, "calls of the queues"),
+        ({"after": ("default:1" for _ in range(100_001))}, "at most 100,000"),
+        ({"despite_dead": True}, "add after="),
+    ],
+)
+def test_after_is_checked(app, options, text):
+    with pytest.raises(qstore.InvalidInput, match=text):
+        app.recorder().options(**options)
+
+
+def test_drain_obeys_after(each_database):
+    app, record = each_database, each_database.recorder()
+    app.task(name="failing", max_attempts=1)(lambda: Note(unknown=1))
+    dead = app.tasks["failing"].send(app.engine)
+    app.drain()
+    with app.sessions() as session:
+        record.options(after=[record.options(queue="orders").send(session, "first")]).send(session, "second")
+        record.options(after=[dead]).send(session, "never")
+
+        assert (app.tasks.drain(session), app.calls) == (2, ["first", "second"])
+        assert [each.arguments for each in app.tasks.sent(session)] == [{"value": "never"}]

@@ -1,0 +1,218 @@
+"""Limits: how many calls run at a time, and how many start in a period."""
+
+import threading
+
+import pytest
+
+import qstore
+from qstore import Limit
+from qstore.activity.waiting import Starts
+from tests.tasks.application import BOTH_KINDS, wait_until
+
+
+def blocking(app, limit, name="export", **options):
+    """Register a task that runs until `app.go` has its number."""
+    app.go = getattr(app, "go", set())
+
+    def export(number: int, account: int = 1) -> None:
+        app.calls.append(number)
+        wait_until(lambda: number in app.go or "all" in app.go)
+
+    if options.get("queue") == "orders":
+        options["group"] = "number"
+    return app.task(name=name, limit=limit, **options)(export)
+
+
+def waits_for(app, call):
+    return app.tasks.status(app.engine, call).waits_for
+
+
+@pytest.mark.parametrize(
+    ("arguments", "field"),
+    [({}, "limit"), ({"at_once": 0}, "at_once"), ({"rate": 1.5}, "rate"), ({"rate": 1, "period": 0}, "period")],
+)
+def test_a_limit_is_checked(arguments, field):
+    with pytest.raises(qstore.InvalidInput, match=field):
+        Limit(**arguments)
+
+
+def test_an_unknown_parameter_and_two_limits_of_one_name_are_refused(app):
+    blocking(app, Limit(at_once=1, name="smtp"))
+    blocking(app, Limit(at_once=1, name="smtp"), name="same")
+    for limit, text in [
+        (Limit(1, by="who"), "number, account"),
+        (Limit(2, name="smtp"), "another limit"),
+        (3, "Limit"),
+    ]:
+        with pytest.raises(qstore.InvalidInput, match=text):
+            blocking(app, limit, name="other")
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_each_value_has_its_places_and_the_oldest_call_gets_the_next(each_app, queue):
+    app, events = each_app, []
+    export = blocking(app, Limit(at_once=2, by="account"), queue=queue, max_attempts=1)
+    export.send_many(app.engine, [{"number": 0}, {"number": 1, "account": 1}])
+    with app.running(concurrency=6, on_event=lambda it: events.append(it.name)):
+        wait_until(lambda: len(app.calls) == 2)
+        parked = export.send_many(app.engine, [{"number": number} for number in (2, 3, 4)])
+        export.send(app.engine, 9, account=2)
+        wait_until(lambda: 9 in app.calls and all(waits_for(app, each) for each in parked))
+        status = app.tasks.status(app.engine, parked[0])
+        assert (status.state, status.attempts) == ("queued", 0)
+        assert status.waits_for == "its turn under the limit export for account=1"
+        assert app.tasks.retry_all(app.engine, task=export) == 0
+        for ending, count in [(0, 4), (1, 5), (2, 6)]:
+            app.go.add(ending)
+            wait_until(lambda: len(app.calls) >= count)  # noqa: B023
+        app.go.add("all")
+        wait_until(lambda: events.count("succeeded") == 6)
+
+    assert app.calls[2:] == [9, 2, 3, 4]
+    assert events.count("postponed") <= 3
+    assert app.rows_of_waiting() == {}
+
+
+def test_tasks_of_several_queues_share_a_limit_by_its_name_and_an_unserved_queue_holds_no_place(each_app):
+    app, limit = each_app, Limit(at_once=1, name="smtp")
+    first, second = blocking(app, limit, queue="reports"), blocking(app, limit, name="second", queue="orders")
+    first.send(app.engine, 0)
+    with app.running(concurrency=2):
+        wait_until(lambda: app.calls)
+        calls = first.send(app.engine, 1), second.send(app.engine, 2)
+        wait_until(lambda: all(waits_for(app, each) for each in calls))
+        app.go.add("all")
+        wait_until(lambda: len(app.calls) == 3)
+    app.calls.clear()
+    app.go.clear()
+    first.send(app.engine, 3)
+    with app.running(queues=["reports"], concurrency=2):
+        wait_until(lambda: app.calls)
+        older = first.send(app.engine, 4)
+        wait_until(lambda: waits_for(app, older))
+        threading.Timer(0.2, app.go.add, ["all"]).start()
+    second.send(app.engine, 5)
+
+    assert (app.drain(queues=["orders"]), app.calls) == (1, [3, 5])
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_a_place_ends_with_its_lease_for_good(each_database, queue):
+    app = each_database
+    other = "reports"
+    limit = Limit(at_once=1, name="shared")
+    frozen, next_one = blocking(app, limit, queue=queue), blocking(app, limit, name="next", queue=other)
+    app.go.add(1)
+    frozen.send(app.engine, 0)
+    leases = []
+    with app.running(queues=[queue], visibility=600, on_event=lambda it: leases.append(it.message)):
+        wait_until(lambda: app.calls)
+        next_one.send(app.engine, 1)
+        assert app.drain(queues=[other]) == 0
+        app.clock.advance(601)
+
+        app.drain(queues=[other])
+
+        assert app.calls == [0, 1]
+        with pytest.raises((qstore.StaleLease, qstore.StaleReceipt)):
+            app.queue(queue).extend(leases[0], 30, **({"strict": True} if queue == "default" else {}))
+        app.go.add("all")
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_a_call_that_waits_for_a_retry_has_no_place(each_app, queue):
+    app, limit = each_app, Limit(at_once=1, name="shared")
+    app.task(name="failing", limit=limit, retry_delay=600)(lambda: 1 / 0).send(app.engine)
+    app.drain()
+    app.recorder(limit=limit, queue=queue).send(app.engine, 1)
+
+    assert (app.drain(), app.calls) == (1, [1])
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_a_rate_counts_each_run_in_any_period(each_app, queue):
+    app, counts = each_app, []
+
+    @app.task(queue=queue, limit=Limit(rate=3, period=10), retry_delay=0)
+    def mail(number: int) -> None:
+        app.calls.append(number)
+        if app.calls == [0]:
+            raise OSError
+
+    mail.send(app.engine, 0)
+    app.drain()
+    app.clock.advance(6)
+    mail.send_many(app.engine, [{"number": number} for number in range(1, 8)])
+    for seconds in (0, 3, 1.1, 6, 100, 0):
+        app.clock.advance(seconds)
+        app.drain()
+        counts.append(len(app.calls))
+
+    assert counts == [3, 3, 5, 6, 9, 9]
+    assert app.calls == [0, *range(8)]
+    app.clock.advance(11)
+    app.drain()
+    assert app.rows_of_waiting() == {}
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_many_calls_are_parked_in_few_transactions(each_database, queue):
+    app, events = each_database, []
+    export = blocking(app, Limit(rate=1, period=600, by="account"), queue=queue)
+    app.go.add("all")
+    export.send_many(app.engine, [{"number": number} for number in range(400)] + [{"number": -1, "account": 2}])
+
+    assert app.drain(on_event=lambda it: events.append(it.name)) == 2
+
+    assert app.calls == [0, -1]
+    assert events.count("postponed") < 40
+    assert app.rows_of_waiting() == {"parked": 399, "starts": 2}
+
+
+@pytest.mark.parametrize("limit", [None, Limit(rate=5, period=600), Limit(rate=1, period=600, by="value")])
+def test_a_changed_limit_applies_to_parked_calls(each_database, limit):
+    app = each_database
+    app.recorder(limit=Limit(rate=1, period=600)).send_many(app.engine, [{"value": each} for each in range(3)])
+    assert app.drain() == 1
+    later = app.next_release()
+    later.recorder(limit=limit)
+
+    assert (later.drain(), later.calls) == (2, [1, 2])
+
+
+def test_a_parked_call_keeps_its_unique_key_can_expire_and_only_looks_again_when_released(each_database):
+    app = each_database
+    record = app.recorder(limit=Limit(rate=1, period=600))
+    record.send(app.engine, 0)
+    unique, expiring = record.options(unique="key").send(app.engine, 1), record.options(expires=60).send(app.engine, 2)
+    app.drain()
+    app.queue("default").release(unique.id)
+    app.drain()
+
+    assert waits_for(app, unique) == "its turn under the limit record"
+    assert record.options(unique="key").send(app.engine, 3) == qstore.Sent("default", unique.id, is_new=False)
+    app.clock.advance(61)
+    app.drain()
+    assert (app.tasks.status(app.engine, expiring).state, app.calls) == ("expired", [0])
+
+
+def test_a_busy_store_costs_no_attempt(app, monkeypatch):
+    def busy(*_, **__):
+        raise qstore.StoreBusy("locked")
+
+    sent = app.recorder(limit=Limit(at_once=1), max_attempts=1).send(app.engine, 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(Starts, "add", busy)
+        assert app.drain() == 0
+    assert app.tasks.status(app.engine, sent).attempts == 0
+    app.clock.advance(2)
+
+    assert (app.drain(), app.calls) == (1, [1])
+
+
+def test_drain_ignores_limits(app):
+    record = app.recorder(limit=Limit(rate=1, period=600))
+    with app.sessions() as session:
+        record.send_many(session, [{"value": 1}, {"value": 2}])
+
+        assert app.tasks.drain(session) == 2
