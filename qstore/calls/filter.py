@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -21,7 +21,8 @@ class CallFilter:
 
     `state`: one state or several. `arguments`: top-level values that must be equal. `argument_texts`: the same as a
     person has typed them, so `17` finds the number and the text. `since` and `until`: the earliest and the latest
-    `sent_at`, as an aware datetime or as a duration before now.
+    `sent_at`, as an aware datetime or as a duration before now. `encodings`: returns how tasks send the value of a
+    parameter. Each value is also compared as pydantic encodes its type.
     """
 
     def __init__(
@@ -35,6 +36,7 @@ class CallFilter:
         argument_texts: Mapping[str, str] | None = None,
         since: Since | None = None,
         until: Since | None = None,
+        encodings: Callable[[str, Any], list[Any]] = lambda _name, _value: [],
     ) -> None:
         self.task = None if task is None else check_text("task", task)
         self.queue = None if queue is None else check_text("queue", queue)
@@ -43,7 +45,9 @@ class CallFilter:
         if state is not None:
             states = [state] if isinstance(state, str) else check_list("state", state, "states")
             self.states = tuple(check_choice("state", each, STATES) for each in states)
-        self.arguments = {name: [_encoded(name, value)] for name, value in _checked(arguments).items()}
+        self.arguments = {
+            name: _encoded(name, value, encodings(name, value)) for name, value in _checked(arguments).items()
+        }
         """The JSON values of which each argument must have one."""
         self.arguments |= {name: _meanings(text) for name, text in _checked(argument_texts).items()}
         self.since, self.until = check_since(since), check_since(until, "until")
@@ -97,11 +101,13 @@ def _checked(arguments: Mapping[str, Any] | None) -> Mapping[str, Any]:
     return arguments
 
 
-def _encoded(name: str, value: Any) -> Any:
+def _encoded(name: str, value: Any, sent_as: list[Any]) -> list[Any]:
     try:
-        return from_json(to_json(value), allow_inf_nan=False)
+        sent_as = [*sent_as, from_json(to_json(value), allow_inf_nan=False)]
     except ValueError as error:
-        raise InvalidInput("arguments", f"expected a value for {name} that a call can have: {error}") from error
+        if not sent_as:
+            raise InvalidInput("arguments", f"expected a value for {name} that a call can have: {error}") from error
+    return list({to_json(each): each for each in sent_as}.values())
 
 
 def _meanings(text: str) -> list[Any]:

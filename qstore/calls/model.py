@@ -33,7 +33,7 @@ from qstore.clock import Clock
 
 
 class Call:
-    """A row for each known call, for `select()`. It has the attributes of `CallStatus` except `progress`, and `id`."""
+    """A row for each known call, with `id` and the fields of `CallStatus` except `progress` and `waits_for`."""
 
     if TYPE_CHECKING:
         ref: Mapped[str]

@@ -10,7 +10,7 @@ from math import inf
 from typing import Any
 
 from pydantic_core import from_json, to_json
-from sqlalchemy import Engine, or_, select
+from sqlalchemy import Engine, inspect, or_, select
 from sqlalchemy.orm import sessionmaker
 from sqlalchemy.util import await_only
 
@@ -25,7 +25,7 @@ from qstore.calls.records import CallCount, CallPage, CallStatus, Progress, pars
 from qstore.calls.rows import table
 from qstore.calls.scan import Scan
 from qstore.clock import Clock
-from qstore.stores import LOCALKV, QUEUES
+from qstore.stores import ACTIVITY, LOCALKV, QUEUES
 from qstore.validation import HIGHEST_INTEGER, check_choice, check_int, check_list
 from qstore.write_session import write_session
 
@@ -51,6 +51,7 @@ class Calls:
     def status(self, ref: str) -> CallStatus | None:
         """Return what is known about a call, or None."""
         for queue, ids in self._named([ref]):
+            self._require_revision([queue])
             for call in self._with_progress(Scan(queue, self._clock, _ALL, with_history=True).among(ids)):
                 return call
         return None
@@ -119,14 +120,15 @@ class Calls:
         ids: dict[str, set[int]] = {}
         for name, id in filter(None, map(parse_ref, check_list("refs", refs, "refs"))):
             ids.setdefault(name, set()).add(id)
-        named = [(queue, sorted(ids[name])) for name, queue in self._queues.items() if name in ids]
-        self._require_revision([queue for queue, _ in named])
-        return named
+        return [(queue, sorted(ids[name])) for name, queue in self._queues.items() if name in ids]
 
     def _require_revision(self, queues: Sequence[Place]) -> None:
+        """On SQLite, a repository would begin the caller's transaction, whose next write could then fail."""
         for queue in {(id(queue.bind), queue.mount): queue for queue in queues}.values():
             with connected(queue) as connection:
-                ActivityRepository(connection, naming=queue.mount).require_calls()
+                mount = queue.mount.translated(connection.get_execution_options())
+                if not inspect(connection).has_table(mount.name(ACTIVITY.name, "calls"), mount.schema):
+                    ActivityRepository(connection, naming=queue.mount).require_calls()
 
     def _scan(self, queue: Place, filter: CallFilter, to: str | None) -> Scan:
         if to is None:
@@ -175,6 +177,8 @@ class Calls:
         place = scan.queue
         typed = {"event_type": Any} if QUEUES[place.store].has_groups else {}
         queue = QUEUES[place.store].repository(transaction, naming=place.naming, clock=self._clock, **typed)
+        queue._begin_writing()
+        queue.activity.require_calls()
         if action == "retry":
             calls = scan.among(ids, transaction)
             delayed, dead = ([call.id for call in calls if call.state == state] for state in ("queued", "dead"))

@@ -16,6 +16,7 @@ from sqlalchemy import (
     Double,
     FromClause,
     MetaData,
+    Select,
     Table,
     Text,
     bindparam,
@@ -72,7 +73,7 @@ class Part:
     finished_at: Sql = NO_TIME
     reason: Sql = NO_TEXT
     can_retry: Sql | None = None
-    """None if no call of this table can be retried."""
+    """Whether `retry` may change the call: it is delayed or dead. None if no call of this table is."""
 
 
 class Rows:
@@ -84,6 +85,8 @@ class Rows:
         self.now: Sql = functions.now() if clock is None else bindparam(None, callable_=clock, type_=Double)
         waiting = self._in_transport() if self._is_ordered else self._in_localqueue()
         self.parts = (*waiting, self._ended(), self._succeeded())
+        self.statements: dict[object, dict[str, Select[Any]]] = {}
+        """Those that searches have built from the parts, by the shape of their filter."""
 
     def started_at(self, id: Sql) -> Sql:
         """Return when the last recorded attempt of a call began."""

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, Literal
 
 from pydantic_core import from_json
-from sqlalchemy import BigInteger, Select, bindparam, cast, false, or_, select, union_all
+from sqlalchemy import BigInteger, Double, Select, Text, bindparam, cast, false, or_, select, union_all
 
 from qstore.calls import functions
 from qstore.calls.filter import CallFilter, text_in_json
@@ -26,8 +26,10 @@ RANGE = 50_000
 MOST = 2_000
 """The most rows that one statement returns."""
 
+_LONGEST_PATTERN = 200
 _LOWEST = -HIGHEST_INTEGER
-_FIRST, _LAST, _MOST = (bindparam(name, type_=BigInteger) for name in ("first", "last", "most"))
+_IDS = bindparam("ids", type_=BigInteger, expanding=True)
+_FIRST, _LAST, _MOST, _SKIP = (bindparam(name, type_=BigInteger) for name in ("first", "last", "most", "skip"))
 
 
 class Scan:
@@ -61,7 +63,11 @@ class Scan:
         self._states = [each for each in states if filter.states is None or each in filter.states]
         self._to_retry = to_retry
         self._parts = [part for part in self._rows.parts if self._can_match(part)]
-        self._in_range: Select[Any] | None = None
+        self._texts = filter.texts_in_arguments()
+        self._values = self._parameters()
+        # Building a statement takes longer than running it, so filters that differ only in their values share one.
+        shape = is_dated, tuple(self._states), to_retry, with_history, tuple(self._values)
+        self._statements = self._rows.statements.setdefault(shape, {})
         self._first: int | None = None
         self._range = MOST
         if not self._parts:
@@ -71,14 +77,13 @@ class Scan:
         """Read the next rows, at most `most`. Returns those that match."""
         if self.last is None:
             return []
-        if self._in_range is None:
-            self._in_range = self._statement(None)
         most = min(most, MOST)
         with connected(self.queue) as connection:
             if self._first is None:
-                ends = connection.execute(self._ends_of_range(), {"last": self.last}).one()
+                ends = connection.execute(self._statement("ends"), {"last": self.last, "skip": self._range - 1}).one()
                 self._first = max((each for each in ends if each is not None), default=_LOWEST)
-            rows = connection.execute(self._in_range, {"first": self._first, "last": self.last, "most": most}).all()
+            values = {"first": self._first, "last": self.last, "most": most}
+            rows = connection.execute(self._statement("range"), self._values | values).all()
         reached = rows[-1][0] if len(rows) == most else self._first
         if reached == self._first:
             self.looked_at += 0 if reached == _LOWEST else self._range
@@ -91,7 +96,9 @@ class Scan:
         if not self._parts or not ids:
             return []
         with connected(self.queue, transaction) as connection:
-            return self._matching(connection.execute(self._statement(ids), {"most": len(ids)}).all())
+            values = self._values | {"ids": list(ids), "most": len(ids)}
+            rows = connection.execute(self._statement("ids"), values).all()
+        return self._matching(rows)
 
     def _time(self, given: float | datetime | None) -> datetime | None:
         if given is None or isinstance(given, datetime):
@@ -109,13 +116,18 @@ class Scan:
     def _ends_of_range(self) -> Select[Any]:
         """Ids can have gaps of any size, so a range is measured in rows."""
         ends = (
-            select(part.id).where(*part.in_queue, part.id <= _LAST).order_by(part.id.desc()).offset(self._range - 1)
+            select(part.id).where(*part.in_queue, part.id <= _LAST).order_by(part.id.desc()).offset(_SKIP)
             for part in self._parts
         )
         return select(*(each.limit(1).scalar_subquery() for each in ends))
 
-    def _statement(self, ids: Sequence[int] | None) -> Select[Any]:
-        parts = [select(self._of_part(part, ids).subquery()) for part in self._parts]
+    def _statement(self, name: Literal["ends", "range", "ids"]) -> Select[Any]:
+        if name not in self._statements:
+            self._statements[name] = self._ends_of_range() if name == "ends" else self._united(by_ids=name == "ids")
+        return self._statements[name]
+
+    def _united(self, *, by_ids: bool) -> Select[Any]:
+        parts = [select(self._of_part(part, by_ids=by_ids).subquery()) for part in self._parts]
         united = union_all(*parts).subquery()
         found = select(united).order_by(united.c.id.desc()).limit(_MOST).subquery()
         history = [NO_TIME, NO_TEXT, NO_TEXT]
@@ -128,7 +140,7 @@ class Scan:
             found.c.id.desc()
         )
 
-    def _of_part(self, part: Part, ids: Sequence[int] | None) -> Select[Any]:
+    def _of_part(self, part: Part, *, by_ids: bool) -> Select[Any]:
         columns = {
             "id": part.id,
             "state": part.state,
@@ -140,35 +152,50 @@ class Scan:
             "finished_at": part.finished_at,
             "reason": part.reason,
         }
-        chosen = part.id.between(_FIRST, _LAST) if ids is None else part.id.in_(ids)
+        chosen = part.id.in_(_IDS) if by_ids else part.id.between(_FIRST, _LAST)
         query = select(*(column.label(name) for name, column in columns.items()))
         query = query.where(*part.in_queue, chosen, *self._conditions(part), *part.is_shown)
         return query.order_by(part.id.desc()).limit(_MOST)
 
+    def _parameters(self) -> dict[str, Any]:
+        filter = self._filter
+        values = {
+            "wanted_task": filter.task,
+            "task_text": filter.task and _pattern(text_in_json(filter.task)),
+            "wanted_group": filter.group,
+            "since": self._since and self._since.timestamp() - 0.001,
+            "until": self._until and self._until.timestamp() + 0.001,
+        }
+        for number, texts in enumerate(self._texts):
+            values |= {f"text_{number}_{choice}": _pattern(text) for choice, text in enumerate(texts)}
+        return {name: value for name, value in values.items() if value is not None}
+
     def _conditions(self, part: Part) -> list[Sql]:
-        """Conditions that each matching row meets. `_matching` checks the rest."""
-        filter, conditions = self._filter, list[Sql]()
-        texts = filter.texts_in_arguments()
-        if part.task is None:
-            texts += [['"kind"']] if filter.task is None else [[text_in_json(filter.task)], ['"kind"']]
-        elif filter.task is not None:
-            conditions.append(part.task == filter.task)
-        if filter.group is not None:
-            conditions.append(part.group == filter.group)
-        if part.sent_at is None:
-            texts += [['"sent_at"']] if self._is_dated else []
-        else:
-            if self._is_dated is not None:
-                conditions.append(part.sent_at.is_not(None) if self._is_dated else part.sent_at.is_(None))
-            if self._since is not None:
-                conditions.append(part.sent_at >= self._since.timestamp() - 0.001)
-            if self._until is not None:
-                conditions.append(part.sent_at <= self._until.timestamp() + 0.001)
-        conditions += [or_(false(), *(functions.contains(part.json, text) for text in each)) for each in texts]
+        """Conditions that each matching row meets. `_match` checks the rest."""
+        conditions = list[Sql]()
+        if self._filter.group is not None:
+            conditions.append(part.group == bindparam("wanted_group", type_=Text))
+        if part.sent_at is not None and self._since is not None:
+            conditions.append(part.sent_at >= bindparam("since", type_=Double))
+        if part.sent_at is not None and self._until is not None:
+            conditions.append(part.sent_at <= bindparam("until", type_=Double))
+        for number, texts in enumerate(self._texts):
+            patterns = (bindparam(f"text_{number}_{choice}", type_=Text) for choice in range(len(texts)))
+            conditions.append(or_(false(), *map(part.json.like, patterns)))
+        if self._filter.task is not None and part.task is None:
+            conditions.append(part.json.like(bindparam("task_text", type_=Text)))
+        if self._filter.task is not None and part.task is not None:
+            conditions.append(part.task == bindparam("wanted_task", type_=Text))
+        if part.sent_at is not None and self._is_dated is not None:
+            conditions.append(part.sent_at.is_not(None) if self._is_dated else part.sent_at.is_(None))
+        elif self._is_dated:
+            conditions.append(part.json.like(_pattern('"sent_at"')))
         if not set(part.states).issubset(self._states):
             conditions.append(part.state.in_(self._states))
         if self._to_retry and part.can_retry is not None:
             conditions.append(part.can_retry)
+        if part.task is None:  # the stub of a cancelled call has the id of another row
+            conditions.append(functions.contains(part.json, '"kind"'))
         return conditions
 
     def _matching(self, rows: Sequence[Sequence[Any]]) -> list[CallStatus]:
@@ -206,6 +233,11 @@ class Scan:
         if sent_at is None:
             return not (self._is_dated or self._since or self._until)
         return self._is_dated is not False and (self._since or sent_at) <= sent_at <= (self._until or sent_at)
+
+
+def _pattern(text: str) -> str:
+    """LIKE stops at each occurrence of its first character, so that is no quote."""
+    return f"%{text.lstrip(chr(34))[:_LONGEST_PATTERN]}%"
 
 
 def _object(json: str | bytes | None) -> dict[str, Any] | None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from functools import cached_property
+from contextlib import suppress
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
 
 from sqlalchemy import Connection, Engine
@@ -19,7 +21,7 @@ from qstore.calls.places import MountedPlace, MountedTables
 from qstore.calls.reading import Calls
 from qstore.calls.records import CallStatus
 from qstore.clock import Clock
-from qstore.errors import InvalidType
+from qstore.errors import InvalidInput, InvalidType
 from qstore.mounting import MountedStores
 from qstore.stores import LOCALKV
 from qstore.tasks.sending.from_thread import loop_to_send_on
@@ -48,6 +50,7 @@ class Asking:
     stores: MountedStores
     all_queues: tuple[str, ...]
     clock: Clock | None
+    registered: dict[str, Task[..., Any]]
 
     @cached_property
     def Call(self) -> type[model.Call]:  # noqa: N802  it is a class
@@ -121,7 +124,17 @@ class Asking:
             expected = ", ".join(Conditions.__annotations__)
             raise InvalidType(min(unknown), f"the filter has no such condition. Expected {expected}")
         task = conditions.get("task")
-        return CallFilter(**conditions | {"task": getattr(task, "name", task)})
+        name = getattr(task, "name", task)
+        return CallFilter(**conditions | {"task": name}, encodings=partial(self._encodings, name))
+
+    def _encodings(self, task: str | None, name: str, value: Any) -> list[Any]:
+        """Return how the tasks that have this parameter would send a value. Its annotation can have a serializer."""
+        found = []
+        for each in list(self.registered.values()):
+            if task in (None, each.name, *each.former_names) and name in each.parameters.all:
+                with suppress(InvalidInput, KeyError):  # the value has another type, or the parameter is not sent
+                    found.append(json.loads(each.parameters._dump(name, value, [])))
+        return found
 
     def _calls(self, bind: Bind) -> Calls:
         mount = self.stores.naming
