@@ -48,6 +48,7 @@ nav:
       - sqlalchemy.md
       - tasks.md
       - sending.md
+      - finding-calls.md
       - sessions.md
       - results.md
       - cancelling.md
