@@ -70,11 +70,11 @@ class Line:
     def park_others(self, stores: Stores, queue: str, kind: str, claim: Callable[[Any, int], list[Message]]) -> None:
         """Park the next messages of a queue too, as long as most of them belong to this line.
 
-        One by one, thousands of calls would hold up the others for a long time.
+        One by one, thousands of calls would hold up the others for a long time. Call `wake` afterwards. This takes no
+        lock of the key: on PostgreSQL, a claim can wait for a worker that has its message and wants this lock.
         """
-        stores.starts.lock(self.key)
         repository, count, back = stores.queue(queue), 4, list[Message]()
-        while count <= MOST_PARKED and not self.free(stores, self._places(stores)):
+        while count <= MOST_PARKED and not self.free(stores, stores.starts.places(self.key)):
             messages = claim(repository, count)
             own = [each for each in messages if self._can_park(stores.tasks, each)]
             back += [each for each in messages if each not in own]
