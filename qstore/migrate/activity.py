@@ -10,10 +10,11 @@ from sqlalchemy import Connection, inspect
 
 from qstore.backends.database.inspection import has_native_queue, inspect_activity, mounted_prefixes
 from qstore.errors import InvalidInput
-from qstore.formats import ACTIVITY, ALL_FORMATS, REVISIONS, later_tables
+from qstore.formats import ACTIVITY, ALL_FORMATS
+from qstore.formats.activity import LATER_TABLES_WITH_QUEUES
 from qstore.naming import QUEUE_NAME, Naming
 
-TABLES_WITH_QUEUES = ("attempts", "pauses", "totals", *later_tables(REVISIONS[ACTIVITY.store]))
+TABLES_WITH_QUEUES = ("attempts", "pauses", "totals", *(each.name for each in LATER_TABLES_WITH_QUEUES))
 
 
 def with_activity(

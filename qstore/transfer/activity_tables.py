@@ -13,7 +13,7 @@ from sqlalchemy.orm import DeclarativeBase
 from qstore.activity.models import UtcDateTime
 from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput, short_repr
-from qstore.formats.activity import V1_1
+from qstore.formats.activity import LATER_TABLES_WITH_QUEUES, V1_1
 from qstore.models import ActivityAttempt, ActivityPause, ActivityTotal
 from qstore.stores import ACTIVITY
 from qstore.transfer.contents import Line
@@ -104,7 +104,12 @@ ATTEMPTS = _mapped(ActivityAttempt, "message_id", "attempt", "started_at", "outc
 
 ACTIVITY_TABLES = {
     each.name: each
-    for each in (ATTEMPTS, _mapped(ActivityTotal, "minute", "kind"), _mapped(ActivityPause), *map(_later, V1_1.tables))
+    for each in (
+        ATTEMPTS,
+        _mapped(ActivityTotal, "minute", "kind"),
+        _mapped(ActivityPause),
+        *map(_later, LATER_TABLES_WITH_QUEUES),
+    )
 }
 """The tables that are moved, by their names in lines."""
 

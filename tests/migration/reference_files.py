@@ -50,7 +50,10 @@ IN_FILE = {store: (id,) if store == "localkv" else ("activity.v1.1", id) for sto
 """The revisions in the file of each store, sorted."""
 
 ACTIVITY_TABLES = {
-    store: () if store == "localkv" else ("attempts", "totals", "workers", "pauses", "calls") for store in MARKERS
+    store: ()
+    if store == "localkv"
+    else ("attempts", "totals", "workers", "pauses", "calls", "parked", "starts", "steps", "signals")
+    for store in MARKERS
 }
 """The tables of the activity store in the file of each store."""
 

@@ -31,7 +31,7 @@ from qstore.queue_names import mounts_of
 from tests.integration.situations import disposed
 from tests.migration.file_state import opened, table_names
 
-TABLES = {*ACTIVITY.tables, "calls"}
+TABLES = {*ACTIVITY.tables, "calls", "parked", "starts", "steps", "signals"}
 MOUNTED = {f"qstore_activity_{table}" for table in TABLES}
 SERVER = Naming("qstore_")
 

@@ -30,8 +30,8 @@ def hints(engine: Engine) -> list[str]:
     return [each.command for each in qstore.doctor(engine) if each.kind == "older revision"]
 
 
-def test_each_table_belongs_to_queues() -> None:
-    assert all("queue" in table.primary_key.columns for table in V1_1.tables)
+def test_each_table_but_signals_belongs_to_queues() -> None:
+    assert [table.name for table in V1_1.tables if "queue" not in table.primary_key.columns] == ["signals"]
 
 
 @pytest.mark.parametrize("as_sql", [False, pytest.param(True, marks=pytest.mark.slow)])

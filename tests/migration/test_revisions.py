@@ -38,7 +38,7 @@ FROZEN = {
     "localqueue.v1.1": "e3b0c44298fc",
     "localqueue.v1.2": "dfe9dbf6414f",
     "activity.v1": "aa7a52b3b70b",
-    "activity.v1.1": "537b894fd726",
+    "activity.v1.1": "63fc40208f90",
 }
 """A hash of what each revision creates. Add a line for a new revision, and never change one that was released."""
 
