@@ -58,10 +58,13 @@ class Calls:
 
     def result_json(self, ref: str) -> bytes | None:
         """Return the JSON of the value that a call has returned. None if none is kept."""
+        return None if (stored := self.stored_result(ref)) is None else to_json(from_json(stored)["data"]["return"])
+
+    def stored_result(self, ref: str) -> bytes | None:
+        """As `result_json`, in the form that the task decodes."""
         for queue, [id] in self._named([ref]):
             key = result_key(f"{stored_name(queue)}:{id}")
-            if (stored := self._values(queue, [key]).get(key)) is not None:
-                return to_json(from_json(stored)["data"]["return"])
+            return self._values(queue, [key]).get(key)
         return None
 
     def find(

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from pydantic import BaseModel
-from sqlalchemy import event
+from sqlalchemy import event, insert
 from sqlalchemy.orm import Session
 
 import qstore
@@ -189,3 +189,23 @@ def test_drain_leaves_the_states_and_results_that_a_worker_would(each_database):
 
         assert [app.tasks.status(session, each).state for each in calls] == ["succeeded", "succeeded", "expired"]
         assert (seven.result(session, calls[0]), app.calls) == (7, [1])
+
+
+@pytest.mark.parametrize("first", ["result", "expires", "after"])
+def test_a_session_can_write_after_another_writer_has_committed(app, first):
+    """On SQLite, a transaction that has read cannot wait for the write lock."""
+    seven = app.task(name="seven", keep_result=60)(lambda: 7)
+    sent, writer = seven.send(app.engine), app.engine.connect()
+    app.drain()
+    with app.sessions() as session, writer:
+        if first == "result":
+            assert seven.result(session, sent) == 7
+        writer.execute(insert(Note).values(text="other"))
+        committing = threading.Timer(0.2, writer.commit)
+        committing.start()
+        options = {"result": {}, "expires": {"expires": 60}, "after": {"after": [sent]}}[first]
+        seven.options(**options).send(session)
+        session.commit()
+        committing.join()
+
+    assert len(app.waiting()) == 1

@@ -12,7 +12,6 @@ from sqlalchemy.orm import sessionmaker
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from qstore.backends.aio.binds import is_async, sync_bind
-from qstore.calls.keys import result_key
 from qstore.errors import CallFailed, InvalidInput, NoResult, NotFinished, short_repr
 from qstore.tasks.defining.parameters import Parameters
 from qstore.tasks.sending.message import Sent
@@ -64,7 +63,7 @@ def _wait(task: Source, bind: Any, call: Sent | str, wait: float, sleep: Callabl
     if status.state != "succeeded":
         text = f"the call {status.ref} of {task.name} is {status.state}" + (f": {status.error}" if status.error else "")
         raise CallFailed(text, state=status.state, error=status.error)
-    if (stored := task.tasks.localkv(bind).get(result_key(status.ref))) is None:
+    if (stored := task.tasks._calls(bind).stored_result(status.ref)) is None:
         advice = "Give the task keep_result=" if task.keep_result is None else "Its time is over"
         raise NoResult(f"the call {status.ref} of {task.name} has succeeded, but no result is kept. {advice}")
     return task.parameters.decode_result(stored)

@@ -49,6 +49,7 @@ def _add_times(transaction: Any, messages: list[Message]) -> None:
         if options.expires is not None or options.after:
             if tasks not in now_of:
                 queue = tasks.repository(transaction, options.queue)
+                queue._begin_writing()
                 queue.activity.require_calls()
                 now_of[tasks] = queue.now()
             if options.expires is not None:
