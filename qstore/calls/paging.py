@@ -1,7 +1,7 @@
 """Merges the calls of several queues into pages, newest first.
 
-The calls of one queue were sent in the order of their ids, so no index of `sent_at` is needed. A search passes each
-queue twice: for the calls with a `sent_at`, and then for those without.
+The calls of one queue were sent in the order of their ids, so no index of `sent_at` is needed. If a search meets a
+call without a `sent_at`, it passes each queue twice: for the calls that have one, and then for the others.
 """
 
 from __future__ import annotations
@@ -29,13 +29,16 @@ def page(
     start = dict.fromkeys((queue.name for queue in queues), HIGHEST_INTEGER)
     first_pass, lasts = (_PASSES[0], start) if after is None else _position(after)
     calls, looked_at = list[CallStatus](), 0
-    for name in _PASSES[_PASSES.index(first_pass) :]:
+    for name in (*([None] if after is None else []), *_PASSES[_PASSES.index(first_pass) :]):
+        is_dated = None if name is None else name == "dated"
         scans = [
-            Scan(queue, clock, filter, last=lasts.get(queue.name), is_dated=name == "dated", with_history=True)
+            Scan(queue, clock, filter, last=lasts.get(queue.name), is_dated=is_dated, with_history=True)
             for queue in queues
         ]
         wanted = limit - len(calls)
         found, is_cut = _gather(scans, wanted + 1, deadline)
+        if name is None and any(call.sent_at is None for matches in found for call in matches):
+            continue
         taken = list(islice(merge(*found, key=_sent_at, reverse=True), wanted))
         calls += sorted(taken, key=_sent_at, reverse=True)
         looked_at = max(looked_at, sum(scan.looked_at for scan in scans))
@@ -44,7 +47,9 @@ def page(
             if (last := next((call.id for call in matches if call.ref not in refs), scan.last)) is not None:
                 rest.append(f"{scan.queue.name}:{last}")
         if rest:
-            return CallPage(calls, ",".join([name, *rest]), is_cut, looked_at)
+            return CallPage(calls, ",".join([name or first_pass, *rest]), is_cut, looked_at)
+        if name is None:
+            break
         lasts = start
     return CallPage(calls, None)
 
