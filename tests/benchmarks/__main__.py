@@ -27,6 +27,7 @@ from tests.benchmarks.measuring import Scale
 SECTIONS = {
     "tasks": "tasks against other task queues",
     "real_work": "a request and a handler on the application's engine",
+    "parking": "steps, limits and calls with after=",
     "claim": "claims in a large store",
     "cycle": "publish, claim and ack",
     "kv": "get and put",
