@@ -52,6 +52,9 @@ nav:
       - sessions.md
       - results.md
       - cancelling.md
+      - limits.md
+      - after.md
+      - steps.md
       - schedules.md
       - testing.md
       - alembic.md
