@@ -289,6 +289,23 @@ def test_an_export_shows_its_progress_and_can_be_cancelled(shop: Shop, engine: E
     assert exported == [{"id": "7", "customer": "ada", "cents": 1, "charged": False}]
 
 
+@pytest.mark.slow  # starts a server and two workers
+def test_an_order_waits_for_its_transfer_although_the_worker_is_killed(shop: Shop) -> None:
+    shop.start_server(SERVERS[0])
+    worker = shop.start_worker()
+    with closing(shop.client()) as client:
+        _, order = _ask(client, "POST", "/transfers", {"customer": "ada", "cents": 4000})
+    _until(lambda: shop.count("qstore_activity_parked") == 1)
+    shop.kill(worker)
+    assert shop.count("charges") == 0
+    assert _visit(shop, "POST", "/transfers/unknown/paid")[0] == 404
+    for _ in range(2):
+        assert _visit(shop, "POST", f"/transfers/{order['id']}/paid")[0] == 204
+    shop.start_worker()
+    _until(lambda: shop.count("qstore_reports_localqueue_messages") == 0)
+    assert shop.rows("SELECT order_id, cents FROM charges") == [(order["id"], 4000)]
+
+
 def test_the_pages_of_exports_do_not_reach_other_calls(shop: Shop, engine: Engine) -> None:
     seq = STORES.transport(engine, name="orders").publish("ada", _call("charge", customer="ada", order_id="a", cents=1))
     shop.start_server(SERVERS[0])

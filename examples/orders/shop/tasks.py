@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import logging
 import time
+from datetime import timedelta
 
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from qstore import current_message
+from qstore import current_message, steps
 from shop.answers import OrderShown
 from shop.models import Balance, Charge, Order, tasks
 
-__all__ = ["charge", "export_orders", "record_balance", "tasks"]
+__all__ = ["charge", "collect_transfer", "export_orders", "record_balance", "tasks"]
 
 logger = logging.getLogger(__name__)
 
@@ -22,6 +23,14 @@ def charge(session: Session, customer: str, order_id: str, cents: int) -> None:
     """Charge an order exactly once. The orders of a customer are charged one after the other."""
     logger.info("charging %r for the order %s", customer, order_id)
     session.add(Charge(order_id=order_id, cents=cents))
+
+
+@tasks.task(queue="reports", atomic=False)
+def collect_transfer(session: Session, order_id: str, cents: int) -> None:
+    """Book a transfer when the bank reports it. After two weeks without one, the call becomes a dead letter."""
+    steps.run("invoice", logger.info, "sending the invoice for the order %s", order_id)
+    steps.wait("payment", f"paid:{order_id}", timeout=timedelta(days=14))
+    session.add(Charge(order_id=order_id, cents=cents))  # commits with the ack, so exactly once
 
 
 @tasks.task(queue="reports", cron="0 4 * * *")

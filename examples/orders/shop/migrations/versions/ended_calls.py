@@ -1,4 +1,4 @@
-"""The table in which qstore remembers calls that have ended."""
+"""The tables in which qstore remembers calls that wait or have ended."""
 
 from __future__ import annotations
 
