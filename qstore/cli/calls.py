@@ -135,10 +135,11 @@ def _show_list(source: Calls, filter: CallFilter, most: int) -> None:
             shortened(call.group or "", 36),
             shortened(_cell(call.arguments or None), 80),
             shortened(call.error or "", 60),
+            shortened(call.waits_for or "", 80),
         )
         for call in islice(found, most)
     ]
-    print_list((*headings, "arguments", "error"), rows, right=("attempts", "waited", "took"), long=2)
+    print_list((*headings, "arguments", "error", "waits for"), rows, right=("attempts", "waited", "took"), long=3)
     if len(found) > most:
         echo("There are earlier calls. To show more, pass a larger -n")
 

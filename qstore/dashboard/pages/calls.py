@@ -92,6 +92,7 @@ def _message_or_call(visit: Visit, address: str, queue: str, id: int) -> str:
         address,
         **about_message(visit, queue, id, has_left=status.state not in ("queued", "running", "dead")),
         call=status,
+        steps=visit.view.browse.steps(queue, id) if status.state in ("queued", "running", "dead") else [],
         arguments=_arguments(status) if visit.show_payloads else None,
         result=None if result is None else _shortened(indented(result.decode(errors="replace"))),
     )

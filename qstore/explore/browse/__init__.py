@@ -12,6 +12,7 @@ from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.explore.activity import Activity, attempts_with
 from qstore.explore.activity.failures import frequent_errors, page_of_failures
 from qstore.explore.activity.tables import TOTALS, names_of
+from qstore.explore.activity.waiting import steps_of
 from qstore.explore.browse import listing
 from qstore.explore.browse.counts import count_queue
 from qstore.explore.rows import states
@@ -36,6 +37,10 @@ class Browse:
 
     def __init__(self, choose: Callable[[str | None, str | None], Sequence[Reader]], activity: Activity) -> None:
         self._choose, self._activity = choose, activity
+
+    def steps(self, queue: str, id: int) -> list[tuple[str, str, str | None]]:
+        """Return the name, kind and JSON result of each step of a call, oldest first."""
+        return steps_of(self._queue(queue), id)
 
     def now(self) -> datetime:
         """Return the time of the stores: that of this machine, or on PostgreSQL that of the server."""

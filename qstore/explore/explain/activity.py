@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from qstore.errors import short_repr
 from qstore.explore.activity.situation import Situation, read_situation
+from qstore.explore.activity.waiting import waits_for
 from qstore.explore.explain.explanation import Explanation
 from qstore.explore.rows import states
 from qstore.explore.rows.columns import to_seconds
@@ -25,6 +26,10 @@ def with_activity(reader: Reader, found: Explanation) -> Explanation:
     situation = read_situation(reader)
     if state == "absent":
         return found if situation is None else _with_success(situation, found, id)
+    if state == "delayed" and (reason := waits_for(reader, situation, id)):
+        group = " The other messages of its group wait behind it." if "held" in found.data else ""
+        sentence = f"The call {reader.place.name}:{id} waits for {reason}.{group}"
+        found, until = Explanation(found.state, sentence, {**found.data, "waits_for": reason}), None
     sentences, commands, data = [found.sentence], [found.command], dict(found.data)
     is_stub = any(states.is_stub(data.get(name)) for name in ("holder", "lost_by"))
     failure = situation.last_attempt(id) if situation and not is_stub else None

@@ -25,6 +25,7 @@ COLUMNS = (
     Column("progress", "value"),
     Column("wait", "number"),
     Column("duration", "number"),
+    Column("waits_for", "text"),
 )
 
 

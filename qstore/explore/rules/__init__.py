@@ -22,6 +22,7 @@ QUICK: tuple[Callable[[Facts], Iterator[Problem]], ...] = (
 """These run no statement. The dashboard applies them for each request."""
 
 READING: tuple[Callable[[Inquiry], Iterator[Problem]], ...] = (
+    messages.held_back,
     messages.blocked_group,
     workers.waiting_groups,
     workers.unknown_kinds,

@@ -7,6 +7,7 @@ from datetime import timedelta
 from typing import Any
 
 from qstore.errors import short_repr
+from qstore.explore.activity.waiting import keeps_waiting, waits_for
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.rows import states
 from qstore.explore.rows.aggregates import blockage
@@ -22,6 +23,8 @@ RECENT, MANY_FAILURES, LARGE_SHARE = 600, 3, 0.05
 LONG = timedelta(hours=1)
 """The time for which a lease or delay can block a group."""
 
+_AFTER = "SELECT queue, message_id, witness FROM {parked} WHERE reason = 'after' AND key = :queue ORDER BY 1, 2"
+
 _LAST_FAILED = f"""
     SELECT message_id FROM {{attempts}} WHERE queue = :queue AND outcome = 'failed' ORDER BY id DESC LIMIT {SAMPLE}
 """
@@ -36,6 +39,30 @@ def dead_letters(facts: Facts) -> Iterator[Problem]:
             f"{dead} message{are}: workers could not handle {them}",
             f"look at the reason, correct the cause, and then return {them} to the queue with --redrive",
             command=f"dead-letters PLACE {facts.place.option}",
+        )
+
+
+def held_back(inquiry: Inquiry) -> Iterator[Problem]:
+    """A dead letter of the queue holds back a call that was sent with `after=`."""
+    reader, situation, place = inquiry.reader, inquiry.situation, inquiry.facts.place
+    if not inquiry.facts.counts.dead.value or situation is None or not keeps_waiting(reader):
+        return
+    if not (waiting := situation.rows(_AFTER)):
+        return
+    key, ids = place.kind.key, ", ".join({str(witness) for _, _, witness in waiting})
+    query = f"SELECT {key} FROM {{dead_letters}} WHERE {key} IN ({ids})"
+    dead = {id for (id,) in fetch(reader, reader.completed(query))[1]}
+    if held := [row for row in waiting if row[2] in dead]:
+        queue, id, witness = held[0]
+        more = f" and {len(held) - 1:,} more" if held[1:] else ""
+        yield Problem(
+            "held back",
+            f"the dead letter {place.name}:{witness} holds back the call {queue}:{id}"
+            + (f". Dead letters hold back this call{more}" if more else ""),
+            "redrive the dead letter, or delete it",
+            command=f"dead-letters PLACE {place.option}",
+            message_id=witness,
+            holds=lambda facts: bool(facts.counts.dead.value),
         )
 
 
@@ -88,7 +115,14 @@ def blocked_group(inquiry: Inquiry) -> Iterator[Problem]:
     if not (facts.place.kind.has_groups and _holds_messages(facts)):
         return
     found = blockage(inquiry.reader, LONG)
-    if group := found.longest:
+    if (
+        (group := found.longest)
+        and group["state"] == "delayed"
+        and (reason := waits_for(inquiry.reader, inquiry.situation, group["head"]))
+    ):
+        what = f"group {short_repr(group['group_id'])} is behind {name}:{group['head']}, which waits for {reason}"
+        yield Problem("parked", what, is_hint=True, message_id=group["head"], holds=_holds_messages)
+    elif group:
         what = _describe_blocked(group)
         if inquiry.situation and (worker := inquiry.situation.holder(group["head"], group["locked_by"])):
             what += f". The worker {inquiry.situation.describe_life(worker)}"
@@ -98,6 +132,8 @@ def blocked_group(inquiry: Inquiry) -> Iterator[Problem]:
         yield Problem("blocked", what, command=command, message_id=group["head"], holds=_holds_messages)
         return
     head = max(inquiry.browse.messages(name, state="delayed").rows, key=lambda row: row["attempt"] or 0, default=None)
+    if head and waits_for(inquiry.reader, inquiry.situation, head["id"]):
+        return
     if head and (head["attempt"] or 0) > 1 and inquiry.browse.messages(name, group_id=head["group_id"]).rows[1:]:
         what = (
             f"group {short_repr(head['group_id'])} is blocked: its first message waits for attempt"

@@ -1,0 +1,29 @@
+"""Reads why calls are parked, and their steps."""
+
+from __future__ import annotations
+
+from qstore.explore.activity.situation import Situation, read_situation
+from qstore.explore.rows.reading import Reader
+
+
+def keeps_waiting(reader: Reader) -> bool:
+    """Whether the activity store has the revision for calls that wait."""
+    return (activity := reader.activity()) is not None and activity.has("calls")
+
+
+def waits_for(reader: Reader, situation: Situation | None, id: int) -> str | None:
+    """Return what the call of a delayed message waits for. None if it is not parked."""
+    if situation is None or not keeps_waiting(reader):
+        return None
+    query = f"SELECT waits_for, until FROM {{parked}} WHERE queue = :queue AND message_id = {id:d}"
+    return next((str(words) for words, until in situation.rows(query) if until > situation.now), None)
+
+
+def steps_of(queue: Reader, id: int) -> list[tuple[str, str, str | None]]:
+    """Return the name, kind and JSON result of each step of a call, oldest first."""
+    query = (
+        f"SELECT name, kind, result FROM {{steps}} WHERE queue = :queue AND message_id = {id:d} ORDER BY kept_at, name"
+    )
+    with queue.connected() as reader:
+        situation = read_situation(reader) if keeps_waiting(reader) else None
+        return [(name, kind, result) for name, kind, result in situation.rows(query)] if situation else []

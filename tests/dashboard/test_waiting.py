@@ -1,0 +1,67 @@
+"""Parked calls and steps in the dashboard, in `explain` and in `doctor`."""
+
+import pytest
+from sqlalchemy import MetaData
+from sqlalchemy.orm import sessionmaker
+
+import qstore
+from qstore import steps
+from qstore.explore import doctor
+from tests.dashboard.reading import browsing
+
+pytestmark = pytest.mark.usefixtures("without_doctor")
+
+metadata = MetaData()
+tasks = qstore.Tasks(metadata, queues=["default"], ordered_queues=["orders"])
+
+
+def pay() -> str:
+    return "receipt-17"
+
+
+@tasks.task(queue="orders", group="customer", atomic=False)
+def fulfil(customer: str) -> None:
+    steps.run("pay", pay)
+    steps.wait("approval", "approved:17", timeout=86400)
+
+
+@tasks.task(max_attempts=1, atomic=False)
+def fail() -> None:
+    steps.run("pay", pay)
+    raise LookupError
+
+
+@pytest.fixture
+def engine(empty_engine):
+    metadata.create_all(empty_engine)
+    return empty_engine
+
+
+def test_a_parked_call_says_what_it_waits_for_and_is_no_fault(engine):
+    call = fulfil.send(engine, "ada")
+    fulfil.send(engine, "ada")
+    tasks.worker(sessionmaker(engine)).drain()
+    reason = "for the signal 'approved:17'"
+
+    with qstore.open_view(engine) as view:
+        assert reason in view.explain(seq=call.id, queue="orders").sentence
+        assert "is blocked" not in str(doctor(engine))
+    with browsing(engine) as get:
+        assert reason in get("calls").text
+        page = get(f"call?ref={call.ref}")
+        assert reason in page.text
+        assert not any("action=release" in form for form in page.forms)
+
+
+def test_a_dead_letter_shows_its_steps_and_the_call_that_it_holds_back(engine):
+    dead = fail.send(engine)
+    waiting = fail.options(after=[dead]).send(engine)
+    tasks.worker(sessionmaker(engine)).drain()
+
+    with qstore.open_view(engine) as view:
+        assert f"{dead.ref} holds back the call {waiting.ref}" in str(doctor(engine))
+        assert f"waits for the call {dead.ref}" in view.explain(id=waiting.id, queue="default").sentence
+    for is_shown in (True, False):
+        with browsing(engine, show_payloads=is_shown) as get:
+            text = get(f"call?ref={dead.ref}").text
+            assert ("Steps" in text, "receipt-17" in text) == (True, is_shown)
