@@ -102,7 +102,9 @@ def export(
         # A progress bar would be drawn between the rows in a terminal.
         bar = (lambda rows, _: rows) if is_stdout and stdout().isatty() else _progress_bar
         try:
-            rows = transfer.export(place, output, overwrite=overwrite, naming=naming, queue=queue, track=bar)
+            rows = transfer.export(
+                place, output, overwrite=overwrite, naming=naming, queue=queue, track=bar, warn=_warn
+            )
         except BrokenPipeError as error:
             raise QstoreError("the export is incomplete, because the reader has closed the pipe") from error
     _print(rows, json, f"exported to {'stdout' if is_stdout else file}", err=is_stdout)

@@ -1,7 +1,8 @@
 """Copy stores between databases, export them to a file, and import them from it.
 
 Rows are committed at the end, and a file gets its name at the end. So an interrupted call can simply be repeated.
-A queue takes its attempts, totals, ended calls and pause along. The returned numbers do not include these rows.
+A queue takes its attempts, totals, ended and parked calls, steps and pause along. The returned numbers do not
+include these rows.
 """
 
 from __future__ import annotations
@@ -11,10 +12,12 @@ from collections.abc import Callable
 from contextlib import ExitStack
 
 from qstore.backends.urls import Target
-from qstore.discovery import StoreLocation, choose_queue, open_stores
+from qstore.discovery import choose_queue, open_stores
 from qstore.naming import Naming
-from qstore.transfer.contents import Track, chosen, prefixes_of
+from qstore.transfer.activity import has_signals
+from qstore.transfer.contents import Source, Track, chosen, prefixes_of
 from qstore.transfer.jsonl import read_file, write_file
+from qstore.transfer.one_queue import SIGNALS_STAY, alone
 from qstore.transfer.reading import File, open_text
 from qstore.transfer.rows import read_stores, write_stores
 from qstore.transfer.target import is_data_directory
@@ -42,11 +45,11 @@ def copy(
     copy only the queue with this name. `track` may show progress, like `rich.progress.track`.
 
     A new store gets the format of its source, and an existing one keeps its own. If the versions of keys are left out
-    for that reason, `warn` gets a sentence. By default, it is logged.
+    for that reason, `warn` gets a sentence. By default, it is logged. It also gets one if `queue` leaves behind
+    signals, or calls of other queues that are listed in `after=`.
     """
     with ExitStack() as closing:
-        places = _stores(source, closing, naming, queue)
-        return write_stores(target, lambda: read_stores(places), track, warn)
+        return write_stores(target, _source(source, closing, naming, queue, warn), track, warn)
 
 
 def export(
@@ -57,16 +60,17 @@ def export(
     naming: Naming | None = None,
     queue: str | None = None,
     track: Track = lambda rows, _: rows,
+    warn: Callable[[str], None] = _log.warning,
 ) -> dict[str, int]:
     """Write all rows of the stores to a new file of JSON lines. Returns the number of rows of each store.
 
     Each database is read from one snapshot, and other processes can write to it meanwhile. The file appears when
     it is complete. InvalidInput if the file exists. `overwrite=True` replaces an earlier export, but no other file.
     A name that ends with `.gz` is compressed. `file` can also be a binary stream, which stays open.
-    `naming`, `queue` and `track`: as for `copy`.
+    `naming`, `queue`, `track` and `warn`: as for `copy`.
     """
     with open_output(file, overwrite=overwrite) as lines, ExitStack() as closing:
-        return write_file(lines, lambda: read_stores(_stores(source, closing, naming, queue)), track)
+        return write_file(lines, _source(source, closing, naming, queue, warn), track)
 
 
 def import_(
@@ -91,9 +95,16 @@ def import_(
             with read_file(text) as (stores, _):
                 if len(prefixes_of(stores)) > 1:  # then the naming only chooses
                     in_target = None
-        return write_stores(target, lambda: chosen(lambda: read_file(text), queue, naming), track, warn, in_target)
+        source = alone(lambda: chosen(lambda: read_file(text), naming if queue is None else None), queue, warn)
+        return write_stores(target, source, track, warn, in_target)
 
 
-def _stores(source: Target, closing: ExitStack, naming: Naming | None, queue: str | None) -> list[StoreLocation]:
+def _source(
+    source: Target, closing: ExitStack, naming: Naming | None, queue: str | None, warn: Callable[[str], None]
+) -> Source:
     places = open_stores(source, closing, naming=naming)
-    return places if queue is None else [choose_queue(places, queue)]
+    if queue is not None:
+        places = [choose_queue(places, queue)]
+        if has_signals(places[0]):
+            warn(SIGNALS_STAY)
+    return alone(lambda: read_stores(places, with_signals=queue is None), queue, warn)

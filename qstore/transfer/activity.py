@@ -1,8 +1,8 @@
-"""Moves what the activity store knows about a queue: its attempts, totals and ended calls, and its pause.
+"""Moves what the activity store knows about a queue: its attempts, totals, ended and waiting calls, and its pause.
 
 A data directory has an activity store in the file of each queue, and a database has one for each mount. So these rows
 travel as lines of their queue, without the column `queue`. The presence of workers stays behind: they do not work on
-the target.
+the target. Signals belong to no queue, and travel with the first one of their activity store.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain, groupby
 from typing import Any
@@ -23,7 +23,7 @@ from qstore.backends.database.errors import in_one_line
 from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput
 from qstore.stores import ACTIVITY
-from qstore.transfer.activity_tables import ACTIVITY_TABLES, ATTEMPTS, CALLS, ActivityTable, Row
+from qstore.transfer.activity_tables import ACTIVITY_TABLES, ATTEMPTS, SIGNALS, ActivityTable, Row
 from qstore.transfer.contents import Content, Line, batches
 
 _BATCH = 200
@@ -40,6 +40,7 @@ class QueueActivity:
 
     queue: StoreLocation
     store: StoreLocation
+    has_signals: bool = True
 
     @property
     def name(self) -> str:
@@ -54,7 +55,8 @@ class QueueActivity:
     @property
     def tables(self) -> list[ActivityTable]:
         """The tables that the store has."""
-        return [each for each in ACTIVITY_TABLES.values() if self.has_revision or not each.is_later]
+        tables = (each for each in ACTIVITY_TABLES.values() if self.has_signals or each is not SIGNALS)
+        return [each for each in tables if self.has_revision or not each.is_later]
 
     def count(self) -> int:
         """The number of rows."""
@@ -69,7 +71,9 @@ class QueueActivity:
             stored = kind.at(self.store)
             is_new = or_(true() if kind.is_later else false(), *(stored.c[name].is_not(None) for name in kind.added))
             with self.store.reading() as connection:
-                if connection.execute(select(stored.c.queue).where(self._owns(stored), is_new).limit(1)).first():
+                if connection.execute(
+                    select(true()).select_from(stored).where(self._owns(stored), is_new).limit(1)
+                ).first():
                     return True
         return False
 
@@ -85,21 +89,37 @@ class QueueActivity:
             yield from map(dict, rows.mappings())
 
     def forget_calls(self, last_id: int) -> None:
-        """Delete the ended calls up to an id. Their ids are about to mean the messages of a source."""
-        if self.has_revision:
-            stored = CALLS.at(self.store)
+        """Delete the rows of calls up to an id. Their ids are about to mean the messages of a source."""
+        for stored in (each.at(self.store) for each in self.tables if each.is_later and each is not SIGNALS):
             with self.store.reading() as connection:
                 connection.execute(stored.delete().where(self._owns(stored), stored.c.message_id <= last_id))
 
     def _owns(self, stored: TableClause) -> ColumnElement[bool]:
         # A native file has one queue, whose name changes with that of the file.
-        return true() if self.queue.naming.native else stored.c.queue == self.name
+        return true() if self.queue.naming.native or "queue" not in stored.c else stored.c.queue == self.name
 
 
 def activity_of(places: Iterable[StoreLocation]) -> dict[str, QueueActivity]:
     """Return the parts of those queues that have an activity store, by the name of the queue."""
     found = ((place, place.activity()) for place in places if place.kind.is_queue)
     return {place.name: QueueActivity(place, store) for place, store in found if store is not None}
+
+
+def activity_to_read(places: Iterable[StoreLocation], *, with_signals: bool) -> dict[str, QueueActivity]:
+    """Like `activity_of`, but at most one part of each activity store has the signals."""
+    parts, first = activity_of(places), dict[object, str]()
+    for name, part in parts.items():
+        first.setdefault((part.store.engine, part.store.naming), name)
+    return {name: replace(it, has_signals=with_signals and name in first.values()) for name, it in parts.items()}
+
+
+def has_signals(place: StoreLocation) -> bool:
+    """Whether the activity store of a queue has signals."""
+    for part in activity_of([place]).values():
+        if part.has_revision:
+            with closing(part.rows(SIGNALS)) as rows:
+                return any(rows)
+    return False
 
 
 def activity_lines(parts: Iterable[QueueActivity]) -> Generator[Line, None, None]:
@@ -177,7 +197,8 @@ class ActivityWriter:
             else:
                 self._present[line.store, kind.name][kind.key(row)] = _attempts_in(row)
             values = {name: value for name, value in row.items() if part.has_revision or name not in kind.added}
-            rows.setdefault(store, (part.store, []))[1].append({**values, "queue": part.name})
+            owner = {} if kind is SIGNALS else {"queue": part.name}
+            rows.setdefault(store, (part.store, []))[1].append(values | owner)
             self._written[line.store, kind.name].add(hash(frozenset(row.items())))
         for location, added in rows.values():
             with location.reading() as connection:

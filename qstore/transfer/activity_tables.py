@@ -7,13 +7,13 @@ from datetime import UTC, datetime
 from functools import cached_property
 from typing import Any
 
-from sqlalchemy import Column, DateTime, Table, TableClause, column, table
+from sqlalchemy import Column, DateTime, Table, TableClause, Text, column, table
 from sqlalchemy.orm import DeclarativeBase
 
 from qstore.activity.models import UtcDateTime
 from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput, short_repr
-from qstore.formats.activity import LATER_TABLES_WITH_QUEUES, V1_1
+from qstore.formats.activity import V1_1
 from qstore.models import ActivityAttempt, ActivityPause, ActivityTotal
 from qstore.stores import ACTIVITY
 from qstore.transfer.contents import Line
@@ -23,7 +23,7 @@ Row = dict[str, Any]
 
 @dataclass(frozen=True)
 class ActivityTable:
-    """A table of the activity store whose rows belong to queues."""
+    """A table of the activity store that is moved."""
 
     definition: Table
     identity: tuple[str, ...]
@@ -58,7 +58,8 @@ class ActivityTable:
         """The table in an activity store."""
         columns = (column(name, UtcDateTime() if name in self.times else it.type) for name, it in self.fields.items())
         name = store.naming.name(store.store, self.definition.name)
-        return table(name, column("queue"), *columns, schema=store.naming.schema)
+        queue = [column("queue", Text)] if "queue" in self.definition.columns else []
+        return table(name, *queue, *columns, schema=store.naming.schema)
 
     def key(self, row: Row) -> tuple[Any, ...]:
         """The values of `identity`."""
@@ -108,9 +109,10 @@ ACTIVITY_TABLES = {
         ATTEMPTS,
         _mapped(ActivityTotal, "minute", "kind"),
         _mapped(ActivityPause),
-        *map(_later, LATER_TABLES_WITH_QUEUES),
+        *map(_later, V1_1.tables),
     )
 }
 """The tables that are moved, by their names in lines."""
 
-CALLS = ACTIVITY_TABLES["activity_calls"]
+PARKED = ACTIVITY_TABLES["activity_parked"]
+SIGNALS = ACTIVITY_TABLES["activity_signals"]

@@ -9,7 +9,6 @@ from typing import Annotated, Any, NamedTuple, Self
 
 from pydantic import BaseModel, Field, model_validator
 
-from qstore.discovery import choose_queue
 from qstore.errors import InvalidInput, short_repr
 from qstore.formats import formats_of
 from qstore.naming import PREFIX, QUEUE_NAME, Naming
@@ -104,13 +103,11 @@ def prefixes_of(stores: Mapping[str, Content]) -> list[str]:
 
 
 @contextmanager
-def chosen(source: Source, queue: str | None, naming: Naming | None) -> Iterator[Contents]:
-    """Open a part of a source: one queue, or else one of several prefixes."""
+def chosen(source: Source, naming: Naming | None) -> Iterator[Contents]:
+    """Open a part of a source: one of several prefixes."""
     with source() as (stores, lines):
         part = stores
-        if queue is not None:
-            part = {queue: choose_queue(stores.values(), queue)}
-        elif naming is not None and len(prefixes := prefixes_of(stores)) > 1:
+        if naming is not None and len(prefixes := prefixes_of(stores)) > 1:
             if naming.prefix not in prefixes:
                 known = ", ".join(map(repr, prefixes))
                 raise InvalidInput("naming", f"expected one of the exported prefixes {known}, found {naming.prefix!r}")

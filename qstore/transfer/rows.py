@@ -21,7 +21,7 @@ from qstore.formats import formats_of, later_tables
 from qstore.formats.format import DEAD_LETTERS
 from qstore.naming import Naming
 from qstore.stores import LOCALQUEUE, TRANSPORT
-from qstore.transfer.activity import ActivityWriter, activity_lines, activity_of, is_activity
+from qstore.transfer.activity import ActivityWriter, activity_lines, activity_to_read, is_activity
 from qstore.transfer.contents import Content, Contents, Line, Source, Track, batches, lines_in
 from qstore.transfer.tables import Table, tables_of
 from qstore.transfer.target import create_stores
@@ -35,7 +35,7 @@ WRITTEN_ROWS = 200
 
 
 @contextmanager
-def read_stores(places: Iterable[StoreLocation]) -> Iterator[Contents]:
+def read_stores(places: Iterable[StoreLocation], *, with_signals: bool = True) -> Iterator[Contents]:
     """Open stores as a source. Each database is read in one transaction, from one snapshot."""
     with ExitStack() as snapshots:
         connections: dict[Engine, Connection] = {}
@@ -44,7 +44,7 @@ def read_stores(places: Iterable[StoreLocation]) -> Iterator[Contents]:
             if place.engine not in connections:
                 connections[place.engine] = snapshots.enter_context(_snapshot(place))
             stores.append(replace(place, bind=connections[place.engine]))
-        parts = activity_of(stores)
+        parts = activity_to_read(stores, with_signals=with_signals)
         contents = {place.name: _content(place) for place in stores}
         for name, part in parts.items():
             contents[name].activity, contents[name].calls = part.count(), part.has_calls()

@@ -1,0 +1,52 @@
+"""A queue that moves alone leaves behind the signals, and the calls of other queues for which its calls wait."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+
+from qstore.discovery import choose_queue
+from qstore.transfer.activity_tables import PARKED, SIGNALS
+from qstore.transfer.contents import Contents, Line, Source
+
+SIGNALS_STAY = "signals belong to no queue, and stay behind. Send those again that the calls of this queue need"
+CALLS_STAY = "calls of other queues stay behind. The calls that list them in after= will not wait for them"
+
+
+def alone(source: Source, queue: str | None, warn: Callable[[str], None]) -> Source:
+    """Return a source with the rows of one queue. Each warning is given once, however often it is read."""
+    if queue is None:
+        return source
+    warn_once = cache(warn)
+
+    def own(lines: Iterator[Line], store: str, name: str) -> Iterator[Line]:
+        for line in lines:
+            if line.table == SIGNALS.name:
+                warn_once(SIGNALS_STAY)
+            elif line.store == store:
+                yield _without_other_queues(line, name, warn_once) if line.table == PARKED.name else line
+
+    @contextmanager
+    def opened() -> Iterator[Contents]:
+        with source() as (stores, lines):
+            content = choose_queue(stores.values(), queue)
+            store = next(name for name, each in stores.items() if each is content)
+            yield {store: content}, own(lines, store, content.queue or content.store)
+
+    return opened
+
+
+def _without_other_queues(line: Line, queue: str, warn: Callable[[str], None]) -> Line:
+    """In the target, the ids of other queues mean other calls, or no worker looks for them."""
+    listed = None
+    with suppress(TypeError, ValueError):
+        listed = json.loads(line.row["calls"])
+    if not isinstance(listed, dict) or listed.keys() <= {queue}:
+        return line
+    warn(CALLS_STAY)
+    # No message has the id 0. So a worker reads the list at once, and finds another witness or wakes the call.
+    calls = json.dumps({queue: listed.get(queue, [])}, separators=(",", ":"))
+    changed = {"key": queue, "witness": 0, "calls": calls, "waits_for": f"calls of the queue {queue}"}
+    return Line(line.store, line.table, {**line.row, **changed})
