@@ -1,7 +1,7 @@
 """Merges the calls of several queues into pages, newest first.
 
 The calls of one queue were sent in the order of their ids, so no index of `sent_at` is needed. If a search meets a
-call without a `sent_at`, it passes each queue twice: for the calls that have one, and then for the others.
+call without a `sent_at`, it passes its queue twice: for the calls that have one, and then for the others.
 """
 
 from __future__ import annotations
@@ -29,16 +29,24 @@ def page(
     start = dict.fromkeys((queue.name for queue in queues), HIGHEST_INTEGER)
     first_pass, lasts = (_PASSES[0], start) if after is None else _position(after)
     calls, looked_at = list[CallStatus](), 0
-    for name in (*([None] if after is None else []), *_PASSES[_PASSES.index(first_pass) :]):
-        is_dated = None if name is None else name == "dated"
+
+    def read(chosen: Sequence[Place], *, is_dated: bool | None) -> tuple[list[Scan], list[list[CallStatus]], bool]:
         scans = [
             Scan(queue, clock, filter, last=lasts.get(queue.name), is_dated=is_dated, with_history=True)
-            for queue in queues
+            for queue in chosen
         ]
-        wanted = limit - len(calls)
-        found, is_cut = _gather(scans, wanted + 1, deadline)
-        if name is None and any(call.sent_at is None for matches in found for call in matches):
-            continue
+        return scans, *_gather(scans, limit - len(calls) + 1, deadline)
+
+    for name in _PASSES[_PASSES.index(first_pass) :]:
+        wanted, is_first = limit - len(calls), after is None and name == "dated"
+        scans, found, is_cut = read(queues, is_dated=None if is_first else name == "dated")
+        if is_first:
+            mixed = [at for at, matches in enumerate(found) if any(call.sent_at is None for call in matches)]
+            queues = [queues[at] for at in mixed]  # the others need no second pass
+            new_scans, new_found, is_late = read(queues, is_dated=True)
+            for at, scan, matches in zip(mixed, new_scans, new_found, strict=True):
+                scans[at], found[at] = scan, matches
+            is_cut |= is_late
         taken = list(islice(merge(*found, key=_sent_at, reverse=True), wanted))
         calls += sorted(taken, key=_sent_at, reverse=True)
         looked_at = max(looked_at, sum(scan.looked_at for scan in scans))
@@ -47,9 +55,7 @@ def page(
             if (last := next((call.id for call in matches if call.ref not in refs), scan.last)) is not None:
                 rest.append(f"{scan.queue.name}:{last}")
         if rest:
-            return CallPage(calls, ",".join([name or first_pass, *rest]), is_cut, looked_at)
-        if name is None:
-            break
+            return CallPage(calls, ",".join([name, *rest]), is_cut, looked_at)
         lasts = start
     return CallPage(calls, None)
 
