@@ -60,7 +60,7 @@ def test_each_value_has_its_places_and_the_oldest_call_gets_the_next(each_app, q
         wait_until(lambda: 9 in app.calls and all(waits_for(app, each) for each in parked))
         status = app.tasks.status(app.engine, parked[0])
         assert (status.state, status.attempts) == ("queued", 0)
-        assert status.waits_for == "its turn under the limit export for account=1"
+        assert status.waits_for == "its turn under the limit export for its account"
         assert app.tasks.retry_all(app.engine, task=export) == 0
         for ending, count in [(0, 4), (1, 5), (2, 6)]:
             app.go.add(ending)

@@ -12,7 +12,7 @@ from urllib.parse import quote
 from qstore.activity.waiting import ParkedCall
 from qstore.activity.waiting.starts import Place
 from qstore.calls.fields import fields_of
-from qstore.errors import InvalidInput, short_repr
+from qstore.errors import InvalidInput
 from qstore.tasks.waiting.limit import MOST, Limit
 from qstore.tasks.waiting.parking import Stores, in_batches
 from qstore.validation import seconds
@@ -124,7 +124,7 @@ def line_of(tasks: Tasks, fields: Mapping[str, Any]) -> Line | None:
     value = task.parameters.stored_value(limit.by, fields.get("data", {}))
     text = json.dumps(value, sort_keys=True)
     short = text if len(text) <= LONGEST_VALUE else sha256(text.encode()).hexdigest()
-    return Line(prefix_of(tasks, limit) + short, limit, f"{waits_for} for {limit.by}={short_repr(value)}")
+    return Line(prefix_of(tasks, limit) + short, limit, f"{waits_for} for its {limit.by}")
 
 
 def prefix_of(tasks: Tasks, limit: Limit) -> str:
