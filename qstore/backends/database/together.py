@@ -20,6 +20,10 @@ class _OnDatabase(Database):
     def __init__(self, database: Database) -> None:
         self._database, self.context = database, database.context
 
+    @override
+    def __str__(self) -> str:
+        return str(self._database)
+
     @property
     @override
     def engine(self) -> Engine:
