@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from qstore.explore.activity.situation import Situation, read_situation
+from qstore.explore.activity.situation import Situation
+from qstore.explore.activity.tables import sources_of
 from qstore.explore.rows.reading import Reader
 
 
@@ -25,5 +26,5 @@ def steps_of(queue: Reader, id: int) -> list[tuple[str, str, str | None]]:
         f"SELECT name, kind, result FROM {{steps}} WHERE queue = :queue AND message_id = {id:d} ORDER BY kept_at, name"
     )
     with queue.connected() as reader:
-        situation = read_situation(reader) if keeps_waiting(reader) else None
-        return [(name, kind, result) for name, kind, result in situation.rows(query)] if situation else []
+        sources = sources_of([reader]) if keeps_waiting(reader) else []
+        return [(name, kind, result) for source in sources for name, kind, result in source.fetch(query, 0)]
