@@ -203,7 +203,7 @@ def test_a_session_can_write_after_another_writer_has_committed(app, first):
         writer.execute(insert(Note).values(text="other"))
         committing = threading.Timer(0.2, writer.commit)
         committing.start()
-        options = {"result": {}, "expires": {"expires": 60}, "after": {"after": [sent]}}[first]
+        options: Any = {"result": {}, "expires": {"expires": 60}, "after": {"after": [sent]}}[first]
         seven.options(**options).send(session)
         session.commit()
         committing.join()

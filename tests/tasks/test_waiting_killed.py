@@ -9,6 +9,7 @@ import signal
 import time
 from collections import Counter, defaultdict
 from contextlib import ExitStack, closing
+from typing import Any
 
 import pytest
 from sqlalchemy import JSON, Double, MetaData, create_engine, inspect, select, text
@@ -44,9 +45,9 @@ class Row(Base):
     account: Mapped[int]
     began: Mapped[float] = mapped_column(Double)
     written: Mapped[float] = mapped_column(Double)
-    seen: Mapped[list | None] = mapped_column(JSON)
+    seen: Mapped[list[Any] | None] = mapped_column(JSON)
     """What the earlier steps have returned."""
-    starts: Mapped[list | None] = mapped_column(JSON)
+    starts: Mapped[list[Any] | None] = mapped_column(JSON)
     """The starts under the limit, with the store's time. A frozen process would note its own time too late."""
 
 
@@ -61,7 +62,7 @@ def application(early):
             with early.open("a") as file:
                 print(number, file=file)
 
-        def write(part: str, seen: list | None = None) -> int:
+        def write(part: str, seen: list[Any] | None = None) -> int:
             time.sleep(pause)
             starts = session.execute(text("SELECT key, token, started_at FROM qstore_activity_starts"))
             times = {"began": began, "written": time.monotonic(), "starts": [list(each) for each in starts]}
@@ -77,7 +78,7 @@ def application(early):
         third = steps.run("third", write, "third")
         write("last", [first, second, third, answer])
 
-    options = {"atomic": False, "limit": limit}
+    options: Any = {"atomic": False, "limit": limit}
     plain = tasks.task(name="plain", **options)(process)
     return tasks, plain, tasks.task(name="ordered", queue="orders", group="account", **options)(process)
 
@@ -174,7 +175,7 @@ def test_limits_after_and_steps_hold_although_workers_are_killed_frozen_and_stop
         assert sum(of == account and began <= moment <= until for (of, began), until in runs.items()) <= AT_ONCE
 
     starts = defaultdict(dict)
-    for key, token, started_at in (each for row in rows for each in row.starts):
+    for key, token, started_at in (each for row in rows for each in row.starts or ()):
         starts[key][token] = started_at
     assert len(starts) == 2
     for times in (sorted(each.values()) for each in starts.values()):
