@@ -126,7 +126,7 @@ class Claiming:
         if messages:
             self._receive(messages)
         elif is_last_look and self._runtime.call_with_engine(
-            self._settings.handler.wake_for_drain, consumer.queue.engine
+            self._settings.handler.wake_for_drain, consumer.own.engine
         ):
             claims.latest = object()
         elif is_last_look:
