@@ -59,16 +59,17 @@ def old_keywords(**new_names: str) -> Callable[[F], F]:
 def old_pickles(**added: object) -> Callable[[C], C]:
     """Let a frozen dataclass with slots load the pickles from before it had these fields, with these values for them.
 
-    Such a pickle has the values of the fields in their order, without names. This is a decorator, because before Python
-    3.11.4 `dataclass` replaces a `__setstate__` that the class defines.
+    Name them in the order in which they were added. A pickle has the values of the fields in their order, without
+    names. This is a decorator, because before Python 3.11.4 `dataclass` replaces a `__setstate__` that the class
+    defines.
     """
 
     def decorate(cls: C) -> C:
         names = [field.name for field in fields(cls)]
-        old_names = [name for name in names if name not in added]
 
         def set_state(self: object, state: Sequence[object]) -> None:
-            stored = dict(zip(old_names if len(state) == len(old_names) else names, state, strict=True))
+            lacking = list(added)[len(added) - len(names) + len(state) :]
+            stored = dict(zip((name for name in names if name not in lacking), state, strict=True))
             for name, value in (added | stored).items():
                 object.__setattr__(self, name, value)
 
