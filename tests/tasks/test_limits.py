@@ -196,6 +196,17 @@ def test_a_parked_call_keeps_its_unique_key_can_expire_and_only_looks_again_when
     assert (app.tasks.status(app.engine, expiring).state, app.calls) == ("expired", [0])
 
 
+def test_a_schedule_skips_ticks_while_its_call_is_parked(app):
+    app.recorder(limit=Limit(rate=1, period=3600), every=60)
+    [ticker] = app.tasks.schedules.periodic("default")
+    for _ in range(6):
+        ticker(app.engine)
+        app.drain()
+        app.clock.advance(60)
+
+    assert (len(app.calls), len(app.waiting())) == (1, 1)
+
+
 def test_a_busy_store_costs_no_attempt(app, monkeypatch):
     def busy(*_, **__):
         raise qstore.StoreBusy("locked")
