@@ -65,3 +65,14 @@ def test_a_dead_letter_shows_its_steps_and_the_call_that_it_holds_back(engine):
         with browsing(engine, show_payloads=is_shown) as get:
             text = get(f"call?ref={dead.ref}").text
             assert ("Steps" in text, "receipt-17" in text) == (True, is_shown)
+
+
+def test_a_parked_group_does_not_hide_a_blocked_one(engine):
+    fulfil.send_many(engine, [{"customer": "ada"}] * 2)
+    tasks.worker(sessionmaker(engine)).drain()
+    fulfil.send_many(engine, [{"customer": "bob"}] * 2)
+    assert tasks.repository(engine, "orders").claim("hung", 86400).group_id == "bob"
+
+    assert "group 'bob' is blocked" in str(doctor(engine))
+    with qstore.open_view(engine) as view:
+        assert view.calls(group="ada")["waits_for"].notna().tolist() == [False, True]

@@ -20,6 +20,14 @@ def waits_for(reader: Reader, situation: Situation | None, id: int) -> str | Non
     return next((str(words) for words, until in situation.rows(query) if until > situation.now), None)
 
 
+def parked_ids(situation: Situation | None) -> list[int]:
+    """Return the parked calls of a queue whose activity store has the revision for them."""
+    if situation is None:
+        return []
+    rows = situation.rows("SELECT message_id, until FROM {parked} WHERE queue = :queue")
+    return [id for id, until in rows if until > situation.now]
+
+
 def steps_of(queue: Reader, id: int) -> list[tuple[str, str, str | None]]:
     """Return the name, kind and JSON result of each step of a call, oldest first."""
     query = (

@@ -26,11 +26,16 @@ class Blockage:
     longest: dict[str, Any] | None
 
 
-def blockage(reader: Reader, long: timedelta) -> Blockage:
-    """Count the groups whose messages have waited for another one for a `long` time, or will wait for it that long."""
+def blockage(reader: Reader, long: timedelta, parked: Sequence[int] = ()) -> Blockage:
+    """Count the groups whose messages have waited for another one for a `long` time, or will wait for it that long.
+
+    `parked`: messages behind which a group may wait.
+    """
     groups = select("groups", reader, None)
     is_blocked = "state IN ('in flight', 'delayed') AND messages > 1 AND (age > :long OR lease_left > :long)"
     is_blocked += f" AND {IS_NO_STUB}"
+    if parked:
+        is_blocked += f" AND head NOT IN ({', '.join(f'{id:d}' for id in parked)})"
     microseconds = long // timedelta(microseconds=1)
     counts = (
         f"SELECT count(CASE WHEN state = 'orphaned' THEN 1 END), count(CASE WHEN {is_blocked} THEN 1 END)"

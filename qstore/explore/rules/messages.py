@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any
 
 from qstore.errors import short_repr
-from qstore.explore.activity.waiting import keeps_waiting, waits_for
+from qstore.explore.activity.waiting import keeps_waiting, parked_ids, waits_for
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.rows import states
 from qstore.explore.rows.aggregates import blockage
@@ -122,7 +122,8 @@ def blocked_group(inquiry: Inquiry) -> Iterator[Problem]:
     ):
         what = f"group {short_repr(group['group_id'])} is behind {name}:{group['head']}, which waits for {reason}"
         yield Problem("parked", what, is_hint=True, message_id=group["head"], holds=_holds_messages)
-    elif group:
+        found = blockage(inquiry.reader, LONG, parked_ids(inquiry.situation))
+    if group := found.longest:
         what = _describe_blocked(group)
         if inquiry.situation and (worker := inquiry.situation.holder(group["head"], group["locked_by"])):
             what += f". The worker {inquiry.situation.describe_life(worker)}"
