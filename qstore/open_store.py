@@ -28,6 +28,7 @@ from qstore.backends.sqlite.probe import on_turso
 from qstore.clock import Clock
 from qstore.errors import FormatError, QstoreError
 from qstore.formats import ACTIVITY, FORMATS, Format
+from qstore.migrate.activity import is_behind
 from qstore.migrate.lock import unless_forbidden
 from qstore.naming import NATIVE, Naming, default_naming
 from qstore.repository import AsyncRepository
@@ -106,6 +107,18 @@ def _create_on_server(store: str, engine: Engine, naming: Naming, fmt: Format | 
     elif state.lacking and state.revision is not None:  # without a revision, the application's own ones upgrade it
         with unless_forbidden():
             migrate.upgrade(engine, naming=naming, stores=(store,))
+    if create and FORMATS[store].is_queue:
+        with unless_forbidden():
+            upgrade_activity(engine, naming)
+
+
+def upgrade_activity(engine: Engine, naming: Naming) -> None:
+    """Upgrade the activity store of a mount or of its queue, unless it is missing or an application migrates it."""
+    mount = naming.parent or naming
+    with translating_errors(engine), connected(engine) as connection:
+        if not is_behind(connection, mount):
+            return
+    migrate.upgrade(engine, naming=mount, stores=(ACTIVITY.store,))
 
 
 async def open_async(

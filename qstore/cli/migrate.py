@@ -23,6 +23,7 @@ from qstore.discovery import list_stores
 from qstore.errors import InvalidInput
 from qstore.formats import ALL_FORMATS, formats_of, revisions_by_id
 from qstore.naming import SERVER, Naming, default_naming
+from qstore.open_store import upgrade_activity
 from qstore.stores import QUEUES
 from qstore.validation import check_choice
 
@@ -76,6 +77,8 @@ def upgrade(
         is_default = prefix is None and naming == default_naming(engine.name)  # only then are old tables renamed
         with _reporting_format(engine, naming, to, json):
             migrations.upgrade(engine, naming=None if is_default else naming, stores=stores, to=to)
+        if not (store or queue or to or naming.native):
+            upgrade_activity(engine, naming)
     _print_revisions(options, json)
 
 

@@ -17,7 +17,7 @@ from qstore.backends.database.schema import repair_store
 from qstore.deprecated import store_of, version_location
 from qstore.errors import FormatError, InvalidInput
 from qstore.formats import ALL_FORMATS, FORMATS, Revision, revisions_by_id, supported_markers
-from qstore.migrate.activity import refuse_misplaced, with_activity
+from qstore.migrate.activity import is_behind, refuse_misplaced, with_activity
 from qstore.migrate.faults import Note, faults_of
 from qstore.migrate.goals import load_runner, prepare_downgrade, upgrade_stores
 from qstore.migrate.lock import run_locked
@@ -93,6 +93,8 @@ def upgrade(
             for store in chosen:
                 add_prefix(connection, store)
         upgrade_stores(connection, naming, chosen, goal, wanted)
+        if goal is None and stores is None and is_behind(connection, mount := naming.parent or naming):
+            upgrade_stores(connection, mount, ["activity"], None, {})  # workers use it even if it is not mounted
 
     _change(bind, parts_of(bind, naming, stores, goal), work)
 

@@ -34,6 +34,12 @@ def with_activity(
     return (*stores, ACTIVITY.store) if state.exists or state.revision or (create and in_file) else stores
 
 
+def is_behind(connection: Connection, mount: Naming) -> bool:
+    """Whether the activity store lacks a revision. Not if it is missing, or an application's revisions have made it."""
+    state = inspect_activity(connection, mount)
+    return state is not None and state.revision is not None and bool(state.lacking)
+
+
 def refuse_misplaced(connection: Connection, naming: Naming, stores: Sequence[str]) -> None:
     """InvalidInput if the activity store is to be created where no queue would use it."""
     if ACTIVITY.store not in stores:

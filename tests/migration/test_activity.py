@@ -202,3 +202,24 @@ def test_only_all_of_its_tables_make_a_prefix_a_mount() -> None:
     assert mounts_of(["user_activity_attempts"]) == {}
     names = ["shop_mails_localqueue_messages", *(f"shop_activity_{table}" for table in TABLES)]
     assert mounts_of(names) == {Naming("shop_"): ["mails"]}
+
+
+@pytest.mark.parametrize("way", ["function", "command", "open"])
+def test_an_old_one_is_upgraded_with_its_named_queues_although_it_is_not_mounted(
+    empty_engine: Engine, way: str
+) -> None:
+    if way == "open" and empty_engine.name == "sqlite":
+        pytest.skip("on SQLite, `open` is for native files")
+    url, stores = empty_engine.url.render_as_string(hide_password=False), mount(MetaData(), stores=[], queues=["jobs"])
+    migrate.upgrade(empty_engine, naming=stores.naming)
+    migrate.upgrade(empty_engine, naming=SERVER, to="activity.v1")
+    assert "qstore_activity_calls" not in inspect(empty_engine).get_table_names()
+
+    if way == "function":
+        migrate.upgrade(empty_engine, naming=stores.naming)
+    elif way == "command":
+        command("upgrade", url)
+    else:
+        LocalQueueRepository.open(url, name="jobs").close()
+
+    assert "qstore_activity_calls" in inspect(empty_engine).get_table_names()
