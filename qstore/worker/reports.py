@@ -29,7 +29,7 @@ class WorkerEvent:
     the context variables of its task, but comes in another thread if the next task is slow.
 
     `lost`: the worker no longer has the message, so the result of the handler does not count. Another worker has it, or
-    gets it soon. `postponed`: the handler has raised `Retry(count=False)`. `cancelled`: somebody has cancelled the call
+    gets it soon. `postponed`: the handler has raised `Retry(count=False)`. `cancelled`: the call was cancelled
     while the worker had it. `expired`: its deadline has passed. `duration`: seconds since the handler was started.
     `retry_delay`: the seconds until the next delivery, if there is one.
     """

@@ -1,9 +1,9 @@
 """A call is parked, with a reason, and something wakes it.
 
 A parked call is a delayed message and a row in the activity store, written in one transaction. A call that is woken
-looks at its reason again, so waking it too early does no harm. `watch` finds the calls that nobody has woken.
+looks at its reason again, so waking it too early does no harm. `watch` finds the calls whose reason has gone.
 
-Whoever wakes a call changes its row before its message. So it either sees the delayed message, or the row is written
+A wake-up changes the row before the message. So it either sees the delayed message, or the row is written
 afterwards, and `watch` finds it.
 """
 
