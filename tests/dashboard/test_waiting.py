@@ -74,5 +74,4 @@ def test_a_parked_group_does_not_hide_a_blocked_one(engine):
     assert tasks.repository(engine, "orders").claim("hung", 86400).group_id == "bob"
 
     assert "group 'bob' is blocked" in str(doctor(engine))
-    with qstore.open_view(engine) as view:
-        assert view.calls(group="ada")["waits_for"].notna().tolist() == [False, True]
+    assert [call.waits_for is not None for call in tasks.find(engine, group="ada")] == [False, True]
