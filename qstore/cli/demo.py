@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import shlex
 import signal
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.console import Console
-from rich.progress import MofNCompleteColumn, Progress
 from rich.syntax import Syntax
-from rich.table import Table
+from rich.table import Column, Table
 
-from qstore import demo as demonstration
 from qstore.backends.targets import read_file_name
 from qstore.cli.output import echo, echo_lines
 from qstore.cli.web import PORT, application, listen, serve
 from qstore.errors import InvalidInput
 
+if TYPE_CHECKING:
+    from qstore.demo.killing import Report
+
+APPLICATION = "application.sqlite"
+NATIVE_FILES = ("localkv.sqlite", "localqueue.sqlite")
 SHOP = "shop.sqlite"
 HOST = "127.0.0.1"
 
@@ -53,7 +57,7 @@ def demo(
         typer.Option(help=f"The port for --web, by default {PORT}. With 0, the system chooses one.", min=0, max=65535),
     ] = None,
 ) -> None:
-    """Show how an application uses qstore. Then kill a worker while it works, and check that nothing is lost."""
+    """Show two tasks, kill their workers while they work, and check that nothing is lost or done twice."""
     if web:
         _show_dashboard(directory, PORT if port is None else port)
     elif port is not None:
@@ -68,13 +72,21 @@ def _place(directory: Path | None) -> AbstractContextManager[str]:
     return tempfile.TemporaryDirectory(prefix="qstore-demo-")
 
 
+def _new_file(directory: str, name: str, *others: str) -> str:
+    """Create the directory, and return the path of a file in it. InvalidInput if one of the names exists there."""
+    for each in (name, *others):
+        if os.path.exists(os.path.join(directory, each)):
+            raise InvalidInput("dir", f"expected a directory without stores, found {each} in {directory}")
+    os.makedirs(directory, exist_ok=True)
+    return os.path.join(directory, name)
+
+
 def _show_dashboard(directory: Path | None, port: int) -> None:
     application(SHOP, host=HOST)  # names a missing extra before any file exists
     from qstore.demo.running import running_shop  # noqa: PLC0415  the other commands do not wait for its tasks
 
     with _until_interrupted(), listen(HOST, port) as listener, _place(directory) as path:
-        demonstration.prepare_directory(path, [SHOP])
-        file = os.path.join(path, SHOP)
+        file = _new_file(path, SHOP)
         # `closing` waits for a run of `doctor`, which needs the file.
         with running_shop(file), closing(application(file, host=HOST, allow_changes=True)) as app:
             echo_lines(THINGS_TO_TRY)
@@ -95,44 +107,43 @@ def _until_interrupted() -> Iterator[None]:
 
 
 def _show_guarantees(directory: Path | None) -> None:
-    console = Console()
+    from qstore.demo import killing, orders  # noqa: PLC0415  the other commands do not wait for its tasks
+
+    console = Console(highlight=False)
     with _place(directory) as path:
-        demonstration.prepare_directory(path)
-        _heading(console, "Stores in files of their own")
-        for call in demonstration.run_calls(path):
-            console.print(_code(call, "pycon"))
-        _heading(console, "A store in the database of an application")
-        console.print(_code(demonstration.APPLICATION, "python"))
-        _heading(console, f"{demonstration.WORKERS} workers charge {demonstration.ORDERS:,} orders. One is killed")
-        is_kept = _show_workers(console, path)
+        file = _new_file(path, APPLICATION, *NATIVE_FILES)
+        with killing.running_workers(file) as workers:
+            title = "1. A task takes effect exactly once, and in order for each customer"
+            _show_code(console, title, orders.charge.function, orders.place_order)
+            amount = f"{killing.ORDERS:,} orders of {killing.CUSTOMERS} customers"
+            console.print(f"{killing.WORKERS} worker processes charge {amount}, on one SQLite file:")
+            charging = _show_report(console, workers.charge_orders)
+            _show_code(console, "2. A task with steps goes on where it has stopped", orders.ship.function)
+            console.print("The remaining workers ship one order:")
+            shipping = _show_report(console, workers.ship_order)
+    console.print()
+    echo(f"The whole application is in {orders.__file__}")
     if directory:
-        console.print(f"The files are in {directory}: qstore stats {directory}")
-    if not is_kept:
+        echo(f"To look at its database: qstore stats {shlex.quote(file)}")
+    if not (charging and shipping):
         raise typer.Exit(1)
 
 
-def _show_workers(console: Console, path: str) -> bool:
-    """Show the progress of the workers, and then the results. Returns whether all promises were kept."""
-    table = Table("", "found", "promised", "")
-    is_kept = True
-    with Progress(*Progress.get_default_columns(), MofNCompleteColumn(), console=console) as bar:
-        task = bar.add_task("4 workers", total=demonstration.ORDERS)
-        for found in demonstration.run_workers(path):
-            if isinstance(found, demonstration.Result):
-                is_kept = is_kept and found.is_kept
-                verdict = "[green]kept[/]" if found.is_kept else "[bold red]BROKEN[/]"
-                table.add_row(found.subject, f"{found.found:,}", f"{found.promised:,}", verdict)
-            else:
-                killed = f"1 worker was killed while it charged order {found.abandoned}"
-                text = killed if found.abandoned else "4 workers"
-                bar.update(task, completed=found.charged, description=text)
+def _show_code(console: Console, title: str, *functions: Callable[..., object]) -> None:
+    code = "\n".join(map(inspect.getsource, functions))
+    console.print(f"\n[bold]{title}[/]\n")
+    console.print(Syntax(code, "python", theme="ansi_dark", background_color="default", word_wrap=True))
+
+
+def _show_report(console: Console, run: Callable[[], Report]) -> bool:
+    """Wait for a report, and show it. Returns whether all promises were kept."""
+    with console.status(""):
+        report = run()
+    console.print("", *(f"  {event}" for event in report.events), "", sep="\n")
+    numbers = (Column(name, justify="right", min_width=6) for name in ("found", "promised"))
+    table = Table("", *numbers, "", box=None, padding=(0, 0, 0, 2))
+    for check in report.checks:
+        verdict = "[green]kept[/]" if check.found == check.promised else "[bold red]BROKEN[/]"
+        table.add_row(check.subject, f"{check.found:,}", f"{check.promised:,}", verdict)
     console.print(table)
-    return is_kept
-
-
-def _heading(console: Console, text: str) -> None:
-    console.print(f"\n[bold]{text}[/]\n")
-
-
-def _code(code: str, language: str) -> Syntax:
-    return Syntax(code.rstrip(), language, theme="ansi_dark", background_color="default", word_wrap=True)
+    return all(check.found == check.promised for check in report.checks)

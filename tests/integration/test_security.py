@@ -92,10 +92,7 @@ def test_a_name_that_could_contain_sql_is_refused(name: str) -> None:
 
 SOURCES = sorted(
     {*Path(qstore.__file__).parent.rglob("*.py"), *(Path(__file__).parents[2] / "migrations").rglob("*.py")}
-    - {
-        Path(qstore.__file__).parent / "demo" / "__init__.py",  # it runs the lines that it prints, which are in it
-        Path(qstore.__file__).parent / "cli" / "work.py",  # it imports the module that the user names
-    }
+    - {Path(qstore.__file__).parent / "cli" / "work.py"}  # it imports the module that the user names
 )
 
 

@@ -8,13 +8,18 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
+from ctypes import c_int
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
 
-from qstore import demo, open_view
+from qstore import open_view
 from qstore.cli import app
+from qstore.demo import killing
+from qstore.demo.orders import Charge, Tracking
 from tests.docs.dashboards import get
 
 
@@ -25,14 +30,56 @@ def qstore(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
-def test_demo_shows_code_and_checks_the_work_after_a_worker_was_killed(tmp_path: Path) -> None:
+def test_demo_shows_tasks_and_checks_their_work_after_workers_were_killed(tmp_path: Path) -> None:
     run = qstore("demo", "--dir", str(tmp_path / "demo"))
     assert run.returncode == 0, run.stdout + run.stderr
-    assert ">>> message.payload\n{'resize': 'cat.png'}\n" in run.stdout
-    assert "stores.transport(session).publish(customer, event)\n" in run.stdout
-    assert "1 worker was killed while it charged order" in run.stdout
-    assert run.stdout.count("kept") == 4
-    assert (tmp_path / "demo" / "application.sqlite").exists()
+    assert '@tasks.task(queue="charges", group="customer")\ndef charge(' in run.stdout
+    assert re.search(r"(worker \d) was killed while it charged order 100.*\n +(?!\1)worker \d charged", run.stdout)
+    steps = r"(worker \d) packed (parcel .+)\n +\1 labelled \2\n +\1 was killed .*\n +(?!\1)worker \d sent \2\n"
+    assert re.search(steps, run.stdout)
+    assert run.stdout.count(" kept\n") == 8
+    command = run.stdout.rpartition(": qstore ")[2].split()
+    assert "charges" in CliRunner().invoke(app, command).stdout
+
+
+def broken(checks):
+    return [check.subject for check in checks if check.found != check.promised]
+
+
+@pytest.mark.parametrize(
+    ("orders", "killed", "subjects"),
+    [
+        ([1, 2, 3], 7, []),
+        ([1, 2], 7, ["orders charged"]),
+        ([1, 2, 3, 3], 7, ["charged more than once"]),
+        ([1, 3, 2], 7, ["charged out of their customer's order"]),
+        ([1, 2, 3], 8, ["taken over from the killed worker"]),
+        ([1, 2, 3], 0, ["taken over from the killed worker"]),
+    ],
+)
+def test_demo_finds_wrong_charges(monkeypatch, orders, killed, subjects):
+    monkeypatch.setattr(killing, "ORDERS", 3)
+    monkeypatch.setattr(killing, "FATAL_ORDER", 2)
+    charges = [Charge(order_id=order, customer="ada", pid=8) for order in orders]
+    assert broken(killing.check_charges(charges, killed)) == subjects
+
+
+def test_demo_finds_a_task_that_has_started_again_from_its_first_step():
+    before = [Tracking(parcel="1", status=status, pid=7) for status in ("packed", "labelled")]
+    again = [Tracking(parcel="2", status=status, pid=8) for status in ("packed", "labelled", "sent")]
+    assert broken(killing.check_steps([*before, Tracking(parcel="1", status="sent", pid=8)], killed=7)) == []
+    assert broken(killing.check_steps(before + again, killed=7)) == [
+        "steps finished by another worker",
+        "steps that took effect more than once",
+        "different parcel numbers",
+    ]
+
+
+def test_worker_ends_abruptly_on_a_system_without_sigkill(monkeypatch):
+    monkeypatch.delattr("signal.SIGKILL")
+    monkeypatch.setattr("os._exit", sys.exit)
+    with pytest.raises(SystemExit, match="1"):
+        killing._kill_once(c_int())
 
 
 def wait_until(condition: Callable[[], object]) -> None:
@@ -87,11 +134,15 @@ def test_demo_refuses_a_directory_with_stores(tmp_path: Path) -> None:
     assert len(run.stderr.strip().splitlines()) == 1
 
 
-def test_demo_exits_non_zero_if_a_promise_is_broken(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(demo, "run_workers", lambda _: iter([demo.Result("orders charged", found=1, promised=2)]))
-    outcome = CliRunner().invoke(app, ["demo", "--dir", str(tmp_path / "demo")])
-    assert outcome.exit_code == 1
-    assert "BROKEN" in outcome.output
+@pytest.mark.parametrize(("charged", "sent"), [(1, 2), (2, 1)])
+def test_demo_exits_non_zero_if_a_promise_is_broken(monkeypatch, charged, sent):
+    workers = SimpleNamespace(
+        charge_orders=lambda: killing.Report([], [killing.Check("charged", charged, promised=2)]),
+        ship_order=lambda: killing.Report([], [killing.Check("sent", sent, promised=2)]),
+    )
+    monkeypatch.setattr(killing, "running_workers", lambda _: nullcontext(workers))
+    outcome = CliRunner().invoke(app, ["demo"])
+    assert (outcome.exit_code, outcome.output.count("BROKEN")) == (1, 1)
 
 
 def test_demo_without_the_extra_says_what_to_install() -> None:
