@@ -1,4 +1,4 @@
-"""The tables in `tests/README.md` and `docs/guarantees.md` name tests that exist."""
+"""The tables in `tests/cases.md` and `docs/guarantees.md` name tests that exist."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from functools import cache
 from pathlib import Path
 
 TESTS = Path(__file__).parent.parent
-CASES = (TESTS / "README.md").read_text(encoding="utf-8")
+CASES = (TESTS / "cases.md").read_text(encoding="utf-8")
 GUARANTEES = (TESTS.parent / "docs" / "guarantees.md").read_text(encoding="utf-8")
 
 
