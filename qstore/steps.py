@@ -13,7 +13,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 
 from qstore.errors import InvalidType, QstoreError
 from qstore.tasks.running.calls import current_call
-from qstore.tasks.running.memory import LONGEST_NAME, Memory, NoSignal
+from qstore.tasks.running.memory import LONGEST_NAME, Memory, NoSignal, UnfitTask
 from qstore.validation import Seconds, check_text, seconds
 from qstore.worker.current import current_session
 from qstore.worker.handler_session import sync_session
@@ -98,11 +98,17 @@ def _memory(*, is_async: bool) -> Memory | None:
     """Return the steps of the running task. None outside of a delivery."""
     if (call := current_call.get(None)) is None:
         return None
+    task = f"the task {call.task.name}"
     if call.is_atomic:
-        raise QstoreError(f"steps commit on their way, but the task {call.task.name} is atomic. Give it atomic=False")
+        raise UnfitTask(f"steps commit on their way, but {task} is atomic. Give it atomic=False")
+    if not call.has_session:
+        raise UnfitTask(
+            f"steps need a session, but {task} is sync and its worker is async. Make the task async and await its"
+            " steps, or give its queue a worker with a sessionmaker"
+        )
     if ((sync := sync_session(session := current_session())) is not session) != is_async:
         advice = "Use steps.run, sleep and wait" if is_async else "Await steps.run_async, sleep_async and wait_async"
-        raise QstoreError(f"the task {call.task.name} is {'not ' if is_async else ''}async. {advice}")
+        raise UnfitTask(f"{task} is {'not ' if is_async else ''}async. {advice}")
     if call.memory is None:
         call.memory = Memory(call, sync)
     found: Memory = call.memory

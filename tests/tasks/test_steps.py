@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from pydantic import BaseModel
+from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only
 
@@ -206,7 +207,6 @@ def changed(session, *, flushes):
         (partial(changed, flushes=False), "uncommitted changes"),
         (partial(changed, flushes=True), "uncommitted changes"),
         (lambda _: [steps.run(str(each), int) for each in range(4)], "can have 3 steps"),
-        (lambda _: asyncio.run(steps.sleep_async("a", 1)), "is not async"),
     ],
 )
 def test_a_mistake_is_named(each_database, body, reason, monkeypatch):
@@ -223,7 +223,54 @@ def test_a_mistake_is_named(each_database, body, reason, monkeypatch):
     assert each_database.notes() == []
 
 
-def test_steps_need_a_task_that_is_not_atomic_and_do_not_run_beside_each_other(app):
+def sleeps() -> None:
+    steps.sleep("a", 0)
+
+
+async def sleeps_without_await() -> None:
+    steps.sleep("a", 0)
+
+
+def awaits_a_sleep() -> None:
+    asyncio.run(steps.sleep_async("a", 0))
+
+
+@pytest.mark.parametrize(
+    ("function", "atomic", "is_async", "advice"),
+    [
+        (sleeps, True, False, "Give it atomic=False"),
+        (sleeps, False, True, "steps need a session, but the task work is sync and its worker is async. Make the task"),
+        (sleeps_without_await, False, True, "is async. Await steps.run_async"),
+        (awaits_a_sleep, False, False, "is not async. Use steps.run"),
+    ],
+)
+def test_a_task_that_cannot_have_its_steps_is_a_dead_letter_at_once(app, function, atomic, is_async, advice):
+    app.is_async = is_async
+    sent = app.task(name="work", atomic=atomic, retry_delay=0)(function).send(app.engine)
+    app.drain()
+
+    assert app.tasks.status(app.engine, sent).attempts == 1
+    assert advice in app.reasons()[0]
+
+    mended = app.next_release()
+    mended.is_async = False
+    mended.task(name="work", atomic=False)(sleeps)
+    app.queue("default").redrive()
+    assert (mended.drain(), mended.tasks.status(app.engine, sent).state) == (1, "succeeded")
+
+
+def test_drain_says_that_a_sync_task_of_an_async_worker_cannot_have_steps(app):
+    app.task(atomic=False)(sleeps).send(app.engine)
+
+    async def drain():
+        async with app.async_engine() as engine, AsyncSession(engine) as session:
+            await app.tasks.drain(session)
+
+    with pytest.raises(qstore.QstoreError, match="steps need a session"):
+        asyncio.run(drain())
+
+
+def test_steps_do_not_run_beside_each_other(app):
     app.is_async = True
 
     @app.task(atomic=False, max_attempts=1)
@@ -233,13 +280,11 @@ def test_steps_need_a_task_that_is_not_atomic_and_do_not_run_beside_each_other(a
         )
         raise results[1] or AssertionError
 
-    app.task(name="atomic", max_attempts=1)(lambda: steps.run("a", int)).send(app.engine)
     beside.send(app.engine)
     app.drain()
 
-    first, second = app.reasons()
-    assert "Give it atomic=False" in first
-    assert "inside or beside" in second
+    [reason] = app.reasons()
+    assert "inside or beside" in reason
 
 
 def test_a_step_of_a_lost_message_commits_nothing(each_app):

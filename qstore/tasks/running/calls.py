@@ -25,6 +25,8 @@ class Call:
     task: Task[..., Any]
     arguments: dict[str, Any]
     message: CurrentMessage
+    has_session: bool
+    """False for a sync task of an async worker."""
     is_atomic: bool = True
     stores: Stores | None = None
     """Those of the worker."""
@@ -85,7 +87,7 @@ def read_call(
         headers=headers if isinstance(headers, dict) else {},
         sent_at=None if sent_at is None else datetime.fromtimestamp(sent_at, UTC),
     )
-    return Call(task, task.parameters.decode(fields), current)
+    return Call(task, task.parameters.decode(fields), current, has_session=task.is_async or not is_async)
 
 
 def _time(text: Any) -> datetime | None:

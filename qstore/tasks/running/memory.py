@@ -31,6 +31,10 @@ class NoSignal(Reject, QstoreError):
     """The timeout of `steps.wait` has passed. Unless the task catches this, its call becomes a dead letter."""
 
 
+class UnfitTask(Reject, QstoreError):
+    """A task cannot have steps as it is defined. No retry cures this, so its call becomes a dead letter."""
+
+
 class Memory:
     """The steps of one run. Each method is sync: an async task calls it in a greenlet."""
 
