@@ -31,6 +31,18 @@ def test_a_call_starts_after_those_of_all_queues_and_sees_their_rows(each_app):
     assert (app.calls, app.rows_of_waiting()) == ([["a", "b", "c"]], {})
 
 
+def test_after_takes_a_single_call_or_ref(app):
+    record = app.recorder()
+    first = record.options(delay=60).send(app.engine, 1)
+    second = record.options(after=first).send(app.engine, 2)
+    record.options(after=second.ref).send(app.engine, 3)
+    assert app.drain() == 0
+
+    app.clock.advance(60)
+
+    assert (app.drain(), app.calls) == (3, [1, 2, 3])
+
+
 @pytest.mark.parametrize("ending", ["cancel", "expire", "delete", "purge"])
 def test_a_call_that_has_gone_holds_back_nothing(each_database, ending):
     app, record = each_database, each_database.recorder()
@@ -52,7 +64,7 @@ def test_an_empty_list_old_calls_and_the_call_itself_hold_back_nothing(each_data
     app, record = each_database, each_database.recorder()
     old = record.send(app.engine, 0)
     app.drain()
-    for number, calls in enumerate([[], [old, "nonsense"], [f"default:{old.id + 3}", f"default:{old.id + 99}"]], 1):
+    for number, calls in enumerate([[], [old], [f"default:{old.id + 3}", f"default:{old.id + 99}"]], 1):
         record.options(after=calls).send(app.engine, number)
 
     assert (app.drain(), sorted(app.calls)) == (3, [0, 1, 2, 3])
@@ -115,7 +127,9 @@ def test_a_long_list_is_read_in_parts(each_database):
     [
         ({"after": [], "queue": "orders"}, "ordered"),
         ({"after": [], "unique": "key"}, "only one of"),
-        ({"after": "default:1"}, "a list of calls"),
+        ({"after": 1}, "a list of calls"),
+        ({"after": "41"}, "expected QUEUE:ID.* found '41'"),
+        ({"after": ["default:1", "default-2"]}, "expected QUEUE:ID.* found 'default-2'"),
         ({"after": [1]}, "ref"),
         ({"after": ["other:1"]}, "calls of the queues"),
         ({"after": ("default:1" for _ in range(100_001))}, "at most 100,000"),

@@ -116,7 +116,7 @@ class DefaultSender(Sender[P]):
         replace: bool = False,
         headers: Mapping[str, Any] | None = None,
         expires: Seconds | datetime | None = None,
-        after: Iterable[Sent | str] | None = None,
+        after: Sent | str | Iterable[Sent | str] | None = None,
         despite_dead: bool = False,
     ) -> Sender[P]:
         """Return a sender with options.
@@ -125,8 +125,8 @@ class DefaultSender(Sender[P]):
         `unique`: send nothing if a message of this task with this key still waits for its first delivery. With
         `unique_for`: if one was sent within these seconds. `replace`: the waiting message gets the new arguments and
         headers. `headers`: JSON values for `current_message()`. `expires`: no attempt starts after this time, or so
-        many seconds after the call is due. `after`: the call starts when none of these calls is queued or running any
-        more. A dead letter among them holds it back, unless `despite_dead`.
+        many seconds after the call is due. `after`: one call or several, each a `Sent` or its `ref`. The call starts
+        when they are no longer queued or running. A dead letter among them holds it back, unless `despite_dead`.
         """
         queue = self._task.queue if queue is None else self._task.tasks.check_queue(queue)
         options = SendOptions(

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from qstore.activity.waiting import ParkedCall
 from qstore.calls.records import parse_ref
-from qstore.errors import InvalidInput, InvalidType
+from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.tasks.waiting.parking import Stores
 
 MOST_CALLS = 100_000
@@ -22,20 +22,23 @@ Ids = Mapping[str, Sequence[int]]
 """Sorted ids, by queue."""
 
 
-def check_calls(calls: Iterable[object], queues: Sequence[str]) -> Ids:
-    """Check the argument `after`. A text that is no `ref` names an unknown call, which holds back nothing."""
-    if isinstance(calls, (str, bytes)) or not isinstance(calls, Iterable):
-        raise InvalidType.of("after", calls, "a list of calls: what `send` has returned, or their `ref`")
+def check_calls(calls: object, queues: Sequence[str]) -> Ids:
+    """Check the argument `after`: one call, or several."""
+    if isinstance(getattr(calls, "ref", calls), str):
+        calls = [calls]
+    if isinstance(calls, bytes) or not isinstance(calls, Iterable):
+        raise InvalidType.of("after", calls, "a call or a list of calls: what `send` has returned, or their `ref`")
     ids: dict[str, set[int]] = {}
     for count, call in enumerate(calls, 1):
         if count > MOST_CALLS:
             raise InvalidInput("after", f"expected at most {MOST_CALLS:,} calls, found more. Wait for them in parts")
         if not isinstance(ref := getattr(call, "ref", call), str):
             raise InvalidType.of("after", call, "what `send` has returned, or its `ref`")
-        if (found := parse_ref(ref)) is not None:
-            if found[0] not in queues:
-                raise InvalidInput("after", f"expected calls of the queues {', '.join(queues)}, found {ref!r}")
-            ids.setdefault(found[0], set()).add(found[1])
+        if (found := parse_ref(ref)) is None:  # as an unknown call, it would hold back nothing
+            raise InvalidInput("after", f"expected QUEUE:ID, such as default:41, found {short_repr(ref)}")
+        if found[0] not in queues:
+            raise InvalidInput("after", f"expected calls of the queues {', '.join(queues)}, found {ref!r}")
+        ids.setdefault(found[0], set()).add(found[1])
     return {queue: sorted(each) for queue, each in ids.items()}
 
 
