@@ -75,3 +75,5 @@ class AsyncLocalQueueRepository(AsyncQueueRepository):
     rewrite = awaited(LocalQueueRepository.rewrite)
     delete = awaited(LocalQueueRepository.delete)
     purge = awaited(LocalQueueRepository.purge)
+    _nack_existing = awaited(LocalQueueRepository._nack_existing)
+    _dead_letter_existing = awaited(LocalQueueRepository._dead_letter_existing)

@@ -46,7 +46,7 @@ class LocalQueueOperations(Protocol):
     def ack_many_strictly(self, tx: Transaction, receipts: Sequence[Receipt]) -> None:
         """Remove all messages as `ack_strictly` does, or none. The receipts are distinct."""
 
-    def nack(self, tx: Transaction, receipt: Receipt, delay: int) -> None:
+    def nack(self, tx: Transaction, receipt: Receipt, delay: int, must_exist: bool = False) -> None:
         """Make a message visible again after a delay, if it still has this receipt."""
 
     def extend(self, tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
@@ -55,7 +55,7 @@ class LocalQueueOperations(Protocol):
     def extend_strictly(self, tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
         """Hide a message for longer. StaleReceipt unless it has this receipt and was not given back."""
 
-    def dead_letter(self, tx: Transaction, receipt: Receipt, reason: str) -> None:
+    def dead_letter(self, tx: Transaction, receipt: Receipt, reason: str, must_exist: bool = False) -> None:
         """Move a message to the dead letters, if it still has this receipt."""
 
     def redrive(self, tx: Transaction, ids: Sequence[int] | None) -> int:

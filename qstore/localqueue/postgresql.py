@@ -102,19 +102,18 @@ def ack_many_strictly(tx: Transaction, receipts: Sequence[Receipt]) -> None:
             raise not_held_error(id, "ack", exists=_exists(tx, id))
 
 
-def nack(tx: Transaction, receipt: Receipt, delay: int) -> None:
+def nack(tx: Transaction, receipt: Receipt, delay: int, must_exist: bool = False) -> None:
     """Make a message visible again after a delay, if it still has this receipt."""
     id, uuid = receipt
     if not tx.change(statements.HIDE, id=id, receipt=uuid, hidden=delay, is_nack=True):
-        _raise_if_stale(tx, id, "nack")
+        _raise_if_stale(tx, id, "nack", or_gone=must_exist)
 
 
 def extend(tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
     """Hide a message for longer, if it still has this receipt. StaleReceipt also if the message is gone."""
     id, uuid = receipt
     if not tx.change(statements.HIDE, id=id, receipt=uuid, hidden=visibility_timeout, is_nack=False):
-        _raise_if_stale(tx, id, "extend")
-        raise gone_error(id, "extend")
+        _raise_if_stale(tx, id, "extend", or_gone=True)
 
 
 def extend_strictly(tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
@@ -124,11 +123,11 @@ def extend_strictly(tx: Transaction, receipt: Receipt, visibility_timeout: int) 
         raise not_held_error(id, "extend", exists=_exists(tx, id))
 
 
-def dead_letter(tx: Transaction, receipt: Receipt, reason: str) -> None:
+def dead_letter(tx: Transaction, receipt: Receipt, reason: str, must_exist: bool = False) -> None:
     """Move a message to the dead letters, if it still has this receipt."""
     id, uuid = receipt
     if not tx.change(statements.DEAD_LETTER, id=id, receipt=uuid, reason=tx.storable(reason)):
-        _raise_if_stale(tx, id, "dead_letter")
+        _raise_if_stale(tx, id, "dead_letter", or_gone=must_exist)
 
 
 def redrive(tx: Transaction, ids: Sequence[int] | None) -> int:
@@ -209,10 +208,12 @@ def _receive_lapsed(
     return [row[:-1] for row in rows]
 
 
-def _raise_if_stale(tx: Transaction, id: int, operation: str) -> None:
-    """Raise StaleReceipt if the message still exists, because it then has another receipt."""
+def _raise_if_stale(tx: Transaction, id: int, operation: str, *, or_gone: bool = False) -> None:
+    """Raise StaleReceipt if the message still exists, because it then has another receipt. `or_gone`: also if not."""
     if _exists(tx, id):
         raise stale_receipt_error(id, operation)
+    if or_gone:
+        raise gone_error(id, operation)
 
 
 def _exists(tx: Transaction, id: int) -> bool:

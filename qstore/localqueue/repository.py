@@ -240,6 +240,15 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         """Delete all messages, also the hidden ones, but not the dead letters. Returns their number."""
         return self._database.write(self._operations.purge)
 
+    def _nack_existing(self, message: ReceivedMessage, delay: Seconds) -> None:
+        """For workers: as `nack`, but StaleReceipt also if the message no longer exists."""
+        receipt = _valid_receipt(message, "nack")
+        return self._database.write(self._operations.nack, receipt, _milliseconds("delay", delay), True)
+
+    def _dead_letter_existing(self, message: ReceivedMessage, reason: str) -> None:
+        """For workers: as `dead_letter`, but StaleReceipt also if the message no longer exists."""
+        return self._database.write(self._operations.dead_letter, _valid_receipt(message, "dead_letter"), reason, True)
+
     def _ack_and_record(self, message: ReceivedMessage, attempt: Attempt) -> None:
         """For workers on PostgreSQL: a strict ack, whose statement also adds a row to the activity store."""
         receipt = _valid_receipt(message, "ack")

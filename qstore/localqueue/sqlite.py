@@ -111,11 +111,11 @@ def ack_many_strictly(tx: Transaction, receipts: Sequence[Receipt]) -> None:
             raise not_held_error(id, "ack", exists=id in removed or tx.row(statements.EXISTS, id=id) is not None)
 
 
-def nack(tx: Transaction, receipt: Receipt, delay: int) -> None:
+def nack(tx: Transaction, receipt: Receipt, delay: int, must_exist: bool = False) -> None:
     """Make a message visible again after a delay, if it still has this receipt."""
     id, uuid = receipt
     if not tx.change(statements.HIDE, visible_at=milliseconds(tx.now()) + delay, id=id, receipt=uuid):
-        _raise_if_stale(tx, id, "nack")
+        _raise_if_stale(tx, id, "nack", or_gone=must_exist)
         return
     _mark_given_back(tx, id)
 
@@ -124,8 +124,7 @@ def extend(tx: Transaction, receipt: Receipt, visibility_timeout: int) -> None:
     """Hide a message for longer, if it still has this receipt. StaleReceipt also if the message is gone."""
     id, uuid = receipt
     if not tx.change(statements.HIDE, visible_at=milliseconds(tx.now()) + visibility_timeout, id=id, receipt=uuid):
-        _raise_if_stale(tx, id, "extend")
-        raise gone_error(id, "extend")
+        _raise_if_stale(tx, id, "extend", or_gone=True)
     tx.change(statements.FORGET_GIVEN_BACK, id=id)
 
 
@@ -136,11 +135,11 @@ def extend_strictly(tx: Transaction, receipt: Receipt, visibility_timeout: int) 
         raise not_held_error(id, "extend", exists=tx.row(statements.EXISTS, id=id) is not None)
 
 
-def dead_letter(tx: Transaction, receipt: Receipt, reason: str) -> None:
+def dead_letter(tx: Transaction, receipt: Receipt, reason: str, must_exist: bool = False) -> None:
     """Move a message to the dead letters, if it still has this receipt."""
     id, uuid = receipt
     if not tx.change(statements.DEAD_LETTER, id=id, receipt=uuid, reason=reason, now=milliseconds(tx.now())):
-        _raise_if_stale(tx, id, "dead_letter")
+        _raise_if_stale(tx, id, "dead_letter", or_gone=must_exist)
     tx.change(statements.ACK, id=id, receipt=uuid)
     tx.change(statements.FORGET_GIVEN_BACK, id=id)
 
@@ -247,10 +246,12 @@ def _mark_given_back(tx: Transaction, id: int) -> None:
     tx.change(statements.MARK_GIVEN_BACK, id=id)
 
 
-def _raise_if_stale(tx: Transaction, id: int, operation: str) -> None:
-    """Raise StaleReceipt if the message still exists, because it then has another receipt."""
+def _raise_if_stale(tx: Transaction, id: int, operation: str, *, or_gone: bool = False) -> None:
+    """Raise StaleReceipt if the message still exists, because it then has another receipt. `or_gone`: also if not."""
     if tx.row(statements.EXISTS, id=id) is not None:
         raise stale_receipt_error(id, operation)
+    if or_gone:
+        raise gone_error(id, operation)
 
 
 def _damaged_index_error(id: int) -> FormatError:

@@ -38,6 +38,8 @@ class Message:
     group: str | None
     kind: str | None
     """The field `kind` of its JSON, as the activity store keeps it."""
+    is_gone = False
+    """Whether the worker has found that it was acked or deleted, and not cancelled."""
 
     @cached_property
     def payload(self) -> Any:

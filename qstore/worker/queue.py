@@ -91,7 +91,8 @@ class Queue:
 
     def nack(self, message: Message, delay: float) -> None:
         """Return a message whose attempt has failed."""
-        self._call(self._methods.nack, message.received, delay)
+        nack = self._methods._nack_existing if self._must_exist(message) else self._methods.nack
+        self._call(nack, message.received, delay)
 
     def give_back(self, message: Message, delay: float) -> None:
         """Return a message without an attempt."""
@@ -99,7 +100,8 @@ class Queue:
 
     def dead_letter(self, message: Message, reason: str) -> None:
         """Make a message a dead letter."""
-        self._call(self._methods.dead_letter, message.received, reason)
+        move = self._methods._dead_letter_existing if self._must_exist(message) else self._methods.dead_letter
+        self._call(move, message.received, reason)
 
     def count_ready(self) -> int:
         """Count the backlog."""
@@ -112,6 +114,10 @@ class Queue:
     def close(self) -> None:
         """Close the connections of `with_own_pool`."""
         self._call(self.repository.close)
+
+    def _must_exist(self, message: Message) -> bool:
+        """A cancelled call leaves nothing in a localqueue. In a transport, its stub makes the lease stale."""
+        return not (self._is_ordered or message.is_gone)
 
     def _of(self, repository: AnyRepository) -> Queue:
         return Queue(repository, self._runtime)

@@ -62,9 +62,13 @@ class Retries:
             log(logging.WARNING, "%s was returned to the queue: %s", delivery, reason)
 
     def _settle(self, method: Callable[[Message, *Ts], None], delivery: Delivery, *args: *Ts) -> bool:
-        is_settled = self._consumer.settle(method, delivery, *args)
-        # If the message is gone, the handler itself can have acked it.
-        return not self._report.is_cancelled(delivery) if is_settled is None else is_settled
+        if (is_settled := self._consumer.settle(method, delivery, *args)) is not None:
+            return is_settled
+        if self._report.is_cancelled(delivery):
+            return False
+        delivery.message.is_gone = True  # the handler itself can have acked it
+        self._consumer.settle(method, delivery, *args)  # this only records the failure
+        return True
 
     def _delay(self, delivery: Delivery) -> float:
         attempt = delivery.message.attempt

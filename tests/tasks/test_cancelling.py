@@ -82,7 +82,7 @@ def test_a_running_call_learns_of_it_and_its_group_waits_for_its_end(each_app, q
 
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)
-@pytest.mark.parametrize("ending", ["atomic", "commits", "returns", "fails"])
+@pytest.mark.parametrize("ending", ["atomic", "commits", "returns", "fails", "rejects"])
 def test_after_the_cancellation_a_call_commits_nothing_and_is_not_repeated(each_app, queue, ending):
     app, events = each_app, []
 
@@ -91,6 +91,8 @@ def test_after_the_cancellation_a_call_commits_nothing_and_is_not_repeated(each_
         app.calls.append(app.tasks.cancel(app.engine, message().ref))
         if ending == "fails":
             raise ValueError
+        if ending == "rejects":
+            raise qstore.Reject
         if ending != "returns":
             session.add(Note(text="late"))
             session.commit()
@@ -98,9 +100,25 @@ def test_after_the_cancellation_a_call_commits_nothing_and_is_not_repeated(each_
     sent = work.send(app.engine)
     app.drain(retry_delay=0, on_event=lambda event: events.append(event.name))
 
-    last = "failed" if (ending, queue) == ("fails", "default") else "cancelled"  # this nack does not notice it
-    assert (app.calls, events, state(app, sent)) == ([True], ["started", last], "cancelled")
+    status = app.tasks.status(app.engine, sent)
+    assert (app.calls, events, status.state, status.error) == ([True], ["started", "cancelled"], "cancelled", None)
     assert app.notes() == app.waiting(queue) == app.stored_keys() == []
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_a_failure_after_a_deletion_is_no_cancellation(each_database, queue):
+    app, events = each_database, []
+
+    @app.task(queue=queue)
+    def work() -> None:
+        app.queue(queue).delete(message().id)
+        raise ValueError
+
+    work.send(app.engine)
+    app.drain(on_event=lambda event: events.append(event.name))
+
+    with qstore.open_view(app.engine) as view:
+        assert (events, [each["error"] for each in view.activity.attempts()]) == (["started", "failed"], ["ValueError"])
 
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)
