@@ -64,6 +64,7 @@ def test_a_page_runs_few_statements(empty_engine):
         queue.send({"kind": "welcome"})
         qstore.Worker(queue, fail).drain()
         queue.send({"kind": "welcome"})
+        queue.send({"kind": "welcome"}, delay=3600)
     for name in ("orders", "bills"):
         transport = stores.transport(empty_engine, name=name)
         transport.publish("a", qstore.Event(kind="placed"))

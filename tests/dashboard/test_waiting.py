@@ -1,5 +1,7 @@
 """Parked calls and steps in the dashboard, in `explain` and in `doctor`."""
 
+import re
+
 import pytest
 from sqlalchemy import MetaData
 from sqlalchemy.orm import sessionmaker
@@ -75,3 +77,18 @@ def test_a_parked_group_does_not_hide_a_blocked_one(engine):
 
     assert "group 'bob' is blocked" in str(doctor(engine))
     assert [call.waits_for is not None for call in tasks.find(engine, group="ada")] == [False, True]
+
+
+def test_the_page_of_a_queue_says_that_a_call_is_parked_in_place_of_its_due_time(engine):
+    delayed = fail.options(delay=3600).send(engine)
+    fail.options(after=delayed).send(engine)
+    fulfil.send(engine, "ada")
+    tasks.worker(sessionmaker(engine)).drain()
+
+    with browsing(engine) as get:
+        unordered, ordered = get("queue?name=default").text, get("queue?name=orders").text
+
+    assert (unordered.count("parked"), ordered.count("parked")) == (1, 1)
+    assert f"Waits for the call {delayed.ref}" in unordered
+    assert "Waits for the signal 'approved:17'" in ordered
+    assert [len(re.findall(r"\bin \d", text)) for text in (unordered, ordered)] == [1, 0]

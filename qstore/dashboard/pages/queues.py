@@ -29,6 +29,7 @@ def queue(visit: Visit) -> str:
         status=read_statuses(view, now, place.name)[0],
         states=states.OF_TRANSPORT if place.kind.has_groups else states.OF_LOCALQUEUE,
         page=page,
+        parked=view.browse.parked(place.name, [row["id"] for row in page.rows if row["state"] == "delayed"]),
         # With a group, the page needs more than 12 statements: `explain` reads its messages, attempts and workers.
         explanation=None if group is None else view.explain(group, queue=place.name, capped=True),
     )

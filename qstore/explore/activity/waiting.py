@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
 from qstore.explore.activity.situation import Situation
 from qstore.explore.activity.tables import sources_of
+from qstore.explore.rows.filters import start_of
 from qstore.explore.rows.reading import Reader
 
 
@@ -28,11 +32,24 @@ def parked_ids(situation: Situation | None) -> list[int]:
     return [id for id, until in rows if until > situation.now]
 
 
+def parked_among(queue: Reader, ids: Sequence[int]) -> dict[int, str]:
+    """Return what each of these calls waits for, if it is parked."""
+    if not ids:
+        return {}
+    listed, now = ", ".join(f"{id:d}" for id in ids), start_of(queue, 0).timestamp()
+    query = f"SELECT message_id, waits_for, until FROM {{parked}} WHERE queue = :queue AND message_id IN ({listed})"
+    return {id: str(words) for id, words, until in _rows(queue, query) if until > now}
+
+
 def steps_of(queue: Reader, id: int) -> list[tuple[str, str, str | None]]:
     """Return the name, kind and JSON result of each step of a call, oldest first."""
     query = (
         f"SELECT name, kind, result FROM {{steps}} WHERE queue = :queue AND message_id = {id:d} ORDER BY kept_at, name"
     )
+    return [(name, kind, result) for name, kind, result in _rows(queue, query)]
+
+
+def _rows(queue: Reader, query: str) -> list[Any]:
     with queue.connected() as reader:
         sources = sources_of([reader]) if keeps_waiting(reader) else []
-        return [(name, kind, result) for source in sources for name, kind, result in source.fetch(query, 0)]
+        return [row for source in sources for row in source.fetch(query, 0)]

@@ -12,7 +12,7 @@ from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.explore.activity import Activity, attempts_with
 from qstore.explore.activity.failures import frequent_errors, page_of_failures
 from qstore.explore.activity.tables import TOTALS, names_of
-from qstore.explore.activity.waiting import steps_of
+from qstore.explore.activity.waiting import parked_among, steps_of
 from qstore.explore.browse import listing
 from qstore.explore.browse.counts import count_queue
 from qstore.explore.rows import states
@@ -41,6 +41,10 @@ class Browse:
     def steps(self, queue: str, id: int) -> list[tuple[str, str, str | None]]:
         """Return the name, kind and JSON result of each step of a call, oldest first."""
         return steps_of(self._queue(queue), id)
+
+    def parked(self, queue: str, ids: Sequence[int]) -> dict[int, str]:
+        """Return what each of these calls waits for, if it is parked."""
+        return parked_among(self._queue(queue), [check_id("ids", id) for id in ids])
 
     def now(self) -> datetime:
         """Return the time of the stores: that of this machine, or on PostgreSQL that of the server."""
