@@ -92,3 +92,20 @@ def test_the_page_of_a_queue_says_that_a_call_is_parked_in_place_of_its_due_time
     assert f"Waits for the call {delayed.ref}" in unordered
     assert "Waits for the signal 'approved:17'" in ordered
     assert [len(re.findall(r"\bin \d", text)) for text in (unordered, ordered)] == [1, 0]
+
+
+def test_deleting_a_call_in_flight_warns_of_its_task_and_its_group(engine):
+    queued, running, grouped = (
+        fail.options(delay=60).send(engine),
+        fail.send(engine),
+        fulfil.send(engine, "ada"),
+    )
+    tasks.repository(engine, "default").receive()
+    tasks.repository(engine, "orders").claim("worker")
+
+    with browsing(engine) as get:
+        texts = [get(f"confirm?action=delete&queue={it.queue}&id={it.id}").text for it in (queued, running, grouped)]
+
+    assert ["does not stop" in text for text in texts] == [False, True, True]
+    assert ["use Cancel on its page" in text for text in texts] == [False, True, True]
+    assert ["can then run beside it" in text for text in texts] == [False, False, True]
