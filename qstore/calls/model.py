@@ -60,7 +60,7 @@ class _Arguments(JSON):
         @override
         def as_string(self) -> Sql:
             element: Any = self.expr
-            return functions.text_at(element.left, element.right, super().as_string())  # type: ignore[no-untyped-call,unused-ignore]
+            return functions.text_at(element.left, element.right, super().as_string())  # type: ignore[no-untyped-call,unused-ignore]  # untyped in some versions of SQLAlchemy
 
         @override
         def as_integer(self) -> Sql:
@@ -73,7 +73,7 @@ class _Arguments(JSON):
         @override
         def as_numeric(self, precision: int, scale: int, asdecimal: bool = True) -> Sql:
             rounded = functions.rounded(functions.as_number(self.as_string()), precision - scale, scale)
-            return type_coerce(rounded, Numeric(precision, scale, asdecimal=asdecimal))  # type: ignore[call-overload,unused-ignore]
+            return type_coerce(rounded, Numeric(precision, scale, asdecimal=asdecimal))  # type: ignore[call-overload,unused-ignore]  # some versions of SQLAlchemy take only a literal `asdecimal`
 
         @override
         def as_boolean(self) -> Sql:

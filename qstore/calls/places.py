@@ -20,20 +20,28 @@ class Tables(Protocol):
     """The tables of a store. The attributes are those of `StoreLocation`."""
 
     @property
-    def name(self) -> str: ...  # noqa: D102
+    def name(self) -> str:
+        """The name of the store or queue."""
+
     @property
-    def store(self) -> str: ...  # noqa: D102
+    def store(self) -> str:
+        """The kind of store."""
+
     @property
-    def naming(self) -> Naming: ...  # noqa: D102
+    def naming(self) -> Naming:
+        """The names of its tables."""
+
     @property
-    def mount(self) -> Naming: ...  # noqa: D102
+    def mount(self) -> Naming:
+        """The names of the tables that the stores of its mount share."""
 
 
 class Place(Tables, Protocol):
     """A store in a database, such as one of `View.places`."""
 
     @property
-    def bind(self) -> Bind: ...  # noqa: D102
+    def bind(self) -> Bind:
+        """Where its statements run."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -56,11 +56,11 @@ class Handler:
         """Return what the worker logs when it starts."""
         return []
 
-    def name_of(self, message: Message) -> str:  # noqa: ARG002  the same
+    def name_of(self, message: Message) -> str:  # noqa: ARG002  for subclasses
         """Return what advice calls the code for a message."""
         return f"the handler {self.label}"
 
-    def arguments_of(self, message: Message) -> str | None:  # noqa: ARG002  the same
+    def arguments_of(self, message: Message) -> str | None:  # noqa: ARG002  for subclasses
         """Return the JSON that the history keeps of a message that has succeeded."""
         return None
 
@@ -72,11 +72,11 @@ class Handler:
         """Whether the session for some message can be atomic."""
         return by_default
 
-    def rules_for(self, message: Message, rules: Rules) -> Rules:  # noqa: ARG002  the same
+    def rules_for(self, message: Message, rules: Rules) -> Rules:  # noqa: ARG002  for subclasses
         """Return the rules for a message. `rules`: those of the worker and its `options_for`."""
         return rules
 
-    def surround(self, delivery: Delivery, leases: Any) -> AbstractContextManager[object]:  # noqa: ARG002  the same
+    def surround(self, delivery: Delivery, leases: Any) -> AbstractContextManager[object]:  # noqa: ARG002  for subclasses
         """Surround an attempt, and the context manager of `around`."""
         return nullcontext()
 

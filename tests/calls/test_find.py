@@ -133,7 +133,7 @@ def test_calls_in_a_native_file(tmp_path):
         ({"state": "failed"}, "queued.*expired"),
         ({"queue": "other"}, "default"),
         ({"since": "yesterday"}, "12h"),
-        ({"until": datetime(2030, 1, 1)}, "time zone"),  # noqa: DTZ001
+        ({"until": datetime(2030, 1, 1)}, "time zone"),  # noqa: DTZ001  it must be refused
         ({"arguments": [17]}, "a dict"),
         ({"arguments": {"order": object()}}, "a value for order"),
         ({"order_id": 17}, "no such condition"),

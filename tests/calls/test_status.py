@@ -52,7 +52,7 @@ def test_the_fields_of_a_call_that_succeeded_at_its_second_attempt(scene):
 
 
 def test_a_call_with_several_rows_is_shown_once(sync_scene):
-    scene, Call = sync_scene, sync_scene.tasks.Call  # noqa: N806
+    scene, Call = sync_scene, sync_scene.tasks.Call  # noqa: N806  it is a class
 
     def states():
         with scene.app.sessions() as session:

@@ -191,7 +191,7 @@ def test_a_task_that_stops_for_a_shutdown_uses_no_attempt(each_app, queue):
             wait_until(lambda: current.should_stop)
             try:
                 current.raise_if_stopped()
-            except Exception:  # noqa: BLE001
+            except Exception:  # noqa: BLE001  it must not catch the stop
                 app.calls.append("caught")
 
     work.send(app.engine)
@@ -248,7 +248,7 @@ def test_the_deadline_counts_from_the_end_of_a_delay_and_holds_for_retries_and_r
     assert (sorted(app.calls), [state(app, each) for each in calls]) == ([1, 2], ["expired", "expired"])
 
 
-@pytest.mark.parametrize("expires", [0, -1, "soon", datetime(2030, 1, 1)])  # noqa: DTZ001
+@pytest.mark.parametrize("expires", [0, -1, "soon", datetime(2030, 1, 1)])  # noqa: DTZ001  it must be refused
 def test_expires_is_checked(app, expires):
     with pytest.raises(qstore.InvalidInput, match="expires"):
         app.recorder().options(expires=expires)

@@ -64,7 +64,7 @@ def test_each_value_has_its_places_and_the_oldest_call_gets_the_next(each_app, q
         assert app.tasks.retry_all(app.engine, task=export) == 0
         for ending, count in [(0, 4), (1, 5), (2, 6)]:
             app.go.add(ending)
-            wait_until(lambda: len(app.calls) >= count)  # noqa: B023
+            wait_until(lambda: len(app.calls) >= count)  # noqa: B023  it is called at once
         app.go.add("all")
         wait_until(lambda: events.count("succeeded") == 6)
 

@@ -65,7 +65,7 @@ def test_a_result_that_cannot_be_stored_makes_a_dead_letter_at_once(each_app, va
     def count(session: Session) -> int:
         each_app.calls.append(1)
         session.add(Note(text="undone"))
-        return value  # type: ignore[no-any-return]
+        return value  # type: ignore[no-any-return]  # wrong on purpose
 
     count.send(each_app.engine)
     each_app.drain(retry_delay=0)
@@ -165,7 +165,7 @@ def test_others_see_the_newest_progress_while_the_call_runs(each_app, queue):
     assert progress() is None
     with each_app.running():
         for step, expected in zip(steps, [(40, 200, "invoices"), (41, None, None)], strict=True):
-            wait_until(lambda: progress() == expected)  # noqa: B023
+            wait_until(lambda: progress() == expected)  # noqa: B023  it is called at once
             step.set()
     assert (progress(), each_app.stored_keys()) == (None, [])
 

@@ -70,7 +70,7 @@ def test_it_takes_each_kind_of_session(each_database: Application) -> None:
             sessions = async_sessionmaker(engine)
             for number, session in enumerate([sessions(), async_scoped_session(sessions, asyncio.current_task)], 1):
                 record.send_on_commit(session, number)
-                await session.commit()  # type: ignore[attr-defined]
+                await session.commit()  # type: ignore[attr-defined]  # the two kinds of session share no base class
 
     asyncio.run(send())
     assert values(app) == [0, 1, 2]

@@ -76,7 +76,7 @@ def test_a_sleep_and_a_wait_use_no_attempt_and_the_group_waits(each_app, queue):
         try:
             flow.sleep("cool off", 3600)
             answer = flow.wait("approval", "approved:17", 86400)
-        except Exception:  # noqa: BLE001
+        except Exception:  # noqa: BLE001  it must not catch the parking
             answer = {"by": "caught"}
         note(session, answer["by"])
 
@@ -188,7 +188,7 @@ def test_a_deployment_can_add_remove_and_reorder_steps(each_database):
 
 
 def text_for_number() -> int:
-    return "7"  # type: ignore[return-value]
+    return "7"  # type: ignore[return-value]  # wrong on purpose
 
 
 def changed(session, *, flushes):

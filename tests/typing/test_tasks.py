@@ -90,9 +90,9 @@ def test_the_context_is_no_argument(engine: Engine) -> None:
     assert_type(purge.send(engine, "a"), Sent)
     assert_type(purge(Request(), "a"), str)
     with pytest.raises(InvalidInput):
-        purge.send(engine, Request(), "a")  # type: ignore[call-overload]
+        purge.send(engine, Request(), "a")  # type: ignore[call-overload]  # the context is no argument
     with pytest.raises(InvalidInput):
-        purge.send(engine, project=1)  # type: ignore[call-overload]
+        purge.send(engine, project=1)  # type: ignore[call-overload]  # a wrong type
 
 
 def test_right_arguments_with_an_async_bind(engine: Engine) -> None:

@@ -1,7 +1,7 @@
 """The tables, and requests as in Pyramid. Each request has an explicit transaction manager of its own."""
 
-import transaction  # type: ignore[import-untyped, import-not-found, unused-ignore]
-import zope.sqlalchemy  # type: ignore[import-untyped, import-not-found, unused-ignore]
+import transaction  # type: ignore[import-untyped, import-not-found, unused-ignore]  # it has no marker `py.typed`
+import zope.sqlalchemy  # type: ignore[import-untyped, import-not-found, unused-ignore]  # it has no marker `py.typed`
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 SessionLocal = sessionmaker()
