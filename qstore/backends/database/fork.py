@@ -83,7 +83,7 @@ class _ForkHooks:
         for engine, (_, forget) in list(self._engines.items()):
             forget()
             # Keep the old pool forever. If the child freed connections that its parent has checked out, this would
-            # end them in the parent, too.
+            # end them in the parent, too. Python has no other way to never collect an object, also not at its exit.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(engine.pool))
             engine.dispose(close=False)
 

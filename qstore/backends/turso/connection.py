@@ -160,7 +160,7 @@ class SharedConnection:
 
     def leave_to_parent(self) -> None:
         """In a forked child, keep the connection object forever: to free it would affect the parent's file."""
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))  # Python has no other way to never collect an object
         self._file_lock.close()
 
 

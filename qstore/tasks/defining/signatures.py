@@ -73,7 +73,8 @@ def unpacked(annotation: Any) -> list[Parameter] | None:
 
 def _form(annotation: Any) -> str | None:
     """`typing` and `typing_extensions` can have two objects for one name."""
-    return getattr(get_origin(annotation), "_name", None)
+    origin = get_origin(annotation)
+    return None if isinstance(origin, type) else getattr(origin, "__name__", None)
 
 
 def _wrappers(function: Any) -> Iterator[Any]:

@@ -219,6 +219,7 @@ def _run(tasks: Tasks, session: Session, given: Any, around: Around | None, queu
 @contextmanager
 def _in_each_app_context(session: Session) -> Iterator[None]:
     """Let `db.session` of Flask-SQLAlchemy be the test's session, also in an application context of `around`."""
+    # A session of Flask-SQLAlchemy has no public way to its extension, and a test need not have an application context.
     scoped = getattr(getattr(session, "_db", None), "session", None)
     with ExitStack() as stack:
         if isinstance(scoped, scoped_session):
