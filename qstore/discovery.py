@@ -48,7 +48,7 @@ class StoreLocation:
     needs_name: bool = False
     """Whether output names the queue: if the kinds of the stores in its place do not suffice as their names."""
     columns: dict[str, set[str]] | None = field(default=None, compare=False, repr=False)
-    """The columns of the tables that readers have looked at. None unless someone watches the schema for changes."""
+    """The columns of the tables that readers have looked at. None unless the view watches the schema for changes."""
 
     found = deprecated.place_found
     tables = deprecated.place_tables({name: store.mapped for name, store in ALL_STORES.items()}, mount)

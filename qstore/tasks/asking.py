@@ -142,7 +142,7 @@ class Asking:
         return Calls([*queues, MountedPlace(LOCALKV.name, LOCALKV.name, mount, mount, bind)], self.clock)
 
     def _ask(self, bind: Any, work: Callable[[Calls], Any]) -> Any:
-        """For an async bind, this returns a coroutine, except where nobody could await it."""
+        """For an async bind, this returns a coroutine, except in a sync task of an async worker."""
         if isinstance(bind, (Session, Connection, scoped_session, Engine, sessionmaker)):
             return work(self._calls(bind))
         if not is_async(bind):

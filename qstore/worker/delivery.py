@@ -60,7 +60,7 @@ class Delivery:
         self.started: float | None = None
         """When the handler was started."""
         self.decided_at = math.inf
-        """Since when only the store has to be told what happens to the message."""
+        """When the handler ended. From then on, the worker only has to write the outcome to the store."""
         self.ends_at = math.inf
         """When the worker takes the message from its thread: it has waited too long, or its handler has."""
         self.interrupt: Callable[[], object] | None = None

@@ -9,7 +9,7 @@ Reason = Literal["timeout", "quota"]
 
 
 class Process:
-    """A process that nobody watches or replaces. A child of `qstore work --processes` has a subclass."""
+    """A process without a parent that replaces it. A child of `qstore work --processes` has a subclass."""
 
     is_replaceable = False
     has_timed_out = False

@@ -104,7 +104,7 @@ def runs(pid: int) -> bool:
         os.kill(pid, 0)
     except ProcessLookupError:
         return False
-    with suppress(OSError):  # in a container, perhaps nobody collects a zombie
+    with suppress(OSError):  # in a container, process 1 may not collect a zombie
         return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
     return True
 

@@ -121,7 +121,7 @@ def _break(entry: ConnectionPoolEntry) -> None:
 
 
 def _session_of(driver: Any) -> int | None:
-    """Return the id that the server has told the driver. None if the connection is closed."""
+    """Return the id that the server has sent to the driver. None if the connection is closed."""
     if hasattr(driver, "get_server_pid"):  # asyncpg
         return None if driver.is_closed() else int(driver.get_server_pid())
     return None if driver.closed else int(driver.info.backend_pid)

@@ -62,7 +62,7 @@ def _holds(visit: Visit, problem: Problem, facts: Facts) -> bool:
         return False
     if problem.is_hint or problem.message_id is None:
         return True
-    # This costs a statement, but a problem must leave as soon as somebody has deleted its message.
+    # This costs a statement, but a problem must leave as soon as an operator has deleted its message.
     return visit.view.browse.message(problem.queue, problem.message_id) is not None
 
 

@@ -45,5 +45,5 @@ def all_problems(inquiry: Inquiry) -> list[Problem]:
 
 
 def _never(_: Facts) -> bool:
-    """Whoever has newer facts applies a quick rule again, and does not need its old result."""
+    """A caller with newer facts applies a quick rule again, and does not need its old result."""
     return False

@@ -73,7 +73,7 @@ class Outgoing:
 def in_transaction(bind: Any, work: Callable[[Any], Any]) -> Any:
     """Call a function with the caller's sync session or connection, or with a new session that is committed.
 
-    For an async bind, this returns a coroutine, except where nobody could await it.
+    For an async bind, this returns a coroutine, except in a sync task of an async worker.
     """
     if isinstance(bind, (Session, Connection, scoped_session)):
         return work(bind)
