@@ -14,12 +14,12 @@ from rich.progress import MofNCompleteColumn, Progress
 from qstore import View
 from qstore.calls.filter import CallFilter
 from qstore.calls.reading import Calls
-from qstore.cli.call_filter import OPTIONS, Arg, Group, Since, State, Task, Until, check_refs, filter_of
+from qstore.cli.call_filter import OPTIONS, check_refs, with_filter
 from qstore.cli.calls import unknown
 from qstore.cli.input import confirm
 from qstore.cli.inspect import viewing
 from qstore.cli.operators import chosen_queues
-from qstore.cli.output import Json, Place, Prefix, Queue, Schema, echo, print_json
+from qstore.cli.output import Json, Place, Prefix, Schema, echo, print_json
 from qstore.cli.repositories import writable
 from qstore.discovery import display_target
 from qstore.errors import InvalidInput
@@ -53,27 +53,23 @@ def add_to(app: typer.Typer) -> None:
 
 
 def _command(action: _Action) -> Callable[..., None]:
+    @with_filter
     def change(
         place: Place,
         refs: Annotated[list[str] | None, typer.Argument(help="Calls, such as default:41.", metavar="[REF…]")] = None,
-        task: Task = None,
-        queue: Queue = None,
-        state: State = None,
-        group: Group = None,
-        arg: Arg = None,
-        since: Since = None,
-        until: Until = None,
+        *,
+        filter: CallFilter,
         yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
         json: Json = False,
         prefix: Prefix = None,
         schema: Schema = None,
     ) -> None:
-        filter, named = filter_of(task, queue, state, group, arg, since, until), list(dict.fromkeys(refs or ()))
+        named = list(dict.fromkeys(refs or ()))
         check_refs(named, filter)
         if not named and filter.is_empty:
             raise InvalidInput("REF", f"expected refs, or at least one of {OPTIONS}, found none")
         with viewing(place, None, prefix, schema) as view:
-            chosen_queues(view, None, queue)
+            chosen_queues(view, None, filter.queue)
             count = 0
             if named or _agrees(action, Calls(view.places), filter, place, yes=yes, json=json):
                 with writable(view, place, prefix, schema) as places:

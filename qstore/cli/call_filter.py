@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Annotated
+from collections.abc import Callable, Sequence
+from functools import wraps
+from inspect import Parameter, Signature, signature
+from typing import Annotated, Any
 
 import typer
 
 from qstore.calls.filter import CallFilter
 from qstore.calls.records import STATES, parse_ref
 from qstore.cli.input import parse_when
+from qstore.cli.output import Queue
 from qstore.errors import InvalidInput, short_repr
 from qstore.validation import check_choice
 
@@ -32,16 +35,33 @@ Since = Annotated[str | None, typer.Option(help=f"Only calls sent since then: {_
 Until = Annotated[str | None, typer.Option(help="Only calls sent until then.", metavar="WHEN")]
 
 
-def filter_of(
-    task: str | None,
-    queue: str | None,
-    state: list[str] | None,
-    group: str | None,
-    arg: list[str] | None,
-    since: str | None,
-    until: str | None,
+def with_filter(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command the options of the filter, in place of its keyword-only parameter `filter`."""
+    options = signature(_filter_of, eval_str=True).parameters
+    parameters: list[Parameter] = []
+    for name, parameter in signature(command, eval_str=True).parameters.items():
+        parameters += options.values() if name == "filter" else [parameter]
+
+    @wraps(command)
+    def run(**values: Any) -> None:
+        filter = _filter_of(**{name: values.pop(name) for name in options})
+        command(**values, filter=filter)
+
+    vars(run)["__signature__"] = Signature(parameters)
+    run.__annotations__ = {each.name: each.annotation for each in parameters}
+    return run
+
+
+def _filter_of(
+    *,
+    task: Task = None,
+    queue: Queue = None,
+    state: State = None,
+    group: Group = None,
+    arg: Arg = None,
+    since: Since = None,
+    until: Until = None,
 ) -> CallFilter:
-    """Check the options."""
     return CallFilter(
         task=task,
         queue=queue,

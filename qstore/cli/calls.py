@@ -17,7 +17,7 @@ from qstore import View
 from qstore.calls.filter import CallFilter
 from qstore.calls.reading import Calls
 from qstore.calls.records import CallStatus, Progress
-from qstore.cli.call_filter import Arg, Group, Since, State, Task, Until, check_refs, filter_of
+from qstore.cli.call_filter import check_refs, with_filter
 from qstore.cli.history import show_attempts
 from qstore.cli.inspect import viewing
 from qstore.cli.operators import chosen_queues
@@ -26,7 +26,6 @@ from qstore.cli.output import (
     Json,
     Place,
     Prefix,
-    Queue,
     Schema,
     clock_time,
     echo,
@@ -53,18 +52,14 @@ def add_to(app: typer.Typer) -> None:
     app.command()(calls)
 
 
+@with_filter
 def calls(
     place: Place,
     ref: Annotated[
         str | None, typer.Argument(help="Show this call completely, such as default:41.", metavar="[REF]")
     ] = None,
-    task: Task = None,
-    queue: Queue = None,
-    state: State = None,
-    group: Group = None,
-    arg: Arg = None,
-    since: Since = None,
-    until: Until = None,
+    *,
+    filter: CallFilter,
     most: Annotated[
         int | None,
         typer.Option("-n", help="The maximum number. By default, 20, and all in JSON and CSV.", min=1, max=MOST_ROWS),
@@ -80,10 +75,9 @@ def calls(
     """
     if json and as_csv:
         raise InvalidInput("--csv", "expected --json or --csv, found both")
-    filter = filter_of(task, queue, state, group, arg, since, until)
     check_refs([] if ref is None else [ref], filter)
     with viewing(place, None, prefix, schema) as view:
-        chosen_queues(view, None, queue)
+        chosen_queues(view, None, filter.queue)
         source = Calls(view.places)
         if ref is None and not (json or as_csv):
             _show_list(source, filter, most or IN_TABLE)
