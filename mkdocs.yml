@@ -1,6 +1,6 @@
 # `mkdocs serve` shows the site on this machine, and `mkdocs build` writes it to `build/site`. Both need the extra `docs`.
 site_name: qstore
-site_description: Durable queues and a key-value store on SQLAlchemy
+site_description: Durable tasks, queues and keys on SQLAlchemy
 site_dir: build/site
 strict: true
 
@@ -40,42 +40,70 @@ extra_css:
 
 nav:
   - Overview: index.md
-  - Start:
-      - getting-started.md
-      - stores.md
-      - coming-from.md
-  - In your application:
-      - sqlalchemy.md
+  - Tutorial: getting-started.md
+  - concepts.md
+  - How to:
+      - Write tasks:
+          - how-to/slow-tasks.md
+          - how-to/retries.md
+          - how-to/send.md
+          - how-to/keep-order.md
+          - how-to/duplicates.md
+          - how-to/schedule.md
+          - how-to/limits.md
+          - how-to/after.md
+          - how-to/steps.md
+      - Ask about calls:
+          - how-to/results.md
+          - how-to/progress.md
+          - how-to/cancel.md
+          - how-to/find-calls.md
+          - how-to/query-in-a-notebook.md
+      - Fit it into your application:
+          - how-to/migrate.md
+          - how-to/test.md
+          - how-to/fastapi.md
+          - how-to/flask.md
+          - how-to/handle-messages.md
+          - how-to/port-from-celery.md
+          - how-to/outbox.md
+      - Operate it:
+          - how-to/deploy-workers.md
+          - how-to/change-tasks.md
+          - how-to/use-postgresql.md
+          - how-to/open-the-dashboard.md
+          - how-to/find-a-stuck-call.md
+          - how-to/alerts.md
+          - how-to/metrics.md
+          - how-to/back-up.md
+      - Upgrade:
+          - how-to/upgrade.md
+          - how-to/upgrade-from-02f065f.md
+          - how-to/convert-a-localkv.md
+  - Reference:
       - tasks.md
-      - sending.md
-      - finding-calls.md
       - sessions.md
-      - results.md
-      - cancelling.md
-      - limits.md
-      - after.md
-      - steps.md
+      - calls.md
+      - waiting.md
       - schedules.md
-      - testing.md
+      - workers.md
+      - stores.md
+      - sqlalchemy.md
       - alembic.md
       - postgresql.md
-  - In production:
-      - workers.md
-      - dashboard.md
-      - monitoring.md
       - operations.md
-      - upgrading.md
-      - troubleshooting.md
-  - Tools:
       - command-line.md
+      - dashboard.md
       - notebooks.md
-      - turso.md
-  - Background:
+      - troubleshooting.md
+      - coming-from.md
+      - upgrading.md
       - guarantees.md
       - benchmarks.md
       - file-formats.md
+      - turso.md
+      - api.md
       - contributing.md
-  - api.md
 
 markdown_extensions:
   - pymdownx.highlight

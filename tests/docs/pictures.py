@@ -1,4 +1,4 @@
-"""Write the charts of the example notebook to `docs/images`: `python -m tests.docs.pictures`."""
+"""Renew the charts in `docs/images` from the example notebook: `python -m tests.docs.pictures`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ def write_pictures() -> None:
         for output in cell.get("outputs", ()):
             if "image/png" in output.get("data", {}):
                 name = cell.source.partition("(")[0].removeprefix("view.").replace("_", "-")
-                (DOCS / "images" / f"{name}.png").write_bytes(b64decode(output.data["image/png"]))
+                if (picture := DOCS / "images" / f"{name}.png").exists():
+                    picture.write_bytes(b64decode(output.data["image/png"]))
 
 
 if __name__ == "__main__":

@@ -26,7 +26,8 @@ from sqlalchemy import Engine
 from qstore.__main__ import main
 from qstore.repository import Repository
 from tests.docs.dashboards import check_mounts, one_visit
-from tests.docs.pages import ROOT, RUNNABLE, Block, blocks_of
+from tests.docs.pages import ROOT, RUNNABLE, Block, blocks_to_run
+from tests.docs.preparations import PREPARATIONS
 from tests.programs import run
 
 INSTALLATION = ("git clone ", "pip ", "python3 -m venv ", ".venv/bin/")
@@ -64,15 +65,20 @@ def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleTy
             del sys.modules[name]
 
 
-QUICK = ("README", "getting-started", "sqlalchemy", "stores")
+QUICK = ("getting-started", "slow-tasks", "sqlalchemy", "stores")
 """Pages that the default tests run. CI runs all."""
 
 LIBRARIES = {
-    "coming-from": ["celery"],
+    "README": ["pandas"],
     "dashboard": ["fastapi", "flask", "litestar"],
+    "fastapi": ["fastapi"],
     "file-formats": ["harel"],
-    "monitoring": ["prometheus_client", "opentelemetry.sdk"],
-    "tasks": ["opentelemetry.trace"],
+    "flask": ["flask_sqlalchemy"],
+    "metrics": ["prometheus_client", "opentelemetry.trace"],
+    "open-the-dashboard": ["fastapi"],
+    "outbox": ["celery"],
+    "port-from-celery": ["celery"],
+    "query-in-a-notebook": ["pandas", "matplotlib"],
 }
 """What the code of a page needs besides the extra `test`."""
 
@@ -86,6 +92,7 @@ def restored_logging() -> Iterator[None]:
     logging.root.setLevel(level)
 
 
+@pytest.mark.filterwarnings("ignore:Using `httpx` with `starlette.testclient`")  # the TestClient of FastAPI
 @pytest.mark.usefixtures("restored_logging")
 @pytest.mark.parametrize(
     "page",
@@ -96,19 +103,18 @@ def test_code_blocks_run_in_the_order_of_their_page(
 ) -> None:
     for library in LIBRARIES.get(page.stem, ()):
         pytest.importorskip(library, reason="the extra test-all contains it")
-    preparation = Path(__file__).parent / "preparations" / f"{page.stem}.py"
-    if preparation.exists():  # for example, it sets an environment variable that the page reads
-        exec(compile(preparation.read_text(encoding="utf-8"), preparation, "exec"), vars(reader))
+    if page.stem in PREPARATIONS:
+        PREPARATIONS[page.stem]()
     output, previous = "", ""
-    for block in blocks_of(page):
-        place = f"{page.relative_to(ROOT)}:{block.line}"
+    for block in blocks_to_run(page):
+        place = f"{block.page.relative_to(ROOT)}:{block.line}"
         if block.title is not None:
             Path(block.title).parent.mkdir(parents=True, exist_ok=True)
             Path(block.title).write_text(block.code, encoding="utf-8")
             importlib.invalidate_caches()
         elif block.language == "python":
             # The empty lines give a traceback the line numbers of the page.
-            exec(compile("\n" * (block.line - 1) + block.code, page, "exec"), vars(reader))
+            exec(compile("\n" * (block.line - 1) + block.code, block.page, "exec"), vars(reader))
             output = capfd.readouterr().out
         elif block.language == "sh":
             output = ""
@@ -133,7 +139,7 @@ def _run_command(command: str) -> int:
     """Run a shell command. Returns its exit code."""
     if command.startswith(INSTALLATION):
         return 0
-    words = shlex.split(command, comments=True)
+    words = shlex.split(os.path.expandvars(command), comments=True)
     if words[:2] == ["qstore", "work"]:
         done = run("-c", WORK.format(words))
         print(done.stdout, done.stderr)

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import DOCS, PAGES, ROOT, blocks_of, text_of
+from tests.docs.pages import DOCS, PAGES, README, ROOT, blocks_of, text_of
 
 WIDTH = 88
 """Characters of a line of code that the site shows beside its menus."""
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda page: page.stem)
 def test_links_and_pictures_of_a_page_exist(page: Path) -> None:
     links = re.findall(r"\]\((?!https?://)([^)#]*)", text_of(page))
     assert [link for link in links if not (page.parent / link).exists()] == []
@@ -25,6 +25,29 @@ def test_links_and_pictures_of_a_page_exist(page: Path) -> None:
 def test_lines_of_code_fit_on_the_page(page: Path) -> None:
     lines = [line for block in blocks_of(page) for line in block.code.splitlines()]
     assert [line for line in lines if len(line) > WIDTH] == []
+
+
+def words_of(page: Path) -> int:
+    return len(text_of(page).split())
+
+
+def test_the_manual_is_short() -> None:
+    """Rare rules belong in the reference, which has no limit."""
+    how_to = list((DOCS / "how-to").glob("*.md"))
+    start = [DOCS / name for name in ("index.md", "getting-started.md", "concepts.md")]
+    limits = {README: 900, **dict.fromkeys(start, 1200), **dict.fromkeys(how_to, 600)}
+    assert {page.name: words_of(page) for page, limit in limits.items() if words_of(page) > limit} == {}
+    assert sum(map(words_of, start + how_to)) <= 18_000
+
+
+def test_the_overview_lists_each_page() -> None:
+    listed = {DOCS / link for link in re.findall(r"\]\(([^)#]*)", text_of(DOCS / "index.md"))}
+    assert set(DOCS.rglob("*.md")) - listed == {DOCS / "index.md"}
+
+
+def test_a_page_shows_each_picture() -> None:
+    text = "".join(map(text_of, PAGES))
+    assert [file.name for file in (DOCS / "images").iterdir() if f"images/{file.name})" not in text] == []
 
 
 @pytest.mark.slow

@@ -9,17 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import ROOT, RUNNABLE, blocks_of
+from tests.docs.pages import ROOT, RUNNABLE, blocks_to_run
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", RUNNABLE, ids=lambda page: page.stem)
 def test_code_blocks_pass_mypy_strict(page: Path, tmp_path: Path) -> None:
     pytest.importorskip("mypy", reason="the extra dev contains mypy")
-    blocks = [block for block in blocks_of(page) if block.language == "python"]
+    blocks = [block for block in blocks_to_run(page) if block.language == "python"]
     files = {tmp_path / block.title: block.code for block in blocks if block.title}
     # The blocks without a title share their names, like the cells of a notebook.
-    files[tmp_path / "blocks_of_the_page.py"] = "\n".join(block.code for block in blocks if not block.title)
+    files[tmp_path / "blocks_to_run_the_page.py"] = "\n".join(block.code for block in blocks if not block.title)
     for file, code in files.items():
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(code, encoding="utf-8")
