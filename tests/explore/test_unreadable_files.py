@@ -13,6 +13,7 @@ from sqlalchemy.exc import OperationalError
 
 from qstore import Event, FormatError, LocalKvRepository, LocalQueueRepository, TransportRepository, doctor, open_view
 from tests.command import qstore
+from tests.dashboard.reading import browsing
 
 
 def replace(path: Path) -> None:
@@ -86,3 +87,10 @@ def test_doctor_reports_the_problems_of_all_stores(directory: Path) -> None:
     kinds = {(each.subject.split()[0], each.kind) for each in doctor(directory)}
     assert {"cannot be read", "not whole"} & {kind for subject, kind in kinds if subject == "localkv"}
     assert {("transport", "cannot be read"), ("localqueue", "dead letters")} <= kinds
+
+
+def test_the_dashboard_shows_the_other_stores(directory: Path) -> None:
+    replace(directory / "transport.sqlite")
+    with browsing(directory) as get:
+        assert "text" in get("queue?name=localqueue").text
+        assert "localqueue" in get("").text

@@ -79,5 +79,4 @@ def start_of(reader: Reader, since: float | datetime) -> datetime:
     """Return the time some seconds before the store's current time. A datetime is returned as it is."""
     if isinstance(since, datetime):
         return since
-    with reader.place.reading() as connection:
-        return datetime.fromtimestamp(max(reader.now(connection) - since, 0), UTC)
+    return datetime.fromtimestamp(max(reader.now() - since, 0), UTC)

@@ -89,12 +89,15 @@ class Reader:
             except NoSuchTableError:
                 return set()
 
-    def now(self, connection: Connection) -> float:
+    def now(self, connection: Connection | None = None) -> float:
         """Return epoch seconds. By default, this is the time of this machine, or on PostgreSQL that of the server."""
         if self.clock is not None:
             return self.clock()
-        if has_one_writer(connection.dialect):
+        if has_one_writer(self.place.engine.dialect):  # also if the file cannot be read
             return time.time()
+        if connection is None:
+            with self.place.reading() as own:
+                return self.now(own)
         return float(connection.exec_driver_sql("SELECT date_part('epoch', clock_timestamp())").scalar_one())
 
     def times(self, now: float) -> dict[str, float]:
