@@ -28,6 +28,9 @@ M = TypeVar("M")
 M_co = TypeVar("M_co", covariant=True)
 S = TypeVar("S", bound=Session)
 
+TIME_TO_STOP = 5.0
+"""Seconds after its timeout in which a handler can obey `should_stop`, before it counts as hanging."""
+
 
 class Transport(Protocol[M_co]):
     """A TransportRepository, whose messages are leases with its type of events."""
@@ -194,7 +197,7 @@ class Worker(BaseWorker):
         """Wait until all threads have ended, except those whose handlers do not end."""
         while any(handlers.values()) and not run.is_overdue:
             for lane, threads in handlers.items():
-                if lane.is_stuck(len(threads)) and not run.is_stopped and (text := lane.overrun(0)):
+                if lane.is_stuck(len(threads)) and not run.is_stopped and (text := lane.overrun(TIME_TO_STOP)):
                     advice = "Python cannot stop threads: exit this process, and start a new one"
                     run.give_up(QstoreError(f"{text}. {advice}"))
             if run.is_stopped and all(lane.is_stuck(len(threads)) for lane, threads in handlers.items()):

@@ -10,6 +10,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
+from qstore.worker.lease_keeper import INTERVAL
 from tests.tasks.application import BOTH_KINDS, Note, message, wait_until
 
 
@@ -205,9 +206,10 @@ def test_a_task_should_stop_at_its_timeout(app):
     @app.task(timeout=0.05, max_attempts=1)
     def work() -> None:
         wait_until(lambda: message().should_stop)
-        app.calls.append("stopped")
+        time.sleep(2 * INTERVAL)  # the worker notices that its only thread is late
 
     work.send(app.engine)
+    app.recorder().send(app.engine, "the worker goes on")
     with app.running():
         wait_until(lambda: app.calls and app.reasons())
 

@@ -35,3 +35,9 @@ def file_shop(tmp_path: Path, store: str, awaited: bool) -> Iterator[Shop]:
     """An application on SQLite. For tests of what does not depend on the database."""
     with shop_on("open_engine", tmp_path, store, awaited=awaited) as shop:
         yield shop
+
+
+@pytest.fixture(autouse=True)
+def no_time_to_stop(monkeypatch):
+    """The handlers of these tests that run beyond their timeout hang, so the worker need not wait for them."""
+    monkeypatch.setattr("qstore.worker.worker.TIME_TO_STOP", 0)
