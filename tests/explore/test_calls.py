@@ -8,6 +8,7 @@ import json
 from collections.abc import Iterator
 from dataclasses import fields
 from datetime import UTC, datetime, timedelta
+from inspect import signature
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,8 @@ from qstore.calls.records import CallStatus
 from qstore.cli import app, calls
 from tests.databases import empty_database
 
-NAMES = [each.name for each in fields(CallStatus)] + ["wait", "duration"]
+NAMES = [each.name for each in fields(CallStatus) if each.name != "waits_for"] + ["wait", "duration", "waits_for"]
+SEPARATE_STDERR = {"mix_stderr": False} if "mix_stderr" in signature(CliRunner).parameters else {}  # before click 8.2
 
 
 class Shop:
@@ -56,7 +58,7 @@ class Shop:
 
     def run(self, command: str, *arguments: object, code: int = 0, given: str = "", **environment: str) -> Any:
         line = [command, self.place, *map(str, arguments)]
-        done = CliRunner().invoke(app, line, input=given, env={"COLUMNS": "250", **environment})
+        done = CliRunner(**SEPARATE_STDERR).invoke(app, line, input=given, env={"COLUMNS": "250", **environment})
         assert done.exit_code == code, (done.output, done.exception)
         return done
 
@@ -146,7 +148,7 @@ def test_action_by_refs_says_which_calls_it_could_not_change(shop: Shop) -> None
 def test_calls_in_a_data_directory(tmp_path: Path) -> None:
     with LocalQueueRepository.open(tmp_path, name="mails") as queue:
         queue.send_many([{"kind": "greet", "data": {"to": "ada"}}, "no call"])
-        done = CliRunner().invoke(app, ["cancel", str(tmp_path), "--arg", "to=ada", "--yes"])
+        done = CliRunner(**SEPARATE_STDERR).invoke(app, ["cancel", str(tmp_path), "--arg", "to=ada", "--yes"])
         assert done.stdout == "1 call cancelled\n", done.exception
         assert [each.payload for each in queue.receive(5)] == ["no call"]
     with open_view(tmp_path) as view, view.engine.connect() as connection:
