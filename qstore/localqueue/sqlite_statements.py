@@ -86,11 +86,13 @@ FORGET_DELETED = Statement("""
 
 # Payloads are read as bytes. So a payload that is not UTF-8 raises an error only when it is decoded. The last value is
 # whether the previous worker gave the message back: 1 if so, 0 after MARK_STILL_EXPIRED, and otherwise NULL.
+# Another program can have written any value. The driver would fail on a text that is not UTF-8.
 RECEIVE = Statement("""
     UPDATE {messages}
     SET visible_at = :visible_at, attempt = attempt + 1,
     receipt_handle = :receipt WHERE id = :id
-    RETURNING CAST(payload_type AS BLOB), CAST(payload_data AS BLOB), attempt, enqueued_at,
+    RETURNING CAST(payload_type AS BLOB), CAST(payload_data AS BLOB), attempt,
+      CASE typeof(enqueued_at) WHEN 'integer' THEN enqueued_at END,
       (SELECT g.attempt >= 0 FROM {given_back} AS g WHERE g.id = :id AND abs(g.attempt) = {messages}.attempt - 1)
 """)
 
@@ -98,7 +100,8 @@ RECEIVE = Statement("""
 RECEIVE_MANY = BatchStatement("""
     UPDATE {messages} SET visible_at = ?, attempt = attempt + 1, receipt_handle = ? || lower(hex(randomblob(6)))
     WHERE id IN (<rows>)
-    RETURNING id, receipt_handle, CAST(payload_type AS BLOB), CAST(payload_data AS BLOB), attempt, enqueued_at
+    RETURNING id, receipt_handle, CAST(payload_type AS BLOB), CAST(payload_data AS BLOB), attempt,
+      CASE typeof(enqueued_at) WHEN 'integer' THEN enqueued_at END
 """)
 
 TAKE_GIVEN_BACK = BatchStatement("DELETE FROM {given_back} WHERE id IN (<rows>) RETURNING id, attempt")
