@@ -73,8 +73,7 @@ class AtomicSession(HandlerSession):
         self._committed: set[Engine] = set()
         """The engines on which the handler has committed."""
         self.has_returned = self.has_committed_write = self._is_closed = False
-        self._locked_at, self.locked_for = 0.0, 0.0
-        """The longest time for which the session had SQLite's write lock."""
+        self._locked_at = 0.0
         commit_writes.hold(self._session)
         for each in {session, self._session}:
             vars(each)["close"] = partial(self._close_by_handler, each)

@@ -26,8 +26,8 @@ class LeaseLost(QstoreError):
 
     def __init__(self, delivery: Delivery) -> None:
         super().__init__(
-            f"the worker no longer has {delivery}, for example after its timeout. The transaction was rolled back, and"
-            " this session commits nothing more"
+            f"the worker no longer has {delivery}, for example after a cancellation or its timeout. The transaction was"
+            " rolled back, and this session commits nothing more"
         )
 
 
@@ -51,6 +51,9 @@ class HandlerSession(ABC):
     """
 
     holds_write_lock = False
+
+    locked_for = 0.0
+    """The longest time for which the session had SQLite's write lock."""
 
     def __init__(self, session: Any, engine: Engine, delivery: Delivery, lease: LeaseOfSession) -> None:
         self._given, self._engine, self._delivery, self._lease = session, engine, delivery, lease

@@ -7,6 +7,7 @@ nothing. The last one has the ack instead. This uses only public interfaces of S
 from __future__ import annotations
 
 import threading
+import time
 from contextlib import suppress
 from typing import Any
 
@@ -46,6 +47,8 @@ class OrdinarySession(HandlerSession):
         """Those that are still to be committed after a check."""
         self._in_file: Connection | None = None
         """The connection to the queue's SQLite file, while its transaction lasts."""
+        self._wrote_at: float | None = None
+        """When this connection has first written, and so has taken the write lock."""
         self._ending = threading.Lock()
         self._has_returned = self._is_lost = self._is_writing = self._is_acking = False
 
@@ -118,6 +121,7 @@ class OrdinarySession(HandlerSession):
             return
         if is_sqlite:
             self._in_file = connection
+            event.listen(connection, "after_cursor_execute", self._note_write)
             event.listen(connection, "rollback", self._leave_file)
             if self._locks_first and not self._delivery.is_abandoned:
                 with translating_errors(connection.engine):
@@ -129,11 +133,17 @@ class OrdinarySession(HandlerSession):
             if has_snapshot(connection):
                 self._lease.hold_until_timeout(self._delivery)
 
+    def _note_write(self, connection: Connection, *_statement: object) -> None:
+        if self._wrote_at is None and (writes := self._writes.get(connection)) is not None and writes.exist():
+            self._wrote_at = time.monotonic()
+
     def _leave_file(self, connection: Connection) -> None:
         """The connection goes back to the pool next, where `abort` must not reach it."""
         with self._ending:
             if connection is self._in_file:
-                self._in_file = None
+                if self._wrote_at is not None:
+                    self.locked_for = max(self.locked_for, time.monotonic() - self._wrote_at)
+                self._in_file = self._wrote_at = None
 
     def _before_commit(self, connection: Connection, _xid: object = None) -> None:
         try:

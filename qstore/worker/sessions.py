@@ -180,15 +180,15 @@ class AttemptSession:
             followed.close()
         finally:
             self._reopened = followed.reopened
-        if isinstance(followed, AtomicSession):
-            self._advise(followed)
+        self._advise(followed)
 
-    def _advise(self, atomic: AtomicSession) -> None:
+    def _advise(self, ended: HandlerSession) -> None:
         advise, delivery = self._sessions.advise, self._delivery
-        if atomic.locked_for > LONGEST_LOCK:
-            text = "has held SQLite's write lock for %.1f s, while other writers had to wait. Give it atomic=False"
-            advise(delivery, text, atomic.locked_for)
-        elif atomic.has_committed_write and delivery.state is not State.SUCCEEDED:
+        if ended.locked_for > LONGEST_LOCK:
+            remedy = "Give it atomic=False" if isinstance(ended, AtomicSession) else "Commit before slow work"
+            text = "has held SQLite's write lock for %.1f s, while other writers had to wait. %s"
+            advise(delivery, text, ended.locked_for, remedy)
+        elif isinstance(ended, AtomicSession) and ended.has_committed_write and delivery.state is not State.SUCCEEDED:
             advise(delivery, "has failed after a commit, which was undone. To keep commits, give it atomic=False")
 
 

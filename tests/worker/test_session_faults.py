@@ -154,6 +154,21 @@ def test_an_atomic_task_that_holds_the_write_lock_for_long_gets_advice(tmp_path,
     assert [("the task ship" in it, "atomic=False" in it) for it in caplog.messages] == [(True, True)] * (not limit)
 
 
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_task_with_real_commits_gets_this_advice_only_after_a_write(file_shop, writes, monkeypatch, caplog):
+    monkeypatch.setattr("qstore.worker.sessions.LONGEST_LOCK", 0)
+
+    def handle(session, _message):
+        if writes:
+            add(session, 1)
+        session.execute(text("SELECT 1"))
+        session.flush()
+        session.rollback()
+
+    drain(file_shop, handle, atomic=False)
+    assert ["Commit before slow work" in it for it in caplog.messages] == [True] * writes
+
+
 def test_the_error_after_an_idle_transaction_has_advice(server_shop):
     def handle(session, _message):
         session.execute(text("SET LOCAL idle_in_transaction_session_timeout = '50ms'"))
