@@ -9,7 +9,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 
+from sqlalchemy.exc import DBAPIError
+
 from qstore.backends.database.engine_watcher import with_new_pool
+from qstore.backends.database.errors import in_one_line
 from qstore.backends.postgresql.checkouts import Use, used_for
 from qstore.errors import InvalidType
 from qstore.worker.handler import PeriodicFunction
@@ -85,7 +88,11 @@ class Periodic:
         except (Exception, SystemExit) as error:  # noqa: BLE001  it is logged
             wait = call.pause = min(2 * call.pause or SHORTEST_PAUSE, LONGEST_PAUSE)
             name = getattr(call.function, "__qualname__", None) or repr(call.function)
-            log(logging.ERROR, "the periodic function %s failed, next call in %g s: %r", name, wait, error, error=error)
+            text = "the periodic function %s failed, next call in %g s: %s"
+            if call.is_own and isinstance(error, DBAPIError):  # its statements would tell the reader nothing
+                log(logging.ERROR, text, name, wait, in_one_line(error))
+            else:
+                log(logging.ERROR, text, name, wait, repr(error), error=error)
         else:
             call.pause, call.stuck_since = 0, math.inf
         if engine.name == "sqlite":  # a process that a handler forks must not inherit an open connection

@@ -68,6 +68,17 @@ worker = Worker.combine(
 )
 """
 
+NEW_QUEUE = """
+from sqlalchemy import MetaData, create_engine
+from sqlalchemy.orm import sessionmaker
+from qstore import Tasks
+
+engine = create_engine("sqlite:///albums.sqlite")
+Tasks(migrated := MetaData())
+migrated.create_all(engine)
+worker = Tasks(MetaData(), queues=["default", "albums"]).worker(sessionmaker(engine))
+"""
+
 SHOP = """
 from sqlalchemy import MetaData, create_engine
 from qstore import AsyncWorker, Worker, mount, open_async_engine
@@ -144,6 +155,13 @@ def test_missing_tables_are_reported_in_one_line(tmp_path: Path, name: str) -> N
     [line] = [line for line in done.stderr.splitlines() if " INFO " not in line]
     assert line.startswith("qstore work: ")
     assert "Run your migrations" in line
+
+
+def test_a_queue_of_tasks_without_tables_is_reported_without_a_traceback(tmp_path: Path) -> None:
+    (tmp_path / "albums.py").write_text(NEW_QUEUE)
+    done = run("-m", "qstore", "work", "albums:worker", cwd=tmp_path)
+    assert (done.returncode, "Traceback" in done.stderr) == (2, False)
+    assert "env.py" in done.stderr.splitlines()[-1]
 
 
 @pytest.mark.parametrize(

@@ -268,9 +268,10 @@ def missing_tables_error(connection: Connection, context: StoreContext) -> Qstor
     if others := find_other_names(connection, names):
         found += f"; but the tables {', '.join(others)}"
     return FormatError(
-        f"tables, indexes or triggers of the {names.store} are missing. Run your migrations. If they are up to date,"
-        " call qstore.migrate.upgrade() with the same naming. If the tables have other names, pass"
-        " naming=Naming(prefix), or use the object that mount() returned",
+        f"tables, indexes or triggers of the {names.store} are missing. Run your migrations. Alembic proposes the"
+        " tables only if env.py imports the module that calls Tasks() or mount(). If migrations are up to date, call"
+        " qstore.migrate.upgrade() with the same naming. If the tables have other names, pass naming=Naming(prefix), or"
+        " use the object that mount() returned",
         found=found,
         is_absent=bool(absent),
         supported=ALL_FORMATS[names.store].marker,
