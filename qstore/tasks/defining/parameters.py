@@ -249,7 +249,7 @@ class Parameters:
         try:
             checked = adapter.validate_python(value)
         except ValidationError as error:
-            raise InvalidType(name, f"expected a value of the type that {self._name} has: {problems(error)}") from error
+            raise InvalidType(name, f"expected the type that {self._name} declares: {problems(error)}") from error
         if equal(value, checked):
             return data_types.dump(name, checked, adapter, marks)
         if type(checked) is not type(value):
