@@ -60,6 +60,7 @@ nav:
           - how-to/find-calls.md
           - how-to/query-in-a-notebook.md
       - Fit it into your application:
+          - how-to/organize.md
           - how-to/migrate.md
           - how-to/test.md
           - how-to/fastapi.md
