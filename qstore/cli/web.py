@@ -49,7 +49,7 @@ def web(
         int, typer.Option(help="The port. With 0, the system chooses a free one.", min=0, max=65535)
     ] = PORT,
     allow_changes: Annotated[
-        bool, typer.Option("--allow-changes", help="Allow redrive, delete, release, pause and resume.")
+        bool, typer.Option("--allow-changes", help="Allow actions such as cancel, retry, delete and pause.")
     ] = False,
     hide_payloads: Annotated[
         bool, typer.Option("--hide-payloads", help="Hide payloads, values and tracebacks.")
