@@ -19,6 +19,7 @@ from sqlalchemy import (
     TypeDecorator,
     case,
     cast,
+    literal_column,
     select,
     type_coerce,
     union_all,
@@ -149,7 +150,8 @@ def _selects(queue: Tables, clock: Clock | None, *, for_view: bool) -> list[Sele
         }
         if for_view:
             has_run = part.state.in_([constant("succeeded"), constant("dead")])
-            columns |= {"wait": started_at - sent_at, "duration": case((has_run, part.finished_at - started_at))}
+            duration = case((part.finished_at < started_at, literal_column("0")), else_=part.finished_at - started_at)
+            columns |= {"wait": started_at - sent_at, "duration": case((has_run, duration))}
         labelled = (column.label(name) for name, column in columns.items())
         selects.append(select(*labelled).where(*part.in_queue, *part.is_shown, task != constant("")))
     return selects

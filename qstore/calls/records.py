@@ -68,7 +68,8 @@ class CallStatus:
     def duration(self) -> timedelta | None:
         """`finished_at` minus `started_at`, if the call has succeeded or is dead."""
         if self.started_at and self.finished_at and self.state in ("succeeded", "dead"):
-            return self.finished_at - self.started_at
+            # The attempt is recorded just after its dead letter, and `started_at` is counted back from then.
+            return max(self.finished_at - self.started_at, timedelta(0))
         return None
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, MetaData, text
+from sqlalchemy import Engine, MetaData, create_engine, text
 from sqlalchemy.orm import sessionmaker
 from typer.testing import CliRunner
 
@@ -204,3 +204,17 @@ def test_group_that_waits_for_a_cancelled_task_is_no_fault(shop: Shop) -> None:
         said = shop.run("explain", *asked).stdout
         assert "waits for a cancelled call: the task of message 1 still runs in 'worker-1'" in said
         assert "release" not in said
+
+
+def test_a_call_that_fails_at_once_has_no_negative_duration(tmp_path):
+    """The attempt is recorded a moment after the dead letter, and its start is counted back from then."""
+    tasks, engine = Tasks(metadata := MetaData()), create_engine(f"sqlite:///{tmp_path}/app.sqlite")
+    metadata.create_all(engine)
+    sent = tasks.task(name="fail", max_attempts=1)(lambda: 1 / 0).send(engine)
+    tasks.worker(sessionmaker(engine)).drain()
+    with engine.begin() as connection:
+        connection.exec_driver_sql("UPDATE qstore_default_localqueue_dead_letters SET dead_at = dead_at - 1000")
+    assert tasks.status(engine, sent).duration == timedelta(0)
+    with open_view(engine) as view, view.engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT duration FROM qstore_calls_view").scalar() == 0
+    engine.dispose()
