@@ -93,8 +93,9 @@ def test_publishes_that_share_a_commit_add_their_group_once(transport: Store) ->
     repository: TransportRepository[str] = TransportRepository(transport.engine, event_type=str)
     transport.at_once([partial(repository.publish, "group", str(number)) for number in range(THREADS)])
     repository.publish_many([("other", "a"), ("other", "b"), ("group", "c")])
-    added = [each for each in transport.statements if each.startswith("INSERT INTO groups")]
-    assert len(set(added)) == len(("group", "other", "group"))
+    # The trace repeats a statement for each trigger that it fires.
+    shared, batch = dict.fromkeys(each for each in transport.statements if each.startswith("INSERT INTO groups"))
+    assert (shared.count("'group'"), batch.count("'other'"), batch.count("'group'")) == (2, 1, 1)
 
 
 def test_group_that_is_deleted_between_two_publishes_is_added_again(transport: Store) -> None:

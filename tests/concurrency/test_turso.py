@@ -166,7 +166,7 @@ try:
     kv.put("key", b"new")
 except OperationalError:
     shim.stop()
-    print(kv.get("key").decode())
+    print(kv.get("key").decode(), flush=True)
 os._exit(0)  # turso does not close the file, as after a kill
 """
 

@@ -49,6 +49,7 @@ def _valid(filled: Filled) -> dict[str, Any]:
         "id": 1,
         "seq": 1,
         "ids": [1],
+        "seqs": [1],
         "reason": "a",
     }
 

@@ -117,7 +117,7 @@ def test_mounted_stores_are_complete_or_absent_after_their_creation_was_killed(t
 def test_mounted_stores_are_complete_or_absent_after_their_downgrade_was_killed(tmp_path: Path) -> None:
     host_mounts(tmp_path / "complete", "")
     run(tmp_path / "complete", "INSERT INTO qstore_localkv_kv VALUES ('k', x'00', NULL)")
-    for number in range(1, 400):
+    for number in range(1, 600):
         (tmp_path / f"f.{number}").write_bytes((tmp_path / "complete").read_bytes())
     count = killed_at_every_statement(host_unmounts, tmp_path / "f", "", "after_cursor_execute")
     assert 10 < count < 399
@@ -133,16 +133,17 @@ def test_store_of_the_reference_implementation_keeps_all_rows_after_its_upgrade_
     tmp_path: Path, store: str
 ) -> None:
     reference = make(tmp_path / "reference", store, filled=True)
-    for number in range(1, 400):
+    for number in range(1, 600):
         (tmp_path / f"f.{number}").write_bytes(reference.read_bytes())
     count = killed_at_every_statement(opens, tmp_path / "f", store, "after_cursor_execute")
-    assert 3 < count < 399
+    assert 3 < count < 599
+    complete = schema(make_complete(tmp_path / "complete", store))
     for number in range(1, count + 1):
         path = tmp_path / f"f.{number}"
         assert rows(path, store) == rows(reference, store)
         opens(path, store)
         assert rows(path, store) == rows(reference, store)
-        assert schema(path) == schema(make_complete(tmp_path / f"complete {number}", store))
+        assert schema(path) == complete
 
 
 @pytest.mark.parametrize("store", STORES)

@@ -56,5 +56,5 @@ def test_a_release_works_on_files_that_got_the_activity_store(release: str, rele
         repository.open(tmp_path).close()
         assert "attempts" in table_names(tmp_path / f"{store}.sqlite")
         with disposed(open_engine(tmp_path / f"{store}.sqlite")) as engine:
-            migrate.downgrade(engine, to=f"{store}.v1.1" if release == RELEASES[0] else f"{store}.v1")
+            migrate.downgrade(engine, to=(f"{store}.v1.1", f"{store}.v1", "activity.v1")[RELEASES.index(release)])
     run_with(release_site, "tests.releases.data_directory", tmp_path, cwd=tmp_path)

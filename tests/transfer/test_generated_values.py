@@ -70,7 +70,7 @@ LEAVES = [
     Kind(float | None, st.sampled_from([float("nan"), float("inf"), 1.5, None]), is_safe=False),
     Kind(bytes, st.binary(max_size=3), is_safe=False),
     Kind(SecretStr, st.just(SecretStr("token")), is_safe=False),
-    Kind(Any, st.dates() | st.tuples(INTEGERS) | st.just({1: "a", "1": "b"}), is_safe=False),
+    Kind(Any, st.just(Decimal(1)) | st.tuples(INTEGERS) | st.just({1: "a", "1": "b"}), is_safe=False),
     Kind(Annotated[float, PlainSerializer(lambda number: round(number, 1))], FINITE, is_safe=False),
 ]
 
