@@ -1,6 +1,7 @@
 """What the pages expect their reader to have, such as a store with messages, or an environment variable."""
 
 import os
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -54,7 +55,7 @@ def server():
     os.environ["DATABASE_URL"] = os.environ["PGBOUNCER_URL"] = url  # PgBouncer has tests of its own
 
 
-PREPARATIONS = {
+PREPARATIONS: dict[str, Callable[[], None]] = {
     "README": partial(alembic_directory, "shop"),
     "alembic": partial(alembic_directory, "models"),
     **dict.fromkeys(("dashboard", "open-the-dashboard"), application_with_users),

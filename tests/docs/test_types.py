@@ -9,11 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import ROOT, RUNNABLE, blocks_to_run
+from tests.docs.pages import ROOT, RUNNABLE, blocks_of, blocks_to_run
+
+WITH_PYTHON = [page for page in RUNNABLE if any(block.language == "python" for block in blocks_of(page))]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", RUNNABLE, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", WITH_PYTHON, ids=lambda page: page.stem)
 def test_code_blocks_pass_mypy_strict(page: Path, tmp_path: Path) -> None:
     pytest.importorskip("mypy", reason="the extra dev contains mypy")
     blocks = [block for block in blocks_to_run(page) if block.language == "python"]
@@ -25,7 +27,7 @@ def test_code_blocks_pass_mypy_strict(page: Path, tmp_path: Path) -> None:
         file.write_text(code, encoding="utf-8")
     # From the root of the project, mypy uses its cache.
     done = subprocess.run(
-        [sys.executable, "-m", "mypy", "--strict", *files],
+        [sys.executable, "-m", "mypy", "--strict", "--explicit-package-bases", *files],
         cwd=ROOT,
         env={**os.environ, "MYPYPATH": str(tmp_path)},
         capture_output=True,

@@ -25,7 +25,8 @@ from qstore.cli import app, calls
 from tests.databases import empty_database
 
 NAMES = [each.name for each in fields(CallStatus) if each.name != "waits_for"] + ["wait", "duration", "waits_for"]
-SEPARATE_STDERR = {"mix_stderr": False} if "mix_stderr" in signature(CliRunner).parameters else {}  # before click 8.2
+# Before click 8.2, a runner mixes stderr into stdout by default.
+SEPARATE_STDERR: Any = {"mix_stderr": False} if "mix_stderr" in signature(CliRunner).parameters else {}
 
 
 class Shop:
@@ -214,7 +215,7 @@ def test_a_call_that_fails_at_once_has_no_negative_duration(tmp_path):
     tasks.worker(sessionmaker(engine)).drain()
     with engine.begin() as connection:
         connection.exec_driver_sql("UPDATE qstore_default_localqueue_dead_letters SET dead_at = dead_at - 1000")
-    assert tasks.status(engine, sent).duration == timedelta(0)
+    assert [(each.ref, each.duration) for each in tasks.find(engine)] == [(sent.ref, timedelta(0))]
     with open_view(engine) as view, view.engine.connect() as connection:
         assert connection.exec_driver_sql("SELECT duration FROM qstore_calls_view").scalar() == 0
     engine.dispose()
