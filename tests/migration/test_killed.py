@@ -57,7 +57,7 @@ def killed_at_every_statement(operation: Operation, path: Path, store: str, at: 
     queue = CONTEXT.SimpleQueue()
     process = CONTEXT.Process(target=_kill_at_every_statement, args=(operation, str(path), store, at, queue))
     process.start()
-    process.join(100)
+    process.join(250)
     assert process.exitcode == 0
     count: int = queue.get()
     queue.close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import signal
 import time
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
@@ -91,6 +92,7 @@ def run_worker(ready, url, queue, log, is_async):
         sessions = sessionmaker(create_engine(url))
     settings = {"worker_id": f"process-{os.getpid()}", "visibility": 600 if queue == "ordered" else 2}
     worker = define(queue, log, is_async=is_async).worker(sessions, queues=[queue], concurrency=3, **settings)
+    signal.signal(signal.SIGTERM, lambda *_: worker.stop())  # it can come before the worker runs
     ready()
     asyncio.run(worker.run()) if is_async else worker.run()
 
