@@ -13,9 +13,11 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
+from qstore.backends.postgresql.listener import Listener
 from qstore.tasks.schedules import Ticker
 from qstore.worker.activity_status import ActivityStatus
 from qstore.worker.queue import Queue
+from tests import postgres
 from tests.plans.proxy import start_proxy
 from tests.replicas import replicas
 from tests.tasks.application import Application, Note, wait_until
@@ -103,7 +105,7 @@ def test_queues_and_schedules_go_on_after_a_failover(fault):
         before = ticks()
         send(range(count, count + 3))
         while not (all(len(numbers(it)) >= count + 3 for it in kinds) and all(map(int.__gt__, ticks(), before))):
-            assert time.monotonic() < ends, ({kind: len(numbers(kind)) for kind in kinds}, before, ticks())
+            assert time.monotonic() < ends, f"{[(it, len(numbers(it))) for it in kinds]}, ticks: {before}, {ticks()}"
             time.sleep(0.5)
         workers.close()
         for kind in kinds:
@@ -155,6 +157,25 @@ def test_an_ack_in_a_session_and_a_schedule_end_their_silent_connections(on_serv
             wait_until(has_ticked)
         app.engine.dispose()
     assert len(attempts) == 2
+
+
+def test_the_listener_does_not_wait_for_a_silent_server_when_it_closes_its_connection(monkeypatch):
+    """Otherwise it wakes no call ever again, and each message of a group waits for the end of a claim's wait."""
+    monkeypatch.setattr(Listener, "linger", 2)
+
+    async def wait_once(proxy):
+        engine = create_async_engine(proxy.url.set(drivername="postgresql+asyncpg"))
+        await qstore.AsyncLocalQueueRepository(engine).receive(wait=2)
+        await engine.dispose()
+        listener = Listener.of(engine.sync_engine)
+        wait_until(lambda: not listener.has_calls)
+        proxy.silence()
+        wait_until(lambda: not listener._is_running.locked())
+
+    url = postgres.empty_database()
+    qstore.LocalQueueRepository.open(url).close()
+    with start_proxy(url) as proxy:
+        asyncio.run(wait_once(proxy))
 
 
 @pytest.mark.parametrize(("owner", "method"), [(Queue, "ack"), (Ticker, "__call__"), (ActivityStatus, "look")])

@@ -77,6 +77,8 @@ class Listener(EngineWatcher):
                 if not self._only_polls:
                     self._listen()
             yield
+            if not hasattr(self._driver, "pgconn"):  # asyncpg's `close` would wait for ever for a server that hangs
+                self._driver.terminate()
 
     def _has_own_session(self) -> bool:
         """Whether the connection leads straight to the server. PgBouncer tells its clients a made-up process id."""
