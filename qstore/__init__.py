@@ -35,7 +35,7 @@ from qstore.transport import AsyncTransportRepository, Event, Lease, TransportRe
 from qstore.validation import Seconds
 from qstore.version import __version__
 from qstore.worker import AsyncWorker, MessageOptions, Reject, Retry, Worker, WorkerEvent, backoff
-from qstore.worker.current import current_session
+from qstore.worker.handler import current_session
 from qstore.write_session import async_write_session, write_session
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from qstore.errors import InvalidType, QstoreError
 from qstore.tasks.running.calls import current_call
 from qstore.tasks.running.memory import LONGEST_NAME, Memory, NoSignal, UnfitTask
 from qstore.validation import Seconds, check_text, seconds
-from qstore.worker.current import current_session
-from qstore.worker.handler_session import sync_session
+from qstore.worker.handler import current_session
+from qstore.worker.sessions.base import sync_session
 
 __all__ = ["NoSignal", "run", "run_async", "sleep", "sleep_async", "wait", "wait_async"]
 

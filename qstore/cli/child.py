@@ -19,9 +19,7 @@ from enum import StrEnum, auto
 from typing_extensions import override
 
 from qstore.worker import AsyncWorker, Worker
-from qstore.worker.process import Process, Reason
-from qstore.worker.quota import Quota
-from qstore.worker.signals import SIGNALS, ignore_further_signals, stop_on_signals
+from qstore.worker.process import SIGNALS, Process, Quota, Reason, ignore_further_signals, stop_on_signals
 
 STOP_TIME = 20
 """Seconds beyond `grace` after which a child that should stop is ended by force."""

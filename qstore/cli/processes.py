@@ -16,7 +16,7 @@ import time
 from contextlib import suppress
 
 from qstore.cli.child import STOP_TIME, Report
-from qstore.worker.signals import SIGNALS
+from qstore.worker.process import SIGNALS
 
 logger = logging.getLogger("qstore.worker")
 

@@ -29,8 +29,7 @@ from qstore.tasks.signals import Signalling
 from qstore.tasks.tracer import Tracer
 from qstore.validation import Seconds, check_choice, check_list
 from qstore.worker import AsyncWorker, Worker
-from qstore.worker.arguments import check_callbacks
-from qstore.worker.settings import QueueOptions
+from qstore.worker.settings import QueueOptions, check_callbacks
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker

@@ -22,7 +22,7 @@ from qstore.errors import InvalidInput, InvalidType, QstoreError, StoreBusy, sho
 from qstore.tasks.sending.message import Sent
 from qstore.tasks.timetable import Cron, Interval, timetable
 from qstore.validation import Seconds, check_text
-from qstore.worker.reports import log
+from qstore.worker.events import log
 from qstore.write_session import write_session
 
 KEY_PREFIX = "qstore:schedule:"

@@ -17,11 +17,10 @@ from qstore.backends.aio.extra import asynchronous_extra
 from qstore.backends.database.cancellation import wait_for
 from qstore.errors import QstoreError
 from qstore.validation import Seconds
-from qstore.worker.base import BaseWorker
+from qstore.worker.background.renewal import INTERVAL
+from qstore.worker.base import BaseWorker, async_lifespans
+from qstore.worker.events import log
 from qstore.worker.lane import Lane
-from qstore.worker.lease_keeper import INTERVAL
-from qstore.worker.lifespan import async_lifespans
-from qstore.worker.reports import log
 from qstore.worker.run import Mode, Run
 from qstore.worker.runtime import Greenlets
 from qstore.worker.settings import Settings, WorkerOptions

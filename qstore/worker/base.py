@@ -1,17 +1,27 @@
-"""What `Worker` and `AsyncWorker` share: their queues."""
+"""What `Worker` and `AsyncWorker` share: their queues, and the lifespans around a run."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
+from contextvars import ContextVar, copy_context
 from copy import copy
-from typing import Self
+from typing import Any, Self
 
 from qstore.errors import InvalidInput, InvalidType, QstoreError
+from qstore.worker.process import stop_on_signals
 from qstore.worker.run import Run
+from qstore.worker.sessions.base import listen_to_sessions
 from qstore.worker.settings import Settings
-from qstore.worker.signals import stop_on_signals
 
 
 class BaseWorker(ABC):
@@ -21,6 +31,8 @@ class BaseWorker(ABC):
         self.settings, self._others = settings, others
         self._run: Run | None = None
         self._is_running = self._is_stopped = False
+        if settings.session is not None:
+            listen_to_sessions()
         self._prepare()
 
     @classmethod
@@ -99,3 +111,55 @@ class BaseWorker(ABC):
     def _stopping_on_signals(self, *, repeat: bool = False) -> AbstractContextManager[None]:
         is_wanted = all(each.handle_signals for each in self.all_settings)
         return stop_on_signals(self.stop, repeat=repeat) if is_wanted else nullcontext()
+
+
+Variables = dict[ContextVar[Any], object]
+
+
+@contextmanager
+def lifespans(all_settings: Sequence[Settings]) -> Iterator[Variables]:
+    """Enter the lifespans. Yields the context variables that they have set, because threads do not inherit them."""
+    before = copy_context()
+    with _unsuppressed() as watched, ExitStack() as stack:
+        for function in _functions(all_settings):
+            stack.enter_context(_checked(function()))
+            stack.push(watched)
+        yield {key: value for key, value in copy_context().items() if key not in before or before[key] is not value}
+
+
+@asynccontextmanager
+async def async_lifespans(all_settings: Sequence[Settings]) -> AsyncIterator[None]:
+    """Enter the lifespans of an async worker, which may be sync or async."""
+    with _unsuppressed() as watched:
+        async with AsyncExitStack() as stack:
+            for function in _functions(all_settings):
+                if isinstance(lifespan := function(), AbstractAsyncContextManager):
+                    await stack.enter_async_context(lifespan)
+                else:
+                    stack.enter_context(_checked(lifespan))
+                stack.push(watched)
+            yield
+
+
+def _functions(all_settings: Sequence[Settings]) -> list[Callable[[], object]]:
+    """Return each function once, also if several queues have it."""
+    functions = [each.lifespan for each in all_settings if each.lifespan is not None]
+    return [function for index, function in enumerate(functions) if function not in functions[:index]]
+
+
+def _checked(lifespan: object) -> AbstractContextManager[object]:
+    if isinstance(lifespan, AbstractContextManager):
+        return lifespan
+    if isinstance(lifespan, AbstractAsyncContextManager):
+        raise InvalidType("lifespan", "expected a sync context manager, found an async one: use an async worker")
+    raise InvalidType.of("lifespan", lifespan, "a context manager as its result, as with @contextmanager")
+
+
+@contextmanager
+def _unsuppressed() -> Iterator[Callable[..., None]]:
+    """Yield an exit callback. An error that it sees is raised after the block, also if a lifespan has suppressed it."""
+    errors: list[BaseException | None] = []
+    yield lambda _kind, error, _traceback: errors.append(error)
+    for error in errors:
+        if error is not None:
+            raise error

@@ -10,14 +10,12 @@ from collections import deque
 
 from qstore.backends.database.errors import in_one_line
 from qstore.errors import BackendUnsupported, StoreBusy
-from qstore.worker.consumer import TRANSIENT, Consumer
-from qstore.worker.delivery import Delivery
+from qstore.worker.delivery import Delivery, Message, Rules
+from qstore.worker.events import log
 from qstore.worker.handling import Handling
-from qstore.worker.message import Message
-from qstore.worker.reports import log
-from qstore.worker.rules import Rules
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
+from qstore.worker.store.consumer import TRANSIENT, Consumer
 
 IDLE_WAIT = 60.0
 """Seconds that a claim waits for messages, unless the worker stops. The next claim keeps a firewall from dropping the
@@ -149,8 +147,8 @@ class Claiming:
 
     def _claim(self) -> list[Message] | None:
         """Claim messages for the idle threads. Returns None if the store is not available."""
-        if self._handling.journal.is_paused():
-            self._consumer.reached_at = max(self._consumer.reached_at, self._handling.journal.activity.looked_at)
+        if self._handling.history.is_paused():
+            self._consumer.reached_at = max(self._consumer.reached_at, self._handling.history.activity.looked_at)
             if not self._is_draining:
                 self._runtime.pause(PAUSED_INTERVAL)
             return []

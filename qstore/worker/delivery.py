@@ -1,16 +1,183 @@
-"""A message that a worker holds, and its states. `docs/contributing.md` has a drawing of them."""
+"""A message that a worker holds: its contents, its options and its state. `docs/contributing.md` draws the states."""
 
 from __future__ import annotations
 
+import json
 import math
+import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
 from enum import Enum, auto
-from typing import Any
+from functools import cached_property
+from typing import Any, TypedDict
 
-from qstore.worker.message import Message
-from qstore.worker.rules import Rules
+from qstore.errors import InvalidType, UndecodablePayload
+from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository, ReceivedMessage
+from qstore.transport import AsyncTransportRepository, Lease, TransportRepository
+from qstore.validation import Seconds, check_int, seconds
+from qstore.worker.outcomes import storable
+
+AnyRepository = (
+    TransportRepository[Any] | AsyncTransportRepository[Any] | LocalQueueRepository | AsyncLocalQueueRepository
+)
+
+Received = Lease[Any] | ReceivedMessage
+"""A message as its queue returns it, and as the application gets it."""
+
+LONGEST_KIND = 256
+"""Characters."""
+
+_FIRST_FIELD = re.compile(rb'\{"kind": ?"([ !#-\[\]-~]{1,256})"[,}]').match
+
+
+class Message:
+    """A claimed message. `id`: in the transport, the seq. `group`: None in the localqueue."""
+
+    def __init__(self, received: Received) -> None:
+        self.received = received
+        """With the newest lease."""
+        self.attempt, self.previous_lease_expired = received.attempt, received.previous_lease_expired
+        if isinstance(received, Lease):
+            self.id, self.group, self.kind = received.seq, received.group_id, _kind_in(received._raw)
+        else:
+            self.id, self.group = received.id, None
+            self.kind = _kind_in(received._data) if received._type == b"json" else None
+
+    id: int
+    group: str | None
+    kind: str | None
+    """The field `kind` of its JSON, as the activity store keeps it."""
+    is_gone = False
+    """Whether the worker has found that it was acked or deleted, and not cancelled."""
+
+    @cached_property
+    def payload(self) -> Any:
+        """The decoded payload or event. None if it cannot be decoded."""
+        try:
+            return self.received.event if isinstance(self.received, Lease) else self.received.payload
+        except UndecodablePayload:
+            return None
+
+    @property
+    def enqueued_at(self) -> float | None:
+        """The epoch seconds at which it was sent. The transport does not know them."""
+        stored = None if isinstance(self.received, Lease) else self.received._enqueued_at
+        return stored / 1000 if isinstance(stored, int) and 0 <= stored < 2**47 else None
+
+    def __str__(self) -> str:
+        return f"message {self.id}" if self.group is None else f"message {self.id} of group {self.group!r}"
+
+
+def _kind_in(data: object) -> str | None:
+    """Seldom parses the JSON, because it runs for each message."""
+    if not isinstance(data, bytes):
+        return None
+    if found := _FIRST_FIELD(data):
+        return found[1].decode()
+    if b'"kind"' not in data:
+        return None
+    try:
+        fields = json.loads(data)
+    except (ValueError, RecursionError):
+        return None
+    kind = fields.get("kind") if isinstance(fields, dict) else None
+    return storable(kind[:LONGEST_KIND]) if kind and isinstance(kind, str) else None
+
+
+Errors = type[BaseException] | tuple[type[BaseException], ...]
+
+
+class MessageOptions(TypedDict, total=False):
+    """What `options_for` returns. Each key replaces the worker's setting for one message.
+
+    `retry_on`: the exceptions after which the message is tried again. Others make it a dead letter at once, except
+    `Retry`, conflicts with other transactions, `StoreBusy` and `TimeoutError`.
+    """
+
+    max_attempts: int | None
+    retry_delay: Seconds | Callable[[int], Seconds]
+    retry_on: Errors
+    timeout: Seconds
+    atomic: bool
+
+
+@dataclass(slots=True)
+class Rules:
+    """The settings that can differ from message to message."""
+
+    max_attempts: int | None
+    retry_delay: Callable[[int], Seconds]
+    timeout: float
+    retry_on: Errors = BaseException
+    atomic: bool = True
+
+    def replaced(self, options: MessageOptions) -> Rules:
+        """Check the options, and return the rules with them."""
+        checked = check_options(options)
+        return replace(self, **checked) if checked else self
+
+    def is_last(self, attempt: int) -> bool:
+        """Whether the message becomes a dead letter if this attempt fails."""
+        return self.max_attempts is not None and attempt >= self.max_attempts
+
+
+def check_options(options: MessageOptions) -> dict[str, Any]:
+    """Check a result of `options_for`, and return its values as `Rules` has them."""
+    if not isinstance(options, (dict, Mapping)):
+        raise InvalidType.of("options_for", options, "a dict as its result")
+    for name in options:
+        if name not in CHECKS:
+            raise InvalidType(str(name), f"a message has no such option. Expected {', '.join(CHECKS)}")
+    return {name: CHECKS[name](value) for name, value in options.items()}
+
+
+def check_max_attempts(value: Any) -> int | None:
+    """Check a number of attempts. None stands for no limit."""
+    return None if value is None else check_int("max_attempts", value, at_least=1)
+
+
+def check_retry_delay(value: Any) -> Any:
+    """Return a delay as a function of the attempt."""
+    if callable(value):
+        return value
+    try:
+        fixed = seconds("retry_delay", value)
+    except InvalidType:
+        expected = "seconds, a timedelta, or a function that takes the attempt and returns seconds"
+        raise InvalidType.of("retry_delay", value, expected) from None
+    return lambda _attempt: fixed
+
+
+def check_retry_on(value: Any) -> Any:
+    """Check that `except` would accept the value."""
+    for each in value if isinstance(value, tuple) else (value,):
+        if not (isinstance(each, type) and issubclass(each, BaseException)):
+            raise InvalidType.of("retry_on", each, "a class of exceptions, or a tuple of them")
+    return value
+
+
+def check_timeout(value: Any) -> float:
+    """Return a timeout in seconds."""
+    return seconds("timeout", value, above_zero=True)
+
+
+def check_atomic(value: Any) -> bool:
+    """Check the kind of a handler's session."""
+    if not isinstance(value, bool):
+        raise InvalidType.of("atomic", value, "bool")
+    return value
+
+
+CHECKS: dict[str, Callable[[Any], object]] = {
+    "max_attempts": check_max_attempts,
+    "retry_delay": check_retry_delay,
+    "retry_on": check_retry_on,
+    "timeout": check_timeout,
+    "atomic": check_atomic,
+}
+
 
 Join = Callable[[Any], Any]
 """Returns the sync repository of a store in a transaction that the worker has begun."""

@@ -1,17 +1,18 @@
-"""The application's code for the messages of one queue."""
+"""The application's code for the messages of one queue, and the session that this code can ask for."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from asyncio import AbstractEventLoop
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 from sqlalchemy import Engine
 
+from qstore.errors import QstoreError
 from qstore.validation import Seconds
-from qstore.worker.delivery import Delivery
-from qstore.worker.message import Message
-from qstore.worker.rules import Rules
+from qstore.worker.delivery import Delivery, Message, Rules
 
 PeriodicFunction = Callable[[Engine], Seconds]
 
@@ -96,3 +97,41 @@ class FunctionHandler(Handler):
         """Pass the message, and the session if the worker has sessions."""
         received = delivery.message.received
         return self._function(received) if get_session is None else self._function(get_session(), received)
+
+
+NO_SESSION = (
+    "there is no current session: this code does not run in a task or handler of a worker that has sessions. Pass a"
+    " session to it, or open one"
+)
+
+NOT_IN_THREAD = (
+    "a sync task of an async worker has no session, because the worker's sessions are async. Make the task async, or"
+    " give its queue a worker with a sessionmaker"
+)
+
+session_of_attempt: ContextVar[Callable[[], Any] | None] = ContextVar("qstore_session", default=None)
+
+loop_of_thread: ContextVar[AbstractEventLoop | None] = ContextVar("qstore_loop", default=None)
+"""In the thread of a sync task of an async worker: the worker's event loop."""
+
+
+def current_session() -> Any:
+    """Return the session of the running task or handler, also in the context manager of `around`.
+
+    The first call creates it. QstoreError outside of a delivery, and in a sync task of an async worker.
+    """
+    if (get_session := session_of_attempt.get()) is None:
+        raise QstoreError(NO_SESSION)
+    if loop_of_thread.get() is not None:
+        raise QstoreError(NOT_IN_THREAD)
+    return get_session()
+
+
+@contextmanager
+def using(get_session: Callable[[], Any]) -> Iterator[None]:
+    """Let `current_session` return the result of a function."""
+    token = session_of_attempt.set(get_session)
+    try:
+        yield
+    finally:
+        session_of_attempt.reset(token)

@@ -10,22 +10,21 @@ from contextvars import copy_context
 from qstore.backends.database.errors import in_one_line
 from qstore.backends.postgresql.checkouts import Use, use_of_connections
 from qstore.errors import QstoreError
-from qstore.worker.acks import Acks
-from qstore.worker.cancellations import Cancellations
-from qstore.worker.consumer import Consumer
-from qstore.worker.current import session_of_attempt
 from qstore.worker.delivery import Delivery, State
-from qstore.worker.handler_session import LeaseLost
-from qstore.worker.journal import Journal, NotRecorded
-from qstore.worker.leases import Leases
-from qstore.worker.outcomes import Reject, is_conflict
-from qstore.worker.reports import LOST, Reporter, log
-from qstore.worker.retries import Retries
+from qstore.worker.events import LOST, Reporter, log
+from qstore.worker.handler import session_of_attempt
+from qstore.worker.outcomes import LeaseLost, Reject, is_conflict
 from qstore.worker.runtime import Runtime
-from qstore.worker.session_lease import SessionLease
-from qstore.worker.sessions import AttemptSession, Sessions
+from qstore.worker.sessions.attempt import AttemptSession, Sessions
+from qstore.worker.sessions.lease import SessionLease
 from qstore.worker.settings import Settings
-from qstore.worker.write_turns import WriteTurns
+from qstore.worker.store.acks import Acks
+from qstore.worker.store.cancellation import Cancellations
+from qstore.worker.store.consumer import Consumer
+from qstore.worker.store.history import History, NotRecorded
+from qstore.worker.store.leases import Leases
+from qstore.worker.store.retries import Retries
+from qstore.worker.store.write_lock import WriteLock
 
 PAUSES = (0.01, 0.05, 0.25)
 """Seconds until a handler runs again after a conflict with another transaction. After that, the attempt has failed."""
@@ -52,29 +51,29 @@ class Handling:
         settings: Settings,
         runtime: Runtime,
         consumer: Consumer,
-        turns: WriteTurns,
+        turns: WriteLock,
         report: Reporter,
-        journal: Journal,
+        history: History,
         on_error: Callable[[Exception], None],
     ) -> None:
         self._on_error = on_error
         self._settings, self._runtime, self._consumer, self._report = settings, runtime, consumer, report
-        self.turns, self.journal = turns, journal
-        self.cancellations = Cancellations(runtime, consumer, journal.activity, turns)
+        self.turns, self.history = turns, history
+        self.cancellations = Cancellations(runtime, consumer, history.activity, turns)
         report.is_cancelled = self.cancellations.check
-        self._retries = Retries(consumer, report, journal)
+        self._retries = Retries(consumer, report, history)
         self.leases = Leases(settings, consumer, turns, self._retries, report)
-        self.acks = Acks(runtime, consumer, turns, journal, report)
+        self.acks = Acks(runtime, consumer, turns, history, report)
         self._sessions = None
         if settings.session is not None:
-            self._sessions = Sessions(settings, runtime, turns, SessionLease(consumer, self.leases, journal))
+            self._sessions = Sessions(settings, runtime, turns, SessionLease(consumer, self.leases, history))
         self._acks_each = report.has_listener and not settings.handler.can_report_later
         self.usual_duration = 1.0
         """How long handlers have taken recently. It rises at once, and falls slowly."""
 
     @property
     def has_work(self) -> bool:
-        """Whether the lease keeper can have anything to do."""
+        """Whether the renewal thread can have anything to do."""
         return self.leases.has_work or self.acks.has_work or bool(self.cancellations.stubs)
 
     def handle(self, deliveries: list[Delivery]) -> None:
@@ -110,7 +109,7 @@ class Handling:
     def _handle(self, delivery: Delivery) -> None:
         rules, message, consumer = delivery.rules, delivery.message, self._consumer
         use_of_connections.set(Use.APPLICATION)
-        if self.journal.is_paused():
+        if self.history.is_paused():
             if delivery.decide():
                 consumer.give_back(consumer.queue, message)
         elif message.previous_lease_expired and message.attempt > (rules.max_attempts or message.attempt):
@@ -131,7 +130,7 @@ class Handling:
 
     def _start(self, delivery: Delivery) -> bool:
         if delivery.message.previous_lease_expired:
-            self.journal.record_crash(delivery)
+            self.history.record_crash(delivery)
         self._settings.process.expect(delivery.rules.timeout)
         if self._consumer.is_shutting_down:
             delivery.is_stopping = True

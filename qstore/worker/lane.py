@@ -10,16 +10,16 @@ from sqlalchemy import Engine
 
 from qstore.backends.binds import same_database
 from qstore.repository import place_of
-from qstore.worker.activity_status import ActivityStatus
 from qstore.worker.claiming import Claiming, Claims
-from qstore.worker.consumer import Consumer
+from qstore.worker.events import Reporter
 from qstore.worker.handling import Handling
-from qstore.worker.journal import Journal
-from qstore.worker.queue import Queue
-from qstore.worker.reports import Reporter
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
-from qstore.worker.write_turns import WriteTurns
+from qstore.worker.store.consumer import Consumer
+from qstore.worker.store.history import History
+from qstore.worker.store.pauses import ActivityStatus
+from qstore.worker.store.queue import Queue
+from qstore.worker.store.write_lock import WriteLock
 
 
 class Lane:
@@ -44,13 +44,13 @@ class Lane:
         )
         self.report = Reporter(settings.worker_id, queue.name, settings.on_event, runtime)
         self.side: Queue = queue.with_own_pool(None if beside is None else beside.side)
-        """The queue for the bookkeeper, which must not take a connection that a renewal needs."""
+        """The queue for the heartbeat, which must not take a connection that a renewal needs."""
         self.place: object = place_of(settings.queue.activity)
-        activity = next((each.journal.activity for each in earlier if each.place == self.place), None)
+        activity = next((each.history.activity for each in earlier if each.place == self.place), None)
         activity = activity or ActivityStatus(runtime, self.side.repository.activity)
-        self.journal: Journal = Journal(settings, runtime, activity)
+        self.history: History = History(settings, runtime, activity)
         self.handling: Handling = Handling(
-            settings, runtime, self.consumer, turns or WriteTurns(runtime), self.report, self.journal, self.on_error
+            settings, runtime, self.consumer, turns or WriteLock(runtime), self.report, self.history, self.on_error
         )
         settings.handler.begin_run(self.consumer.end_wait)
         self.claiming = Claiming(settings, runtime, self.consumer, self.handling, claims)

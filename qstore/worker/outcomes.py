@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import math
-import random
 import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
 from qstore.backends.database.errors import ERRORS, is_busy, is_conflict_error
-from qstore.errors import InvalidInput, InvalidType, StoreBusy
+from qstore.errors import InvalidType, QstoreError, StoreBusy
 from qstore.validation import Seconds, seconds
 
 LONGEST_REASON = 2000
@@ -57,39 +55,22 @@ class Interrupted(BaseException):
         """Runs in the transaction that gives the message back."""
 
 
+class LeaseLost(QstoreError):
+    """The worker no longer has the message, so the changes of the handler are not committed."""
+
+    def __init__(self, delivery: object) -> None:
+        super().__init__(
+            f"the worker no longer has {delivery}, for example after a cancellation or its timeout. The transaction was"
+            " rolled back, and this session commits nothing more"
+        )
+
+
 class Dropped(Exception):
     """The message is removed, and its handler does not run. `event`: what the worker reports, if anything."""
 
     def __init__(self, event: Literal["expired"] | None = None) -> None:
         self.event = event
         super().__init__("its deadline has passed")
-
-
-def backoff(first: Seconds, factor: float = 2, most: Seconds = 600) -> Callable[[int], float]:
-    """Return a function for `retry_delay`: `first` seconds at first, then `factor` times as long each time.
-
-    Each delay varies by up to 10%, so that messages that have failed together do not return together. None is longer
-    than `most`.
-    """
-    shortest, longest = seconds("first", first, above_zero=True), seconds("most", most, above_zero=True)
-    if isinstance(factor, bool) or not isinstance(factor, (int, float)):
-        raise InvalidType.of("factor", factor, "a number")
-    if not 1 <= factor < math.inf:
-        raise InvalidInput("factor", f"expected a finite number of 1 or more, found {factor!r}")
-    if shortest > longest:
-        raise InvalidInput("first", f"expected at most {longest:g} seconds, found {shortest:g}. Pass a higher `most`")
-
-    def delay(attempt: int) -> float:
-        try:
-            return min(longest, shortest * math.pow(factor, attempt - 1) * random.uniform(0.9, 1.1))  # noqa: S311  no secret
-        except OverflowError:
-            return longest
-
-    return delay
-
-
-exponential = backoff(1)
-"""The default of `retry_delay`."""
 
 
 def decision(error: BaseException) -> Reject | Retry | Interrupted | None:

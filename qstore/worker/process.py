@@ -1,8 +1,17 @@
-"""What a worker knows of the process in which it runs."""
+"""The process in which a worker runs: its replacement, its quota of messages, and SIGTERM and Ctrl-C."""
 
 from __future__ import annotations
 
-from typing import Literal
+import asyncio
+import math
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from types import FrameType
+from typing import Any, Literal
 
 Reason = Literal["timeout", "quota"]
 """Why a process is replaced."""
@@ -26,3 +35,136 @@ class Process:
 
     def retire(self, reason: Reason) -> None:
         """Ask for a replacement. This process only finishes its handlers."""
+
+
+@dataclass
+class Quota:
+    """The messages that are left of `qstore work --max-messages`. The queues of a worker share it."""
+
+    left: float = math.inf
+    """A message counts from its claim, because the threads can hold many. One that goes back unhandled does not."""
+
+    @property
+    def is_used(self) -> bool:
+        """Whether the worker should stop."""
+        return self.left <= 0
+
+    def limit(self, count: int) -> int:
+        """Return how many of `count` messages to claim."""
+        return int(max(1, min(count, self.left)))
+
+
+SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
+
+@dataclass(eq=False)
+class _Listener:
+    """A worker in the main thread, and the signal that has stopped it."""
+
+    stop: Callable[[], object]
+    received: tuple[int, FrameType | None] | None = None
+
+
+@dataclass
+class _Process:
+    """What one process does with signals. Async workers share it."""
+
+    listeners: list[_Listener] = field(default_factory=list)
+    previous: dict[int, Any] = field(default_factory=dict)
+    """The signal handlers from before the first worker."""
+    has_signal: bool = False
+    ignores_further_signals: bool = False
+
+
+_processes: dict[int, _Process] = {}
+"""By process id, because a process that a handler has forked also sees the entry of its parent."""
+
+
+@contextmanager
+def stop_on_signals(stop: Callable[[], object], *, repeat: bool = False) -> Iterator[None]:
+    """Call `stop` at the first signal. A second signal ends the process at once.
+
+    After the block, the handler that the application had set for the signal is called. `repeat`: if there is none, the
+    signal has the effect that it has without the worker. Only the main thread can handle signals. In other threads,
+    nothing changes.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    process, listener = _processes.setdefault(os.getpid(), _Process()), _Listener(stop)
+    process.listeners.append(listener)
+    if process.listeners == [listener]:
+        _take_over(process)
+    try:
+        yield
+    finally:
+        if process.listeners == [listener] and not process.ignores_further_signals:
+            _give_back(process)
+        process.listeners.remove(listener)
+        if listener.received and not any(other.received for other in process.listeners):
+            handler = process.previous[listener.received[0]]
+            if not _is_default(handler) and not _is_of_event_loop(handler):
+                handler(*listener.received)
+    if repeat and listener.received and not process.listeners and _is_default(process.previous[listener.received[0]]):
+        signal.raise_signal(listener.received[0])
+
+
+def ignore_further_signals() -> None:
+    """Let only the first signal count in this process, also after its worker has stopped.
+
+    For a process whose parent passes signals on. A terminal or systemd sends the same signal to both of them.
+    """
+    _processes.setdefault(os.getpid(), _Process()).ignores_further_signals = True
+
+
+def _take_over(process: _Process) -> None:
+    process.has_signal = False
+    for number in SIGNALS:
+        process.previous.setdefault(number, signal.SIG_DFL)
+        if (handler := signal.signal(number, _handle)) is not _handle:
+            process.previous[number] = signal.SIG_DFL if handler is None else handler
+
+
+def _give_back(process: _Process) -> None:
+    """Restore the signal handlers, except those that the application has replaced in the meantime."""
+    for number, handler in process.previous.items():
+        current = signal.getsignal(number)
+        if current is _handle or (current is signal.SIG_DFL and process.has_signal):
+            signal.signal(number, handler)
+
+
+def _handle(number: int, frame: FrameType | None) -> None:
+    process = _processes.get(os.getpid())
+    if process is None:  # a process that a handler has forked: the signal ends it, as without the worker
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+    elif not process.listeners:
+        if not process.ignores_further_signals:  # a server has restored this function after the worker's end
+            signal.signal(number, process.previous[number])
+            signal.raise_signal(number)
+    else:
+        process.has_signal = True
+        if not process.ignores_further_signals:
+            for each in SIGNALS:
+                signal.signal(each, signal.SIG_DFL)
+        for listener in tuple(process.listeners):
+            if listener.received is None:
+                listener.received = number, frame
+                listener.stop()
+
+
+def _is_default(handler: Any) -> bool:
+    """Whether a signal handler is that of the system, of Python, or of `asyncio.run`."""
+    owner = getattr(getattr(handler, "func", handler), "__self__", None)
+    return not callable(handler) or handler is signal.default_int_handler or isinstance(owner, asyncio.Runner)
+
+
+def _is_of_event_loop(handler: Any) -> bool:
+    """Whether a signal handler comes from `loop.add_signal_handler` of asyncio or uvloop.
+
+    The loop learns of signals through a file descriptor, so it has already called the application's callback.
+    """
+    if getattr(handler, "__module__", None) == "asyncio.unix_events":
+        return True
+    method = getattr(handler, "__name__", "")
+    return isinstance(getattr(handler, "__self__", None), asyncio.AbstractEventLoop) and method.endswith("sighandler")

@@ -13,16 +13,16 @@ from collections.abc import Sequence
 from itertools import cycle
 from typing import Literal
 
-from qstore.worker.bookkeeper import Bookkeeper
+from qstore.worker.background.failover import Failover
+from qstore.worker.background.heartbeat import Heartbeat
+from qstore.worker.background.periodic import Periodic
+from qstore.worker.background.renewal import Renewal
 from qstore.worker.claiming import Claims
+from qstore.worker.events import log
 from qstore.worker.lane import Lane
-from qstore.worker.lease_keeper import LeaseKeeper
-from qstore.worker.periodic import Periodic
 from qstore.worker.process import Reason
-from qstore.worker.reports import log
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
-from qstore.worker.silence_watch import SilenceWatch
 
 Mode = Literal["run", "drain", "background"]
 """`drain` raises each error. `run` raises those before the first claim. In the background, the worker only logs."""
@@ -42,15 +42,15 @@ class Run:
     def __init__(self, all_settings: Sequence[Settings], runtime: Runtime, mode: Mode) -> None:
         self._runtime, self._mode = runtime, mode
         self.lanes: list[Lane] = []
-        self._watch = SilenceWatch(runtime, all_settings)
+        self._watch = Failover(runtime, all_settings)
         claims = Claims(is_draining=mode == "drain")
         for settings in all_settings:
             self.lanes.append(Lane(settings, runtime, claims, self.lanes, self._on_error))
         for text in dict.fromkeys(text for each in all_settings for text in each.handler.warnings()):
             log(logging.WARNING, "%s", text)
-        self.services: dict[str, LeaseKeeper | Periodic | Bookkeeper | SilenceWatch] = {
-            "leases": LeaseKeeper(runtime, self.lanes),
-            "activity": Bookkeeper(runtime, self.lanes),
+        self.services: dict[str, Renewal | Periodic | Heartbeat | Failover] = {
+            "leases": Renewal(runtime, self.lanes),
+            "activity": Heartbeat(runtime, self.lanes),
         }
         """What runs beside the handlers, each in a thread or task of its own."""
         if mode != "drain" and any(each.periodic or each.handler.shared_periodic for each in all_settings):
@@ -68,7 +68,7 @@ class Run:
     @property
     def is_healthy(self) -> bool:
         """Whether the claims, the acks, the schedules and the activity store have all made progress recently."""
-        times = [it for lane in self.lanes for it in (lane.consumer.progress_at, lane.journal.activity.progress_at)]
+        times = [it for lane in self.lanes for it in (lane.consumer.progress_at, lane.history.activity.progress_at)]
         if isinstance(periodic := self.services.get("periodic"), Periodic):
             times.append(periodic.progress_at)
         return time.monotonic() - min(times) <= HEALTHY_FOR
@@ -137,7 +137,7 @@ class Run:
                 return
 
     def supervise(self) -> None:
-        """Notice what holds up the lease keeper. To be called about ten times a second."""
+        """Notice what holds up the renewal thread. To be called about ten times a second."""
         now = time.monotonic()
         stalled, self._supervised_at = now - self._supervised_at, now
         if stalled > self._longest_stall:

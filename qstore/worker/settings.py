@@ -1,33 +1,39 @@
-"""The arguments of a worker."""
+"""The arguments of a worker, and their checks."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import inspect
+import os
+import socket
+import sys
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import KW_ONLY, dataclass, field
+from secrets import token_hex
 from typing import Any, TypedDict
 
-from qstore.errors import InvalidType
+from sqlalchemy.orm import scoped_session, sessionmaker
+
+from qstore.backends.aio.binds import is_async, is_scoped_session
+from qstore.errors import InvalidInput, InvalidType
+from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
+from qstore.repository import joins_transaction
+from qstore.transport import AsyncTransportRepository, TransportRepository
 from qstore.transport.interface import PARKED
+from qstore.transport.repository import HIGHEST_PRIORITY, LOWEST_PRIORITY
 from qstore.validation import Seconds, check_int, check_text, seconds
-from qstore.worker.arguments import (
-    check_callbacks,
-    check_handler,
-    check_lifespan,
-    check_min_priority,
-    check_periodic,
-    check_queue,
-    check_session,
-    new_worker_id,
+from qstore.worker.backoff import exponential
+from qstore.worker.delivery import (
+    AnyRepository,
+    MessageOptions,
+    check_atomic,
+    check_max_attempts,
+    check_retry_delay,
+    check_timeout,
 )
+from qstore.worker.events import WorkerEvent
 from qstore.worker.handler import FunctionHandler, Handler, PeriodicFunction
-from qstore.worker.handler_session import listen_to_sessions
-from qstore.worker.outcomes import exponential
-from qstore.worker.process import Process
-from qstore.worker.queue import AnyRepository
-from qstore.worker.quota import Quota
-from qstore.worker.reports import WorkerEvent
-from qstore.worker.rules import MessageOptions, check_atomic, check_max_attempts, check_retry_delay, check_timeout
+from qstore.worker.process import Process, Quota
 
 LONGEST_ID = 1024
 """Bytes of UTF-8 in a worker id."""
@@ -98,7 +104,6 @@ class Settings:
             handler = FunctionHandler(handler)
         if session is not None:
             check_session(queue, session, awaited=awaited)
-            listen_to_sessions()
         check_callbacks(options, awaited=awaited)
         given: dict[str, Any] = {**options}
         if given.get("worker_id") is None:
@@ -123,3 +128,148 @@ class Settings:
 
     def __str__(self) -> str:
         return f"{self.worker_id}: {self.handler.label}, {self.concurrency} at a time"
+
+
+SYNC = TransportRepository, LocalQueueRepository
+ASYNC = AsyncTransportRepository, AsyncLocalQueueRepository
+
+
+def check_queue(queue: Any, *, awaited: bool) -> None:
+    """Check that a worker can use this repository."""
+    kinds, others = (ASYNC, SYNC) if awaited else (SYNC, ASYNC)
+    if not isinstance(queue, kinds):
+        hint = f" (for this one: {'Worker' if awaited else 'AsyncWorker'})" if isinstance(queue, others) else ""
+        raise InvalidType.of("queue", queue, " or ".join(kind.__name__ for kind in kinds) + hint)
+    if joins_transaction(queue):
+        raise InvalidInput(
+            "queue",
+            "expected a repository on an engine, found one in your transaction. Pass the engine to the repository, and"
+            " the sessionmaker to the worker (session=)",
+        )
+
+
+def check_session(queue: Any, session: Any, *, awaited: bool) -> None:
+    """Check that `session` creates sessions on the database of the queue."""
+    is_sync = isinstance(session, (sessionmaker, scoped_session))
+    if not (is_async(session) and callable(session) if awaited else is_sync):
+        kind = "async_" if awaited else ""
+        raise InvalidType.of("session", session, f"a SQLAlchemy {kind}sessionmaker or {kind}scoped_session")
+    if isinstance(session, scoped_session) or is_scoped_session(session):
+        return  # it may have sessions only inside `around`. Each attempt checks their database
+    try:
+        queue.within(session())
+    except InvalidInput as error:
+        raise InvalidInput(
+            "session",
+            "expected sessions on the database of the queue, so that the handler's changes and the ack are committed"
+            f" together: {error}",
+        ) from error
+
+
+def check_handler(handler: Any, *, with_session: bool, awaited: bool) -> None:
+    """Check that a handler takes the right arguments, and that it is async if it should be."""
+    if not callable(handler):
+        raise InvalidType.of("handler", handler, "a function")
+    expected = "(session, message)" if with_session else "(message)"
+    try:
+        signature = _signature(handler)
+    except (TypeError, ValueError):  # some callables that are written in C have no signature
+        signature = None
+    if signature is not None:
+        try:
+            signature.bind(*range(2 if with_session else 1))
+        except TypeError as error:
+            hint = "" if with_session else ". It gets a session only if you pass session= to the worker"
+            raise InvalidType(
+                "handler", f"expected a function that takes {expected}, found {_name(handler)}{signature}{hint}"
+            ) from error
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise InvalidType(
+            "handler",
+            f"expected a function, found a generator: remove `yield` from {_name(handler)}, or it does not run",
+        )
+    is_coroutine = _is_async(handler)
+    if is_coroutine and not awaited:
+        raise InvalidType("handler", f"expected a function, found the async function {_name(handler)}: use AsyncWorker")
+    is_function = inspect.isfunction(handler) or inspect.ismethod(handler) or inspect.isbuiltin(handler)
+    may_return_awaitable = is_function and (handler.__name__ == "<lambda>" or hasattr(handler, "__wrapped__"))
+    if awaited and not is_coroutine and is_function and not may_return_awaitable:
+        raise InvalidType("handler", f"expected an async function, found the function {_name(handler)}: use Worker")
+
+
+def check_callbacks(options: Mapping[str, Any], *, awaited: bool) -> None:
+    """Check `on_event`, `around` and `options_for`."""
+    for name, expected in (
+        ("on_event", "a function that takes a WorkerEvent"),
+        ("around", "a function that takes the message and returns a context manager"),
+        ("options_for", "a function that takes the message and returns a dict"),
+    ):
+        if (function := options.get(name)) is not None and not callable(function):
+            raise InvalidType.of(name, function, expected)
+        if function is not None and _is_async(function) and not (awaited and name == "on_event"):
+            raise InvalidType(name, f"expected {expected}, found the async function {_name(function)}")
+
+
+def check_lifespan(function: Any) -> None:
+    """Check that `lifespan` can be called without arguments. Its result is checked when the worker starts."""
+    if function is None:
+        return
+    expected = "a function without arguments that returns a context manager"
+    if isinstance(function, (AbstractContextManager, AbstractAsyncContextManager)):
+        raise InvalidType("lifespan", f"expected {expected}, found a context manager. Pass the function uncalled")
+    if not callable(function):
+        raise InvalidType.of("lifespan", function, expected)
+    if _is_async(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        advice = "Let it yield once, and add @contextmanager or @asynccontextmanager"
+        raise InvalidType("lifespan", f"expected {expected}, found {_name(function)}. {advice}")
+    try:
+        signature = _signature(function)
+    except (TypeError, ValueError):  # some callables that are written in C have no signature
+        return
+    try:
+        signature.bind()
+    except TypeError as error:
+        raise InvalidType("lifespan", f"expected {expected}, found {_name(function)}{signature}") from error
+
+
+def check_periodic(functions: Any) -> tuple[Any, ...]:
+    """Check the list of periodic functions."""
+    expected = "a list of functions that take an engine and return the seconds until their next call"
+    if not isinstance(functions, (list, tuple)):
+        raise InvalidType.of("periodic", functions, expected)
+    for function in functions:
+        if not callable(function):
+            raise InvalidType.of("periodic", function, expected)
+        if _is_async(function):
+            raise InvalidType("periodic", f"expected {expected}, found the async function {_name(function)}")
+    return tuple(functions)
+
+
+def check_min_priority(queue: Any, min_priority: int) -> int:
+    """Check the priority floor, which only the transport has."""
+    if min_priority and not isinstance(queue, (TransportRepository, AsyncTransportRepository)):
+        raise InvalidInput("min_priority", "expected 0, because the localqueue has no priorities. Use the transport")
+    return check_int("min_priority", min_priority, at_least=LOWEST_PRIORITY, at_most=HIGHEST_PRIORITY)
+
+
+def new_worker_id() -> str:
+    """Return a name for a worker that tells an operator where it runs."""
+    return f"{socket.gethostname()}-{os.getpid()}-{token_hex(2)}"
+
+
+def _is_async(function: Callable[..., object]) -> bool:
+    call = getattr(function, "__call__", None)  # noqa: B004  an object with an async `__call__` is async, too
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(call)
+
+
+def _signature(handler: Callable[..., object]) -> inspect.Signature:
+    """The parameters of the outermost function: a decorator can pass others to the function inside."""
+    if sys.version_info >= (3, 14):  # the annotations can name types that are imported only for type checkers
+        from annotationlib import Format  # noqa: PLC0415  it is new in this version
+
+        return inspect.signature(handler, follow_wrapped=False, annotation_format=Format.FORWARDREF)
+    return inspect.signature(handler, follow_wrapped=False)
+
+
+def _name(handler: Any) -> str:
+    return getattr(handler, "__qualname__", None) or repr(handler)

@@ -15,11 +15,10 @@ from typing_extensions import override
 
 from qstore.errors import QstoreError
 from qstore.validation import Seconds
-from qstore.worker.base import BaseWorker
+from qstore.worker.background.renewal import INTERVAL
+from qstore.worker.base import BaseWorker, Variables, lifespans
+from qstore.worker.events import log
 from qstore.worker.lane import Lane
-from qstore.worker.lease_keeper import INTERVAL
-from qstore.worker.lifespan import Variables, lifespans
-from qstore.worker.reports import log
 from qstore.worker.run import Mode, Run
 from qstore.worker.runtime import Threads
 from qstore.worker.settings import Settings, WorkerOptions

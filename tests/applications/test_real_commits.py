@@ -9,7 +9,7 @@ from sqlalchemy import create_engine, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 import qstore
-from qstore.worker.session_lease import SessionLease
+from qstore.worker.sessions.lease import SessionLease
 from tests.applications.project import Database
 
 try:

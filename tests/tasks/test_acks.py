@@ -10,7 +10,7 @@ from sqlalchemy import create_engine, event, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore import StoreBusy
-from qstore.worker.queue import Queue
+from qstore.worker.store.queue import Queue
 from tests.tasks.application import BOTH_KINDS, Note, wait_until
 
 
@@ -19,7 +19,7 @@ def batches(monkeypatch):
     """The size of each batch of acks."""
     sizes, ack, ack_many = [], Queue.ack, Queue.ack_many
     monkeypatch.setattr("qstore.worker.claiming.BATCH_TIME", 1000)
-    monkeypatch.setattr("qstore.worker.lease_keeper.INTERVAL", 1000)
+    monkeypatch.setattr("qstore.worker.background.renewal.INTERVAL", 1000)
 
     def one(queue, message):
         ack(queue, message)
@@ -102,7 +102,7 @@ def test_only_the_ack_is_repeated(each_app, monkeypatch, queue, max_attempts):
         ack(queue, message)
 
     monkeypatch.setattr(Queue, "ack", ack_at_last)
-    monkeypatch.setattr("qstore.worker.acks.RETRY_PAUSE", 0)
+    monkeypatch.setattr("qstore.worker.store.acks.RETRY_PAUSE", 0)
     each_app.recorder(queue=queue, max_attempts=max_attempts).send(each_app.engine, "mail")
     assert each_app.drain() == 1
     assert (each_app.calls, refusals, each_app.waiting(queue), each_app.reasons(queue)) == (["mail"], [], [], [])

@@ -10,7 +10,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
-from qstore.worker.lease_keeper import INTERVAL
+from qstore.worker.background.renewal import INTERVAL
 from tests.tasks.application import BOTH_KINDS, Note, message, wait_until
 
 

@@ -15,8 +15,8 @@ from sqlalchemy.orm import Session, sessionmaker
 import qstore
 from qstore.backends.postgresql.listener import Listener
 from qstore.tasks.schedules import Ticker
-from qstore.worker.activity_status import ActivityStatus
-from qstore.worker.queue import Queue
+from qstore.worker.store.pauses import ActivityStatus
+from qstore.worker.store.queue import Queue
 from tests import postgres
 from tests.plans.proxy import start_proxy
 from tests.replicas import replicas
@@ -115,7 +115,7 @@ def test_queues_and_schedules_go_on_after_a_failover(fault):
 @pytest.fixture
 def impatient(monkeypatch):
     for name, value in {"LONGEST_SILENCE": 1.5, "PATIENCE": 0.05, "INTERVAL": 0.05}.items():
-        monkeypatch.setattr(f"qstore.worker.silence_watch.{name}", value)
+        monkeypatch.setattr(f"qstore.worker.background.failover.{name}", value)
 
 
 @pytest.mark.usefixtures("impatient")
@@ -190,7 +190,7 @@ def test_a_worker_is_not_healthy_while_a_part_of_it_is_stuck(app, monkeypatch, o
 
     monkeypatch.setattr(owner, method, hang)
     monkeypatch.setattr("qstore.worker.run.HEALTHY_FOR", 2)
-    monkeypatch.setattr("qstore.worker.lease_keeper.CHECK_INTERVAL", 0)
+    monkeypatch.setattr("qstore.worker.background.renewal.CHECK_INTERVAL", 0)
     app.recorder().send(app.engine)
     with running(app.tasks, app.engine.url, concurrency=2, queues=["default"]) as worker:
         try:

@@ -19,8 +19,8 @@ from sqlalchemy.orm import DeclarativeBase, Session, sessionmaker
 import qstore
 from qstore import AsyncLocalQueueRepository, AsyncWorker, InvalidInput, LocalQueueRepository, Retry, Tasks, Worker
 from qstore.activity import operations
-from qstore.worker.message import Message
-from qstore.worker.tracebacks import traceback_of
+from qstore.worker.delivery import Message
+from qstore.worker.store.history import traceback_of
 from tests.worker.shop import Effect, Shop, id_of, shop_on
 from tests.worker.test_leases import PATIENCE, until
 
@@ -46,8 +46,8 @@ def app(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("FIRST_ROUND", "TOTALS_INTERVAL", "PRESENCE_INTERVAL"):
-        monkeypatch.setattr(f"qstore.worker.bookkeeper.{name}", 0.02)
-    for name in ("activity_status.PAUSES_INTERVAL", "activity_status.MISSING_INTERVAL", "claiming.PAUSED_INTERVAL"):
+        monkeypatch.setattr(f"qstore.worker.background.heartbeat.{name}", 0.02)
+    for name in ("store.pauses.PAUSES_INTERVAL", "store.pauses.MISSING_INTERVAL", "claiming.PAUSED_INTERVAL"):
         monkeypatch.setattr(f"qstore.worker.{name}", 0.02)
 
 
@@ -346,7 +346,7 @@ def test_pause_ends_a_waiting_claim_and_the_worker_stays_healthy(app: Shop) -> N
 
 def test_pause_returns_claimed_messages_without_an_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("qstore.worker.claiming.Claiming._batch_size", lambda _: 10)
-    monkeypatch.setattr("qstore.worker.activity_status.OUTDATED_AFTER", 0)
+    monkeypatch.setattr("qstore.worker.store.pauses.OUTDATED_AFTER", 0)
     with LocalQueueRepository.open(tmp_path) as queue:
         queue.send_many(range(5))
         assert Worker(queue, lambda _: queue.pause()).drain() == 1

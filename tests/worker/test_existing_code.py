@@ -27,7 +27,7 @@ from qstore import (
     Worker,
     WorkerEvent,
 )
-from qstore.worker.reports import logger
+from qstore.worker.events import logger
 from tests.worker.shop import Shop, id_of
 
 CUSTOMER: ContextVar[int | None] = ContextVar("customer", default=None)

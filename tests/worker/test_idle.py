@@ -53,13 +53,13 @@ def test_ten_idle_queues_need_one_statement_for_each_look_and_one_for_their_paus
         return look(watcher, calls)
 
     monkeypatch.setattr(Watcher, "_look", count)
-    monkeypatch.setattr("qstore.worker.consumer.LONGEST_UNWATCHED", 60)
-    monkeypatch.setattr("qstore.worker.bookkeeper.TOTALS_INTERVAL", 0.1)
+    monkeypatch.setattr("qstore.worker.store.consumer.LONGEST_UNWATCHED", 60)
+    monkeypatch.setattr("qstore.worker.background.heartbeat.TOTALS_INTERVAL", 0.1)
     for name in ("PRESENCE_INTERVAL", "IDLE_PRUNING_INTERVAL"):
-        monkeypatch.setattr(f"qstore.worker.bookkeeper.{name}", 3600)
+        monkeypatch.setattr(f"qstore.worker.background.heartbeat.{name}", 3600)
     with idle_worker(url, 10, awaited=awaited) as worker:
         until(lambda: all(lane.consumer.is_idle for lane in worker._run.lanes))
-        activity = worker._run.lanes[0].journal.activity
+        activity = worker._run.lanes[0].history.activity
         for _ in range(2):  # the first round writes the backlog of each queue
             looked_at = activity.looked_at
             until(lambda: activity.looked_at > looked_at)  # noqa: B023  it is called at once
@@ -83,7 +83,7 @@ def test_worker_claims_by_itself_while_the_watcher_gets_no_answer(
 ) -> None:
     answers, handled = Flag(), list[Any]()
     monkeypatch.setattr(Watcher, "_look", lambda *_: answers.wait() and 0.01)
-    monkeypatch.setattr("qstore.worker.consumer.LONGEST_UNWATCHED", 0.05)
+    monkeypatch.setattr("qstore.worker.store.consumer.LONGEST_UNWATCHED", 0.05)
     monkeypatch.setattr("qstore.worker.claiming.IDLE_WAIT", 3600)
     engine = create_engine(url)
     try:

@@ -17,10 +17,9 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from qstore import Event, QstoreError, StoreBusy, WorkerEvent
-from qstore.worker.delivery import Delivery, State
-from qstore.worker.leases import Leases
-from qstore.worker.rules import Rules
+from qstore.worker.delivery import Delivery, Rules, State
 from qstore.worker.runtime import Greenlets, Threads
+from qstore.worker.store.leases import Leases
 from tests.worker.shop import DATABASES, STORES, Effect, Shop, id_of, join_handlers, shop_on
 
 PATIENCE = 60
@@ -66,7 +65,7 @@ def test_lease_that_cannot_be_renewed_does_not_prevent_the_renewal_of_others(
             return call(self, method, *args, **named)
 
         monkeypatch.setattr(kind, "call", call)
-    monkeypatch.setattr("qstore.worker.leases.RENEWAL_RETRY", 0)
+    monkeypatch.setattr("qstore.worker.store.leases.RENEWAL_RETRY", 0)
     sent = file_shop.send("a", "b", "c")
     worker = file_shop.worker(lambda _: until(lambda: len(tried) == 3), in_session=False, concurrency=3, visibility=1)
     assert worker.drain() == len(sent)

@@ -78,7 +78,7 @@ def test_slow_function_does_not_delay_the_renewal_of_leases(tmp_path: Path) -> N
 def test_error_is_logged_and_the_function_is_called_again(
     one_shop: Shop, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("qstore.worker.periodic.SHORTEST_PAUSE", 0.001)
+    monkeypatch.setattr("qstore.worker.background.periodic.SHORTEST_PAUSE", 0.001)
     results: Iterator[Callable[[], object]] = iter(
         [lambda: 1 / 0, lambda: -1, lambda: None, lambda: worker.stop() or 0]
     )

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import qstore
 from qstore import QstoreError, Retry, StoreBusy, Worker
-from qstore.worker.queue import Queue
+from qstore.worker.store.queue import Queue
 from tests.tasks.application import wait_until
 from tests.worker.shop import STORES, Base, Effect, id_of, shop_on
 from tests.write_lock import is_free
@@ -123,7 +123,7 @@ def test_a_worker_that_has_lost_the_message_commits_nothing_more(shop, how):
 
 
 def test_a_commit_renews_the_lease_also_after_it_has_expired(shop, monkeypatch):
-    monkeypatch.setattr("qstore.worker.leases.Leases.renew", lambda _: None)
+    monkeypatch.setattr("qstore.worker.store.leases.Leases.renew", lambda _: None)
     held = []
 
     def handle(session, message):
@@ -137,7 +137,7 @@ def test_a_commit_renews_the_lease_also_after_it_has_expired(shop, monkeypatch):
 
 
 def test_commits_and_renewals_do_not_get_in_each_others_way(shop, monkeypatch):
-    monkeypatch.setattr("qstore.worker.lease_keeper.INTERVAL", 0.001)
+    monkeypatch.setattr("qstore.worker.background.renewal.INTERVAL", 0.001)
     monkeypatch.setattr("qstore.worker.delivery.Delivery.is_due", property(lambda it: it.state.name == "RUNNING"))
 
     def handle(session, _message):
@@ -215,7 +215,7 @@ def test_without_an_uncommitted_write_only_the_ack_is_repeated(shop, monkeypatch
         session.scalar(select(func.count(Effect.id)))
 
     monkeypatch.setattr(Queue, "ack", ack_at_last)
-    monkeypatch.setattr("qstore.worker.acks.RETRY_PAUSE", 0)
+    monkeypatch.setattr("qstore.worker.store.acks.RETRY_PAUSE", 0)
     assert (drain(shop, handle), refusals, len(commits), shop.effects()) == (["succeeded"], [], 1, [1])
 
 

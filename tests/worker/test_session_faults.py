@@ -10,7 +10,7 @@ from sqlalchemy.orm import SessionTransaction, sessionmaker
 
 import qstore
 from qstore import Worker
-from qstore.worker.private_parts import check_private_parts
+from qstore.worker.sessions.private_api import check_private_api
 from tests.tasks.application import wait_until
 from tests.worker.shop import STORES, Effect, id_of
 from tests.worker.test_real_commits import add, drain, server_shop, sync_shop
@@ -112,7 +112,7 @@ def test_rollbacks_of_an_atomic_handler_leave_no_savepoints(shop):
 
 @both_kinds
 def test_waiting_for_a_connection_is_no_attempt(sync_shop, atomic, monkeypatch, caplog):
-    monkeypatch.setattr("qstore.worker.sessions.POOL_DELAY", 0)
+    monkeypatch.setattr("qstore.worker.sessions.attempt.POOL_DELAY", 0)
     engine = create_engine(sync_shop.engine.url, pool_size=1, max_overflow=0, pool_timeout=0.01)
     attempts, taken = [], []
 
@@ -145,7 +145,7 @@ def test_an_atomic_handler_that_fails_after_its_commit_gets_advice_once(shop, ha
 
 @pytest.mark.parametrize("limit", [0, 3600])
 def test_an_atomic_task_that_holds_the_write_lock_for_long_gets_advice(tmp_path, limit, monkeypatch, caplog):
-    monkeypatch.setattr("qstore.worker.sessions.LONGEST_LOCK", limit)
+    monkeypatch.setattr("qstore.worker.sessions.attempt.LONGEST_LOCK", limit)
     tasks, engine = qstore.Tasks(metadata := MetaData()), create_engine(f"sqlite:///{tmp_path}/app.sqlite")
     metadata.create_all(engine)
     tasks.task(name="ship")(lambda session: session.execute(text("SELECT 1"))).send_many(engine, [{}, {}])
@@ -156,7 +156,7 @@ def test_an_atomic_task_that_holds_the_write_lock_for_long_gets_advice(tmp_path,
 
 @pytest.mark.parametrize("writes", [False, True])
 def test_a_task_with_real_commits_gets_this_advice_only_after_a_write(file_shop, writes, monkeypatch, caplog):
-    monkeypatch.setattr("qstore.worker.sessions.LONGEST_LOCK", 0)
+    monkeypatch.setattr("qstore.worker.sessions.attempt.LONGEST_LOCK", 0)
 
     def handle(session, _message):
         if writes:
@@ -189,7 +189,7 @@ def test_a_worker_refuses_atomic_sessions_if_sqlalchemy_has_changed(file_shop, m
         close(transaction, *arguments, **named)
 
     monkeypatch.setattr(SessionTransaction, "close", close_all)
-    check_private_parts.cache_clear()
+    check_private_api.cache_clear()
     with pytest.raises(qstore.BackendUnsupported, match=r"SQLAlchemy .* atomic=False"):
         drain(file_shop, lambda *_: None, atomic=True)
     assert file_shop.worker(lambda session, _: add(session, 1), atomic=False).drain() == 1

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from qstore import AsyncLocalQueueRepository, AsyncWorker, ReceivedMessage
-from qstore.worker.signals import SIGNALS, stop_on_signals
+from qstore.worker.process import SIGNALS, stop_on_signals
 
 
 @pytest.fixture(autouse=True)

@@ -114,7 +114,7 @@ def test_a_warning_names_a_blocked_event_loop(tmp_path: Path, caplog: pytest.Log
 
 
 def test_a_busy_worker_stays_healthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("qstore.worker.lease_keeper.CHECK_INTERVAL", 0)
+    monkeypatch.setattr("qstore.worker.background.renewal.CHECK_INTERVAL", 0)
 
     def handle(_message: Any) -> None:
         claimed_at = worker._run.lanes[0].consumer.reached_at

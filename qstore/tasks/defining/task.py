@@ -18,7 +18,7 @@ from qstore.tasks.sending.sender import DefaultSender
 from qstore.tasks.waiting.limit import Limit
 from qstore.validation import Seconds, check_list, check_text, seconds
 from qstore.worker import MessageOptions
-from qstore.worker.rules import check_atomic, check_max_attempts, check_retry_delay, check_retry_on, check_timeout
+from qstore.worker.delivery import check_atomic, check_max_attempts, check_retry_delay, check_retry_on, check_timeout
 
 if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks

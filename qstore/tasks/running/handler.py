@@ -28,15 +28,11 @@ from qstore.tasks.waiting.gate import Gate
 from qstore.tasks.waiting.parking import Stores
 from qstore.tasks.waiting.watch import Watch
 from qstore.worker import MessageOptions, Reject, Retry
-from qstore.worker.current import loop_of_thread
-from qstore.worker.delivery import Delivery
-from qstore.worker.handler import GetSession, Handler, Known, PeriodicFunction
-from qstore.worker.handler_session import LeaseLost
-from qstore.worker.leases import Leases
-from qstore.worker.message import Message
-from qstore.worker.outcomes import Dropped
-from qstore.worker.reports import log
-from qstore.worker.rules import Rules
+from qstore.worker.delivery import Delivery, Message, Rules
+from qstore.worker.events import log
+from qstore.worker.handler import GetSession, Handler, Known, PeriodicFunction, loop_of_thread
+from qstore.worker.outcomes import Dropped, LeaseLost
+from qstore.worker.store.leases import Leases
 
 if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks

@@ -29,7 +29,7 @@ from qstore.tasks.running.savepoints import Savepoints
 from qstore.tasks.waiting import after
 from qstore.tasks.waiting.parking import Park, Stores
 from qstore.transport import Lease
-from qstore.worker.current import NOT_IN_THREAD, using
+from qstore.worker.handler import NOT_IN_THREAD, using
 from qstore.worker.settings import Settings
 
 if TYPE_CHECKING:

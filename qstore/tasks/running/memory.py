@@ -19,8 +19,8 @@ from qstore.tasks.running.calls import Call
 from qstore.tasks.waiting.parking import Park, Stores
 from qstore.validation import check_text
 from qstore.worker.delivery import Join
-from qstore.worker.handler_session import has_uncommitted_changes
 from qstore.worker.outcomes import Reject
+from qstore.worker.sessions.base import has_uncommitted_changes
 
 MOST_STEPS = 10_000
 

@@ -12,7 +12,7 @@ from qstore.tasks.waiting.parking import Stores
 from qstore.tasks.waiting.watch import Watch
 from qstore.validation import check_list
 from qstore.worker import AsyncWorker, Worker
-from qstore.worker.arguments import check_callbacks, check_periodic, new_worker_id
+from qstore.worker.settings import check_callbacks, check_periodic, new_worker_id
 
 if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks

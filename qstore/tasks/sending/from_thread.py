@@ -7,7 +7,7 @@ from collections.abc import Coroutine, Generator
 from typing import Any, Never
 
 from qstore.tasks.sending.message import Sent
-from qstore.worker.current import loop_of_thread
+from qstore.worker.handler import loop_of_thread
 
 
 def loop_to_send_on() -> asyncio.AbstractEventLoop | None:

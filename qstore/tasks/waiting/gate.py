@@ -12,10 +12,9 @@ from qstore.calls.fields import time_in
 from qstore.tasks.waiting import after, lines
 from qstore.tasks.waiting.parking import Park, Stores, until_deadline
 from qstore.tasks.waiting.watch import Watch
-from qstore.worker.delivery import Delivery, Join
-from qstore.worker.leases import Leases
-from qstore.worker.message import Message
+from qstore.worker.delivery import Delivery, Join, Message
 from qstore.worker.outcomes import Retry
+from qstore.worker.store.leases import Leases
 
 
 class Gate:

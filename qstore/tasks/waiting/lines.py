@@ -16,7 +16,7 @@ from qstore.errors import InvalidInput
 from qstore.tasks.waiting.limit import MOST, Limit
 from qstore.tasks.waiting.parking import Stores, in_batches
 from qstore.validation import seconds
-from qstore.worker.message import Message
+from qstore.worker.delivery import Message
 
 if TYPE_CHECKING:
     from qstore.tasks.registry import Tasks

@@ -13,22 +13,11 @@ from sqlalchemy.orm import Session, SessionTransaction
 from qstore.backends.database.errors import ERRORS
 from qstore.backends.zope import current_transaction
 from qstore.commit_writes import has_pending
-from qstore.errors import QstoreError
 from qstore.worker.delivery import Delivery
 
 NO_TRANSACTIONS = (
     "expected sessions with transactions, found AUTOCOMMIT, which commits the changes of a handler also if it fails"
 )
-
-
-class LeaseLost(QstoreError):
-    """The worker no longer has the message, so the changes of the handler are not committed."""
-
-    def __init__(self, delivery: Delivery) -> None:
-        super().__init__(
-            f"the worker no longer has {delivery}, for example after a cancellation or its timeout. The transaction was"
-            " rolled back, and this session commits nothing more"
-        )
 
 
 class LeaseOfSession(Protocol):

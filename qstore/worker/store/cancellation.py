@@ -8,18 +8,17 @@ from dataclasses import replace
 
 from qstore.queues.cancelling import STUB_HOLDER
 from qstore.transport import Lease
-from qstore.worker.activity_status import ActivityStatus
-from qstore.worker.consumer import STALE, TRANSIENT, Consumer
-from qstore.worker.delivery import Delivery
-from qstore.worker.message import Message
+from qstore.worker.delivery import Delivery, Message
 from qstore.worker.runtime import Runtime
-from qstore.worker.write_turns import WriteTurns
+from qstore.worker.store.consumer import STALE, TRANSIENT, Consumer
+from qstore.worker.store.pauses import ActivityStatus
+from qstore.worker.store.write_lock import WriteLock
 
 
 class Cancellations:
     """Those of one queue. `qstore.calls.cancelling` has removed the message, or has left a stub in its place."""
 
-    def __init__(self, runtime: Runtime, consumer: Consumer, activity: ActivityStatus, turns: WriteTurns) -> None:
+    def __init__(self, runtime: Runtime, consumer: Consumer, activity: ActivityStatus, turns: WriteLock) -> None:
         self._runtime, self._consumer, self._activity, self._turns = runtime, consumer, activity, turns
         self.stubs: dict[Delivery, Delivery] = {}
         """For each cancelled message of the transport. A stub has a lease of its own, which the handler cannot use."""

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import threading
 import time
+import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -16,15 +18,13 @@ from qstore.activity.records import Attempt
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sqlite.host_transaction import is_in_transaction
 from qstore.repository import as_guest, on_connection
-from qstore.worker.activity_status import ActivityStatus, is_unavailable
-from qstore.worker.consumer import STALE, Consumer
-from qstore.worker.delivery import Delivery
-from qstore.worker.message import Message
-from qstore.worker.outcomes import is_conflict
-from qstore.worker.queue import Queue
+from qstore.worker.delivery import Delivery, Message
+from qstore.worker.outcomes import is_conflict, storable
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
-from qstore.worker.tracebacks import error_line, traceback_of
+from qstore.worker.store.consumer import STALE, Consumer
+from qstore.worker.store.pauses import ActivityStatus, is_unavailable
+from qstore.worker.store.queue import Queue
 
 T = TypeVar("T")
 
@@ -50,7 +50,7 @@ class Tally:
     longest_duration: float = 0.0
 
 
-class Journal:
+class History:
     """One queue's part in the activity store. Several threads or tasks share it."""
 
     def __init__(self, settings: Settings, runtime: Runtime, activity: ActivityStatus) -> None:
@@ -218,3 +218,42 @@ class Journal:
             failure = error  # perhaps of the commit: the disk can be too full for a traceback
         method(queue, *args)
         self.activity.failed(RECORD, failure)
+
+
+LONGEST_TRACEBACK, LONGEST_PART = 16 * 1024, 2 * 1024
+"""Bytes of a traceback, and of each frame or message in it. So a long message does not displace the frames."""
+
+CUT = "\n[…]\n"
+
+_OWN_MODULE = re.compile(r"qstore\.(?!demo\.)")  # the demo's shop is an application
+
+_SQL_VALUES = re.compile(r"(\[parameters: |\bDETAIL: +(?:Failing row contains |Key \(.*?\)=)).*")
+"""SQLAlchemy adds the parameters of a statement to its error, and PostgreSQL the values of a row."""
+
+
+def error_line(reason: str) -> str:
+    """Return the reason of a failure in one line."""
+    return " ".join(_without_values(reason).splitlines())
+
+
+def traceback_of(error: BaseException | None) -> str | None:
+    """Return the traceback with its causes, from the application's first frame on. None if nothing was raised."""
+    if error is None or (frames := error.__traceback__) is None:
+        return None
+    while frames.tb_next and _OWN_MODULE.match(str(frames.tb_frame.f_globals.get("__name__"))):
+        frames = frames.tb_next
+    parts = traceback.format_exception(type(error), error, frames)
+    text = "".join(_shortened(storable(_without_values(part)), LONGEST_PART) for part in parts)
+    return _shortened(text, LONGEST_TRACEBACK)
+
+
+def _without_values(text: str) -> str:
+    return _SQL_VALUES.sub(lambda found: f"{found[1]}hidden{']' if found[1].startswith('[') else ''}", text)
+
+
+def _shortened(text: str, most: int) -> str:
+    """Keep the start and the end, which have the first cause and the last error."""
+    if len(data := text.encode()) <= most:
+        return text
+    half = (most - len(CUT.encode())) // 2
+    return data[:half].decode(errors="ignore") + CUT + data[-half:].decode(errors="ignore")

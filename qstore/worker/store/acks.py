@@ -14,23 +14,23 @@ from contextvars import Context
 from functools import partial
 
 from qstore.backends.database.errors import in_one_line
-from qstore.worker.consumer import RETRY_PAUSE, STALE, TRANSIENT, Consumer
 from qstore.worker.delivery import Delivery, State
-from qstore.worker.journal import Journal
-from qstore.worker.queue import Queue
-from qstore.worker.reports import LOST, Reporter, log
+from qstore.worker.events import LOST, Reporter, log
 from qstore.worker.runtime import Runtime
-from qstore.worker.write_turns import WriteTurns
+from qstore.worker.store.consumer import RETRY_PAUSE, STALE, TRANSIENT, Consumer
+from qstore.worker.store.history import History
+from qstore.worker.store.queue import Queue
+from qstore.worker.store.write_lock import WriteLock
 
 
 class Acks:
     """Any thread sends the acks of all threads. The thread of a handler reports its own, unless it is busy for long."""
 
     def __init__(
-        self, runtime: Runtime, consumer: Consumer, turns: WriteTurns, journal: Journal, report: Reporter
+        self, runtime: Runtime, consumer: Consumer, turns: WriteLock, history: History, report: Reporter
     ) -> None:
         self._runtime, self._consumer, self._turns = runtime, consumer, turns
-        self._journal, self._report = journal, report
+        self._history, self._report = history, report
         self._waiting: deque[Delivery] = deque()
         self._unreported: dict[Delivery, Context] = {}
         self._lock, self._is_sending = runtime.new_lock(), False
@@ -59,7 +59,7 @@ class Acks:
     def report(self, delivery: Delivery) -> None:
         """Count and report a message after its ack."""
         if delivery.state is State.SUCCEEDED:
-            self._journal.count(delivery, has_succeeded=True)
+            self._history.count(delivery, has_succeeded=True)
             self._report("succeeded", delivery)
         else:
             self._report("lost", delivery, reason=LOST)
@@ -111,7 +111,7 @@ class Acks:
         return True
 
     def _ack(self, batch: list[Delivery]) -> None:
-        consumer, succeeding = self._consumer, partial(self._journal.succeeding, self._consumer.own)
+        consumer, succeeding = self._consumer, partial(self._history.succeeding, self._consumer.own)
         if len(batch) > 1:
             try:
                 consumer.call(succeeding(Queue.ack_many, batch), [each.message for each in batch])

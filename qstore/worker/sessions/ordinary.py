@@ -23,10 +23,10 @@ from qstore.backends.writes import Writes
 from qstore.backends.zope import announce_write, current_transaction, transaction_manager
 from qstore.errors import InvalidInput
 from qstore.worker.delivery import Delivery
-from qstore.worker.handler_session import (
+from qstore.worker.outcomes import LeaseLost
+from qstore.worker.sessions.base import (
     NO_TRANSACTIONS,
     HandlerSession,
-    LeaseLost,
     LeaseOfSession,
     disable_writes,
     has_snapshot,

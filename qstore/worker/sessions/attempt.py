@@ -13,18 +13,18 @@ from sqlalchemy.orm import Session
 from qstore.backends.zope import current_transaction, transaction_manager
 from qstore.errors import QstoreError
 from qstore.repository import engine_behind
-from qstore.worker.atomic_session import AtomicSession
-from qstore.worker.current import NO_SESSION
 from qstore.worker.delivery import Delivery, State
-from qstore.worker.handler_session import HandlerSession, sync_session
-from qstore.worker.ordinary_session import OrdinarySession
+from qstore.worker.events import log
+from qstore.worker.handler import NO_SESSION
 from qstore.worker.outcomes import Retry, is_conflict
-from qstore.worker.private_parts import check_private_parts
-from qstore.worker.reports import log
 from qstore.worker.runtime import Runtime
-from qstore.worker.session_lease import SessionLease
+from qstore.worker.sessions.atomic import AtomicSession
+from qstore.worker.sessions.base import HandlerSession, sync_session
+from qstore.worker.sessions.lease import SessionLease
+from qstore.worker.sessions.ordinary import OrdinarySession
+from qstore.worker.sessions.private_api import check_private_api
 from qstore.worker.settings import Settings
-from qstore.worker.write_turns import WriteTurns
+from qstore.worker.store.write_lock import WriteLock
 
 COMMIT_EVENTS = ("before_commit", "after_commit", "after_transaction_create", "after_transaction_end")
 """The events of a commit without changes."""
@@ -46,9 +46,9 @@ BLOCKED_BY_ITSELF = (
 class Sessions:
     """What the sessions of one queue's handlers share."""
 
-    def __init__(self, settings: Settings, runtime: Runtime, turns: WriteTurns, lease: SessionLease) -> None:
+    def __init__(self, settings: Settings, runtime: Runtime, turns: WriteLock, lease: SessionLease) -> None:
         if settings.handler.can_be_atomic(by_default=settings.atomic or settings.options_for is not None):
-            check_private_parts()
+            check_private_api()
         self.runtime, self._turns, self._lease = runtime, turns, lease
         self._queue, self.name_of, self.factory = settings.queue, settings.handler.name_of, settings.session
         self.is_scoped = hasattr(self.factory, "remove")

@@ -9,16 +9,10 @@ from sqlalchemy import Connection, Engine
 
 from qstore.activity.records import Attempt
 from qstore.backends.database.transaction import Transaction
-from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.repository import as_guest, engine_behind, followed_by, on_connection, with_own_pool
 from qstore.transport import AsyncTransportRepository, TransportRepository
-from qstore.worker.delivery import Write
-from qstore.worker.message import Message
+from qstore.worker.delivery import AnyRepository, Message, Write
 from qstore.worker.runtime import Runtime
-
-AnyRepository = (
-    TransportRepository[Any] | AsyncTransportRepository[Any] | LocalQueueRepository | AsyncLocalQueueRepository
-)
 
 
 class Queue:

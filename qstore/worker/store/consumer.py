@@ -12,12 +12,11 @@ from typing import TypeVar, TypeVarTuple
 from qstore.backends.database.errors import ERRORS, in_one_line
 from qstore.backends.database.watcher import EndableWait
 from qstore.errors import BackendUnsupported, StaleLease, StaleReceipt, StoreBusy, StoreFull
-from qstore.worker.delivery import Delivery
-from qstore.worker.message import Message
-from qstore.worker.queue import Queue
-from qstore.worker.reports import log
+from qstore.worker.delivery import Delivery, Message
+from qstore.worker.events import log
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
+from qstore.worker.store.queue import Queue
 
 Ts = TypeVarTuple("Ts")
 R = TypeVar("R")
@@ -32,7 +31,7 @@ RETRY_PAUSE = 0.1
 """Seconds until a call is repeated after such an error."""
 
 MOST_RENEWALS = 5
-"""How often a call can find that the lease keeper or a commit of the handler has just renewed the lease."""
+"""How often a call can find that the renewal thread or a commit of the handler has just renewed the lease."""
 
 LONGEST_UNWATCHED = 3.0
 """Seconds after which the worker claims again if the watcher has not confirmed that the queue is empty."""

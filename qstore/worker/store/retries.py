@@ -7,13 +7,13 @@ from collections.abc import Callable
 from typing import TypeVarTuple
 
 from qstore.validation import seconds
-from qstore.worker.consumer import Consumer
-from qstore.worker.delivery import Delivery
-from qstore.worker.journal import Journal
-from qstore.worker.message import Message
-from qstore.worker.outcomes import Dropped, Interrupted, Reject, decision, describe, exponential, is_retried
-from qstore.worker.queue import Queue
-from qstore.worker.reports import Name, Reporter, log
+from qstore.worker.backoff import exponential
+from qstore.worker.delivery import Delivery, Message
+from qstore.worker.events import Name, Reporter, log
+from qstore.worker.outcomes import Dropped, Interrupted, Reject, decision, describe, is_retried
+from qstore.worker.store.consumer import Consumer
+from qstore.worker.store.history import History
+from qstore.worker.store.queue import Queue
 
 Ts = TypeVarTuple("Ts")
 
@@ -21,8 +21,8 @@ Ts = TypeVarTuple("Ts")
 class Retries:
     """Tells the store about failures."""
 
-    def __init__(self, consumer: Consumer, report: Reporter, journal: Journal) -> None:
-        self._consumer, self._report, self._journal = consumer, report, journal
+    def __init__(self, consumer: Consumer, report: Reporter, history: History) -> None:
+        self._consumer, self._report, self._history = consumer, report, history
 
     def fail(self, queue: Queue, delivery: Delivery, error: BaseException) -> None:
         """Try a message again later, or make it a dead letter."""
@@ -37,7 +37,7 @@ class Retries:
         name: Name
         if isinstance(wish, Reject) or (is_final and not is_postponed):
             name, delay = "dead-lettered", None
-            set_aside = self._journal.failing(queue, Queue.dead_letter, delivery, name, reason, error)
+            set_aside = self._history.failing(queue, Queue.dead_letter, delivery, name, reason, error)
             is_settled = self._settle(set_aside, delivery, reason)
         else:
             name = "postponed" if is_postponed else "failed"
@@ -45,11 +45,11 @@ class Retries:
             writes = [wish.write] if isinstance(wish, Interrupted) else []
             call: Callable[[Message, float], None] = queue.with_writes(writes).give_back
             if not is_postponed:
-                call = self._journal.failing(queue, Queue.nack, delivery, name, reason, error)
+                call = self._history.failing(queue, Queue.nack, delivery, name, reason, error)
             is_settled = self._settle(call, delivery, delay)
         if is_settled:
             if not is_postponed:
-                self._journal.count(delivery, has_succeeded=False)
+                self._history.count(delivery, has_succeeded=False)
             self._report(name, delivery, error=error, reason=reason, retry_delay=delay)
         else:
             self._report("lost", delivery, error=error, reason=reason)
@@ -57,8 +57,8 @@ class Retries:
     def cut_off(self, queue: Queue, delivery: Delivery) -> None:
         """Return a message at the end of the grace period. It never becomes a dead letter because of this."""
         reason = "its handler did not end within the grace period"
-        if self._settle(self._journal.failing(queue, Queue.nack, delivery, "failed", reason), delivery, 0):
-            self._journal.count(delivery, has_succeeded=False)
+        if self._settle(self._history.failing(queue, Queue.nack, delivery, "failed", reason), delivery, 0):
+            self._history.count(delivery, has_succeeded=False)
             log(logging.WARNING, "%s was returned to the queue: %s", delivery, reason)
 
     def _settle(self, method: Callable[[Message, *Ts], None], delivery: Delivery, *args: *Ts) -> bool:

@@ -17,8 +17,8 @@ from qstore.backends.database.errors import in_one_line
 from qstore.backends.postgresql.checkouts import Checkouts
 from qstore.backends.postgresql.connecting import limit_connecting
 from qstore.repository import end_silent_calls, engine_behind
+from qstore.worker.events import log
 from qstore.worker.lane import Lane
-from qstore.worker.reports import log
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
 
@@ -31,7 +31,7 @@ PATIENCE = 10.0
 INTERVAL = 1.0
 
 
-class SilenceWatch:
+class Failover:
     """Create it before the pools of the lanes, which inherit its listeners."""
 
     def __init__(self, runtime: Runtime, all_settings: Sequence[Settings]) -> None:
@@ -52,7 +52,7 @@ class SilenceWatch:
         limit = LONGEST_SILENCE_AFTER_GRACE if self._has_ended or now >= consumer.stops_at else LONGEST_SILENCE
         queues = consumer.queue.repository, consumer.own.repository, lane.side.repository
         ended = sum(
-            end_silent_calls(it, limit) for it in (*queues, lane.journal.activity.side, lane.journal.repository)
+            end_silent_calls(it, limit) for it in (*queues, lane.history.activity.side, lane.history.repository)
         )
         if ended + checkouts.end_silent(now - limit):
             self._suspects.add(lane.engine)

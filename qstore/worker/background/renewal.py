@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from qstore.worker.consumer import TRANSIENT
 from qstore.worker.lane import Lane
 from qstore.worker.runtime import Runtime
+from qstore.worker.store.consumer import TRANSIENT
 
 INTERVAL = 0.1
 """Seconds between two rounds."""
@@ -19,7 +19,7 @@ CHECK_INTERVAL = 10.0
 """Seconds without a call of the store after which the worker checks that it still reaches it."""
 
 
-class LeaseKeeper:
+class Renewal:
     """Runs each duty once in a round, for all queues. A duty that is needed less often looks at the time itself."""
 
     def __init__(self, runtime: Runtime, lanes: Sequence[Lane]) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 from qstore.backends.database.errors import in_one_line
 from qstore.errors import StoreBusy
 from qstore.worker.delivery import Delivery
-from qstore.worker.reports import log
+from qstore.worker.events import log
 from qstore.worker.runtime import Runtime
 
 PAUSES_INTERVAL = 1.0
@@ -46,14 +46,14 @@ class ActivityStatus:
         """When the store has last answered a look."""
         self.next_look = self.outdated_at = -math.inf
         self.progress_at = time.monotonic()
-        """When the database has last answered the bookkeeper, also with an error."""
+        """When the database has last answered the heartbeat, also with an error."""
         self._is_confirmed = False
         """Whether the store has existed at the last look, and no call has failed since."""
         self._looking = runtime.new_lock()
         self._warned_at: dict[str, float] = {}
 
     def look_if_outdated(self, repository: Any) -> None:
-        """Look in the thread of a handler: at the start, and while the bookkeeper waits for the store."""
+        """Look in the thread of a handler: at the start, and while the heartbeat waits for the store."""
         with self._looking:
             if time.monotonic() >= self.outdated_at:
                 self.look(repository)

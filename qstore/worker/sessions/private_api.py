@@ -56,7 +56,7 @@ class _AskingFirst(dict[Any, Any]):
 
 
 @cache
-def check_private_parts() -> None:
+def check_private_api() -> None:
     """Raise BackendUnsupported unless the functions above work with this version of SQLAlchemy."""
     try:
         problem = None if (calls := _trial()) == EXPECTED else f"the calls {', '.join(calls)}"

@@ -13,11 +13,11 @@ from sqlalchemy import Connection
 from qstore.backends.postgresql.checkouts import Use, borrowed, used_for
 from qstore.backends.postgresql.engine import connected
 from qstore.backends.postgresql.identity import Identity, acting_as, identity_of
-from qstore.worker.consumer import STALE, Consumer
 from qstore.worker.delivery import Delivery
-from qstore.worker.handler_session import LeaseLost
-from qstore.worker.journal import MOST_KINDS, Journal
-from qstore.worker.leases import Leases
+from qstore.worker.outcomes import LeaseLost
+from qstore.worker.store.consumer import STALE, Consumer
+from qstore.worker.store.history import MOST_KINDS, History
+from qstore.worker.store.leases import Leases
 
 SCHEMAS = "schema_translate_map"
 
@@ -25,8 +25,8 @@ SCHEMAS = "schema_translate_map"
 class SessionLease:
     """The `LeaseOfSession` of one queue."""
 
-    def __init__(self, consumer: Consumer, leases: Leases, journal: Journal) -> None:
-        self._consumer, self._journal = consumer, journal
+    def __init__(self, consumer: Consumer, leases: Leases, history: History) -> None:
+        self._consumer, self._history = consumer, history
         self.hold_until_timeout = leases.hold_until_timeout
         self._engine = consumer.queue.engine
         self._changes_identity: dict[str | None, bool] = {}
@@ -36,7 +36,7 @@ class SessionLease:
         """Ack the message in a transaction, and record its success there."""
         if not delivery.decide():
             raise LeaseLost(delivery)
-        self._run(delivery, connection, lambda: self._journal.ack_in_session(self._consumer, delivery, connection))
+        self._run(delivery, connection, lambda: self._history.ack_in_session(self._consumer, delivery, connection))
 
     def renew(self, delivery: Delivery, connection: Connection | None) -> None:
         """Renew the lease in a transaction, or with None on the worker's own connection."""
@@ -44,7 +44,7 @@ class SessionLease:
         queue = consumer.own if connection is None else consumer.queue.on(connection)
         is_held_until_timeout = delivery.renew_at == math.inf
         seconds = consumer.visibility + (max(0, delivery.ends_at - time.monotonic()) if is_held_until_timeout else 0)
-        # On PostgreSQL, the lease keeper could otherwise change the lease again and again. SQLite's lock keeps it out.
+        # On PostgreSQL, the renewal could otherwise change the lease again and again. SQLite's lock keeps it out.
         with delivery.lock if self._engine.name == "postgresql" else nullcontext():
             self._run(delivery, connection, lambda: consumer.call_with_lease(queue.renew, delivery, seconds))
 

@@ -8,13 +8,13 @@ import time
 from contextlib import nullcontext, suppress
 
 from qstore.backends.database.errors import in_one_line
-from qstore.worker.consumer import STALE, TRANSIENT, Consumer
 from qstore.worker.delivery import Delivery, State, Write
-from qstore.worker.handler_session import LeaseLost
-from qstore.worker.reports import Reporter, log
-from qstore.worker.retries import Retries
+from qstore.worker.events import Reporter, log
+from qstore.worker.outcomes import LeaseLost
 from qstore.worker.settings import Settings
-from qstore.worker.write_turns import WriteTurns
+from qstore.worker.store.consumer import STALE, TRANSIENT, Consumer
+from qstore.worker.store.retries import Retries
+from qstore.worker.store.write_lock import WriteLock
 
 RENEWAL_RETRY = 1.0
 """Seconds until the next attempt, if a lease could not be renewed."""
@@ -24,7 +24,7 @@ class Leases:
     """The leases of one queue."""
 
     def __init__(
-        self, settings: Settings, consumer: Consumer, turns: WriteTurns, retries: Retries, report: Reporter
+        self, settings: Settings, consumer: Consumer, turns: WriteLock, retries: Retries, report: Reporter
     ) -> None:
         self._settings, self._consumer, self._turns, self._retries, self._report = (
             settings,

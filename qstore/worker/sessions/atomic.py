@@ -1,7 +1,7 @@
 """The session of an atomic handler: whatever the handler does with it stays inside one transaction.
 
 The session connects as usual. The worker then takes this connection and its transaction over. The handler's first
-`commit()` only flushes, and each later transaction of the session is a savepoint. `private_parts` says how.
+`commit()` only flushes, and each later transaction of the session is a savepoint. `private_api` says how.
 """
 
 from __future__ import annotations
@@ -24,16 +24,22 @@ from qstore.backends.writes import Writes
 from qstore.backends.zope import announce_write, current_transaction, transaction_manager
 from qstore.errors import InvalidInput, QstoreError
 from qstore.worker.delivery import Delivery
-from qstore.worker.handler_session import (
+from qstore.worker.outcomes import LeaseLost
+from qstore.worker.sessions.base import (
     NO_TRANSACTIONS,
     HandlerSession,
-    LeaseLost,
     LeaseOfSession,
     disable_writes,
     has_snapshot,
 )
-from qstore.worker.private_parts import check_private_parts, connections_of, join, join_at_first_use, own_transaction
-from qstore.worker.write_turns import WriteTurns
+from qstore.worker.sessions.private_api import (
+    check_private_api,
+    connections_of,
+    join,
+    join_at_first_use,
+    own_transaction,
+)
+from qstore.worker.store.write_lock import WriteLock
 from qstore.write_session import lock_new_transaction
 
 ENDED = (
@@ -59,9 +65,9 @@ class AtomicSession(HandlerSession):
     """Holds the transaction of a session until the ack."""
 
     def __init__(
-        self, session: Any, engine: Engine, delivery: Delivery, lease: LeaseOfSession, turns: WriteTurns
+        self, session: Any, engine: Engine, delivery: Delivery, lease: LeaseOfSession, turns: WriteLock
     ) -> None:
-        check_private_parts()
+        check_private_api()
         super().__init__(session, engine, delivery, lease)
         self._turns = turns
         self._zope = transaction_manager(self._session)

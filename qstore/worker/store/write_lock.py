@@ -21,7 +21,7 @@ LONGEST_WAIT = 0.1
 POLL_INTERVAL = 0.002
 
 
-class WriteTurns:
+class WriteLock:
     """Lets one session at a time ask for the write lock."""
 
     def __init__(self, runtime: Runtime) -> None:

@@ -1,0 +1,1 @@
+"""The SQLAlchemy sessions of handlers, atomic or with real commits."""
