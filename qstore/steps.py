@@ -12,8 +12,8 @@ from typing import Any, ParamSpec, TypeVar, overload
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from qstore.errors import InvalidType, QstoreError
-from qstore.tasks.running.calls import current_call
-from qstore.tasks.running.memory import LONGEST_NAME, Memory, NoSignal, UnfitTask
+from qstore.tasks.current import current_call
+from qstore.tasks.steps import LONGEST_NAME, NoSignal, StepLog, UnfitTask
 from qstore.validation import Seconds, check_text, seconds
 from qstore.worker.handler import current_session
 from qstore.worker.sessions.base import sync_session
@@ -88,13 +88,13 @@ def _check_wait(signal: str, timeout: Seconds) -> tuple[str, float]:
     return check_text("signal", signal, at_most=LONGEST_NAME), seconds("timeout", timeout)
 
 
-def _in_delivery(memory: Memory | None) -> Memory:
+def _in_delivery(memory: StepLog | None) -> StepLog:
     if memory is None:
         raise QstoreError("steps.wait needs a worker, but the task was called directly. In a test, use tasks.drain")
     return memory
 
 
-def _memory(*, is_async: bool) -> Memory | None:
+def _memory(*, is_async: bool) -> StepLog | None:
     """Return the steps of the running task. None outside of a delivery."""
     if (call := current_call.get(None)) is None:
         return None
@@ -110,6 +110,6 @@ def _memory(*, is_async: bool) -> Memory | None:
         advice = "Use steps.run, sleep and wait" if is_async else "Await steps.run_async, sleep_async and wait_async"
         raise UnfitTask(f"{task} is {'not ' if is_async else ''}async. {advice}")
     if call.memory is None:
-        call.memory = Memory(call, sync)
-    found: Memory = call.memory
+        call.memory = StepLog(call, sync)
+    found: StepLog = call.memory
     return found

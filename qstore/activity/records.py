@@ -1,10 +1,17 @@
-"""What workers write to the activity store, and what they read from it."""
+"""What workers write to the activity store and read from it, and the checks that turn these records into rows.
+
+A text that comes from a message or an exception is never refused. It is made storable, and cut to its limit.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from typing import Any
+
+from qstore.errors import InvalidType
+from qstore.validation import HIGHEST_INTEGER, check_choice, check_int, check_list, check_text, seconds
 
 OUTCOMES = ("succeeded", "failed", "dead-lettered")
 
@@ -96,3 +103,148 @@ class Pause:
     queue: str
     reason: str
     paused_at: datetime
+
+
+LONGEST_NAME = 1024
+"""Bytes of UTF-8 in the name of a queue, a kind, or the id of a group or worker."""
+
+LONGEST_ERROR = 2048
+LONGEST_TRACEBACK = 16 * 1024
+
+HIGHEST_COUNT = 2**31 - 1
+
+_LOWEST_ID = -HIGHEST_INTEGER - 1
+
+_LATEST_SENT_AT = 200_000_000_000
+"""Epoch seconds, well before the year 10000, which a datetime cannot hold."""
+
+_LONGEST_KEEP = 100 * 365 * 86_400.0
+
+_GAP = "…"
+
+Values = dict[str, Any]
+
+
+def check_name(field: str, name: str) -> str:
+    """Check the name of a queue, or the id of a worker."""
+    return check_text(field, name, at_most=LONGEST_NAME)
+
+
+def check_id(field: str, id: int) -> int:
+    """Check the id of a message."""
+    return check_int(field, id, at_least=_LOWEST_ID, at_most=HIGHEST_INTEGER)
+
+
+def of_attempt(attempt: Attempt) -> Values:
+    """Return the values of a row in `attempts`."""
+    if not isinstance(attempt, Attempt):
+        raise InvalidType.of("attempt", attempt, "an Attempt")
+    error = _storable("error", attempt.error, LONGEST_ERROR)
+    return {
+        "queue": check_text("queue", attempt.queue, at_most=LONGEST_NAME),
+        "message_id": check_id("message_id", attempt.message_id),
+        "group_id": _storable("group_id", attempt.group_id),
+        "kind": _storable("kind", attempt.kind),
+        "attempt": check_int("attempt", attempt.attempt, at_least=0, at_most=HIGHEST_INTEGER),
+        "outcome": check_choice("outcome", attempt.outcome, OUTCOMES),
+        "worker_id": _storable("worker_id", attempt.worker_id) or None,
+        "duration": seconds("duration", attempt.duration),
+        "error": error and error.strip().partition("\n")[0].rstrip(),
+        "traceback": _storable("traceback", attempt.traceback, LONGEST_TRACEBACK),
+        "data": _storable("data", attempt.data, HIGHEST_INTEGER),
+        "sent_at": _sent_at(attempt.sent_at),
+    }
+
+
+def of_ended(calls: Iterable[EndedCall]) -> list[Values]:
+    """Return the values of rows in `calls`: the last entry for each call, in the order in which all lock the rows."""
+    rows: dict[tuple[str, int], Values] = {}
+    for call in check_list("calls", calls, "EndedCall"):
+        if not isinstance(call, EndedCall):
+            raise InvalidType.of("calls", call, "an EndedCall")
+        queue, id = check_name("queue", call.queue), check_id("message_id", call.message_id)
+        rows[queue, id] = {
+            "queue": queue,
+            "message_id": id,
+            "kind": _storable("kind", call.kind),
+            "group_id": _storable("group_id", call.group_id),
+            "state": check_choice("state", call.state, ENDED_STATES),
+            "data": _storable("data", call.data, HIGHEST_INTEGER),
+            "attempts": check_int("attempts", call.attempts, at_least=0, at_most=HIGHEST_INTEGER),
+            "sent_at": _sent_at(call.sent_at),
+            "keep": min(seconds("keep", call.keep), _LONGEST_KEEP),
+            "was_running": bool(call.was_running),
+        }
+    return [rows[key] for key in sorted(rows)]
+
+
+def _sent_at(time: float | None) -> float | None:
+    """Return None for a number that is no time. It comes from a message, which any program can have written."""
+    if time is None:
+        return None
+    if not isinstance(time, (int, float)):
+        raise InvalidType.of("sent_at", time, "epoch seconds or None")
+    return float(time) if 0 <= time <= _LATEST_SENT_AT else None
+
+
+def of_totals(totals: Iterable[Total]) -> list[Values]:
+    """Return the values to add to `totals`: one entry for each row, in the order in which all workers lock the rows."""
+    rows: dict[tuple[str, str], Values] = {}
+    for total in check_list("totals", totals, "Total"):
+        if not isinstance(total, Total):
+            raise InvalidType.of("totals", total, "a Total")
+        queue, kind = check_name("queue", total.queue), _storable("kind", total.kind) or ""
+        row = rows.setdefault(
+            (queue, kind),
+            {"queue": queue, "kind": kind, "succeeded": 0, "failed": 0, "total_duration": 0.0, "longest_duration": 0.0},
+        )
+        row["succeeded"] += check_int("succeeded", total.succeeded, at_least=0, at_most=HIGHEST_COUNT)
+        row["failed"] += check_int("failed", total.failed, at_least=0, at_most=HIGHEST_COUNT)
+        row["total_duration"] += seconds("total_duration", total.total_duration)
+        row["longest_duration"] = max(row["longest_duration"], seconds("longest_duration", total.longest_duration))
+    return [rows[key] for key in sorted(rows)]
+
+
+def of_presence(presence: Presence) -> Values:
+    """Return the values of a row in `workers`, with lists in place of their JSON."""
+    if not isinstance(presence, Presence):
+        raise InvalidType.of("presence", presence, "a Presence")
+    return {
+        "worker_id": check_name("worker_id", presence.worker_id),
+        "queues": _names("queues", presence.queues),
+        "uptime": seconds("uptime", presence.uptime),
+        "version": check_text("version", presence.version, or_empty=True),
+        "kinds": None if presence.kinds is None else _names("kinds", presence.kinds),
+        "schedules": _names("schedules", presence.schedules),
+        "messages": [_of_running(each) for each in check_list("messages", presence.messages, "RunningMessage")],
+    }
+
+
+def _of_running(message: RunningMessage) -> Values:
+    if not isinstance(message, RunningMessage):
+        raise InvalidType.of("messages", message, "a RunningMessage")
+    return {
+        "queue": check_name("queue", message.queue),
+        "id": check_id("id", message.id),
+        "kind": _storable("kind", message.kind),
+        "duration": seconds("duration", message.duration),
+    }
+
+
+def _names(field: str, names: Iterable[str]) -> list[str | None]:
+    return [_storable(field, name) for name in check_list(field, names, "names")]
+
+
+def _storable(field: str, text: str | None, at_most: int = LONGEST_NAME) -> str | None:
+    """Escape what a database refuses. Of a text with more than `at_most` bytes, keep the beginning and the end."""
+    if text is None:
+        return None
+    if type(text) is str and text.isascii() and len(text) <= at_most and "\0" not in text:  # the usual case
+        return text
+    if not isinstance(text, str):
+        raise InvalidType.of(field, text, "str or None")
+    encoded = text.replace("\0", r"\x00").encode(errors="backslashreplace")
+    if len(encoded) > at_most:
+        half = (at_most - len(_GAP.encode())) // 2
+        return f"{encoded[:half].decode(errors='ignore')}{_GAP}{encoded[-half:].decode(errors='ignore')}"
+    return encoded.decode()

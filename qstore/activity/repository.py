@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, ClassVar, Protocol
 
-from qstore.activity import calls as ended
-from qstore.activity import operations, pruning, revision, rows
-from qstore.activity.counting import Counts
+from qstore.activity import operations, pruning, records, revision
 from qstore.activity.dialects import DIALECTS, Dialect
+from qstore.activity.pruning import Counts
 from qstore.activity.records import Attempt, EndedCall, Pause, Presence, Total
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.aio.database import open_database
@@ -68,36 +67,36 @@ class ActivityRepository(Repository[Any]):
 
     def record(self, attempt: Attempt) -> None:
         """Add an attempt that has just ended."""
-        row = rows.of_attempt(attempt)
+        row = records.of_attempt(attempt)
         if not self._context.found and (row["data"], row["sent_at"]) != (None, None):  # it begins with a read
             return self._database.write(operations.record, self._sql, row)
         return self._database.delete_row(operations.record, self._sql, row)
 
     def record_many(self, attempts: Iterable[Attempt]) -> None:
         """Add attempts that have just ended, in one transaction."""
-        checked = [rows.of_attempt(attempt) for attempt in check_list("attempts", attempts, "Attempt")]
+        checked = [records.of_attempt(attempt) for attempt in check_list("attempts", attempts, "Attempt")]
         return self._database.write(operations.record_many, self._sql, checked)
 
     def note_ended(self, calls: Iterable[EndedCall]) -> None:
         """Add or replace calls that have just ended. FormatError as in `require_calls`."""
-        return self._database.write(ended.note_ended, self._sql, rows.of_ended(calls), str(self._database))
+        return self._database.write(operations.note_ended, self._sql, records.of_ended(calls), str(self._database))
 
     def add_totals(self, totals: Iterable[Total]) -> None:
         """Add to the totals of the present minute, in one transaction."""
-        return self._database.write(operations.add_totals, self._sql, rows.of_totals(totals))
+        return self._database.write(operations.add_totals, self._sql, records.of_totals(totals))
 
     def note_backlog(self, queue: str, count: int) -> None:
         """Set the backlog of a queue in the totals of the present minute."""
-        count = check_int("count", count, at_least=0, at_most=rows.HIGHEST_COUNT)
-        return self._database.write(operations.note_backlog, self._sql, rows.check_name("queue", queue), count)
+        count = check_int("count", count, at_least=0, at_most=records.HIGHEST_COUNT)
+        return self._database.write(operations.note_backlog, self._sql, records.check_name("queue", queue), count)
 
     def note_worker(self, presence: Presence) -> None:
         """Note that a worker is alive, and what it is doing."""
-        return self._database.write(operations.note_worker, self._sql, rows.of_presence(presence))
+        return self._database.write(operations.note_worker, self._sql, records.of_presence(presence))
 
     def note_stopped(self, worker_id: str) -> None:
         """Note that a worker has stopped. Its row stays only as long as it was the last worker of its queues."""
-        return self._database.write(operations.note_stopped, self._sql, rows.check_name("worker_id", worker_id))
+        return self._database.write(operations.note_stopped, self._sql, records.check_name("worker_id", worker_id))
 
     def paused(self) -> dict[str, Pause]:
         """Return the pauses, by the names of their queues."""
@@ -108,8 +107,8 @@ class ActivityRepository(Repository[Any]):
 
         This is one statement. Without the revision `activity.v1.1`, there are no such calls.
         """
-        ids = rows.check_id("lowest_id", lowest_id), rows.check_id("highest_id", highest_id)
-        return self._database.read(ended.paused_and_cancelled, self._sql, ids, self._only_queue)
+        ids = records.check_id("lowest_id", lowest_id), records.check_id("highest_id", highest_id)
+        return self._database.read(operations.paused_and_cancelled, self._sql, ids, self._only_queue)
 
     def prune(self, queue: AnyQueue, *, history: Seconds | None = None) -> int:
         """Delete a small batch of old attempts of a queue, and of old calls, totals and workers. Returns their number.

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from qstore.activity.records import EndedCall
-from qstore.activity.waiting import Parked, Steps
-from qstore.calls.fields import KEPT_FOR, kept_arguments, parse_fields, time_in, unique_key_in
+from qstore.calls.parking import Parked
+from qstore.calls.steps import Steps
+from qstore.calls.stored import KEPT_FOR, kept_arguments, parse_fields, time_in, unique_key_in
 from qstore.errors import UndecodablePayload
 from qstore.queues.cancelling import Locked
 

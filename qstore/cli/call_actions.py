@@ -13,7 +13,7 @@ from rich.progress import MofNCompleteColumn, Progress
 
 from qstore import View
 from qstore.calls.filter import CallFilter
-from qstore.calls.reading import Calls
+from qstore.calls.operations import Calls
 from qstore.cli.call_filter import OPTIONS, check_refs, with_filter
 from qstore.cli.calls import unknown
 from qstore.cli.input import confirm

@@ -15,7 +15,7 @@ import typer
 
 from qstore import View
 from qstore.calls.filter import CallFilter
-from qstore.calls.reading import Calls
+from qstore.calls.operations import Calls
 from qstore.calls.records import CallStatus, Progress
 from qstore.cli.call_filter import check_refs, with_filter
 from qstore.cli.history import show_attempts

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from qstore.backends.database.errors import hide_passwords, in_one_line
-from qstore.calls.reading import Calls
+from qstore.calls.operations import Calls
 from qstore.calls.records import parse_ref
 from qstore.dashboard.call_search import CONDITIONS, call_filter, call_stores
 from qstore.dashboard.reasons import FILTERS, dead_filters

@@ -166,7 +166,7 @@ V1_1 = Revision(
 
 `calls` has the calls that were cancelled or have expired, and those that have succeeded while their result is kept.
 Workers of 0.2.0 name the columns of `attempts` that they write, so they leave the new ones NULL.
-`qstore.activity.waiting` describes the other tables.
+`parking`, `limits` and `steps` in `qstore.calls` describe the other tables.
 
 Each table but `signals` has `queue` in its primary key: its rows are moved and dropped with their queue.
 """

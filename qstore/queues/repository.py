@@ -7,10 +7,9 @@ from typing import Any, ClassVar, Literal, TypeVar, TypeVarTuple
 
 from typing_extensions import override
 
-from qstore.activity import operations, pruning, rows
-from qstore.activity.records import Attempt
+from qstore.activity import operations, pruning, records
+from qstore.activity.records import LONGEST_ERROR, Attempt
 from qstore.activity.repository import ActivityRepository, AsyncActivityRepository, context_beside
-from qstore.activity.rows import LONGEST_ERROR
 from qstore.backends.database.database import ClosedDatabase, Database
 from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Transaction
@@ -120,7 +119,7 @@ class QueueRepository(Repository[OperationsT]):
     @staticmethod
     def _history(tx: Transaction, attempt: Attempt) -> Rider:
         """Return the part of an ack's statement that records an attempt."""
-        return operations.rider(tx, context_beside(tx.context), rows.of_attempt(attempt))
+        return operations.rider(tx, context_beside(tx.context), records.of_attempt(attempt))
 
     def _to_prune(self) -> pruning.Queue:
         return pruning.Queue(self.name, self._context.names, self._key)

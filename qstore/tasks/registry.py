@@ -18,15 +18,15 @@ from qstore.backends.binds import Bind, reading
 from qstore.clock import Clock
 from qstore.errors import InvalidInput, InvalidType
 from qstore.mounting import MountedStores, mount
-from qstore.tasks.asking import Asking
-from qstore.tasks.defining.task import OPTIONS, Task, TaskOptions, check_defaults
-from qstore.tasks.running import in_tests
-from qstore.tasks.running.in_tests import Around, SentCall
-from qstore.tasks.running.worker import create_worker
+from qstore.tasks import testing
+from qstore.tasks.queries import CallQueries
 from qstore.tasks.schedules import Schedules
-from qstore.tasks.sending.outgoing import check_bind
+from qstore.tasks.sending import check_bind
 from qstore.tasks.signals import Signalling
+from qstore.tasks.task import OPTIONS, Task, TaskOptions, check_defaults
+from qstore.tasks.testing import Around, SentCall
 from qstore.tasks.tracer import Tracer
+from qstore.tasks.worker import create_worker
 from qstore.validation import Seconds, check_choice, check_list
 from qstore.worker import AsyncWorker, Worker
 from qstore.worker.settings import QueueOptions, check_callbacks
@@ -60,7 +60,7 @@ class ContextTaskDecorator(Protocol):
         """Register a function whose first parameter is for its context."""
 
 
-class Tasks(Asking, Signalling):
+class Tasks(CallQueries, Signalling):
     """Mounts named queues on the base of your models, and registers the functions that workers call.
 
     The first of `queues` is the default of each task. In `ordered_queues`, the messages of a group are handled one at a
@@ -246,9 +246,9 @@ class Tasks(Asking, Signalling):
         if is_async(bind):
             return greenlet_spawn(self.sent, sync_bind(bind))
         if not isinstance(bind, (Engine, sessionmaker)):
-            return in_tests.sent(self, bind)
+            return testing.sent(self, bind)
         with reading(bind) as connection:
-            return in_tests.sent(self, connection)
+            return testing.sent(self, connection)
 
     @overload
     def drain(self, session: Session | scoped_session[Any], *, around: Around | None = None) -> int: ...
@@ -268,10 +268,10 @@ class Tasks(Asking, Signalling):
         if isinstance(session, scoped_session) or is_scoped_session(session):
             session = session()
         if isinstance(session, Session):
-            return in_tests.drain(self, session, session, around)
+            return testing.drain(self, session, session, around)
         if not hasattr(session, "sync_session"):
             raise InvalidType.of("session", session, "a Session or an AsyncSession. With an engine, use a worker")
-        return greenlet_spawn(in_tests.drain, self, session.sync_session, session, around)
+        return greenlet_spawn(testing.drain, self, session.sync_session, session, around)
 
     def check_queue(self, name: str | None, field: str = "queue") -> str:
         """Return the name of a queue, or that of the default one for None. InvalidInput if it is unknown."""

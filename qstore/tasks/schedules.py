@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 
 from qstore.backends.database.errors import in_one_line
 from qstore.errors import InvalidInput, InvalidType, QstoreError, StoreBusy, short_repr
-from qstore.tasks.sending.message import Sent
+from qstore.tasks.message import Sent
 from qstore.tasks.timetable import Cron, Interval, timetable
 from qstore.validation import Seconds, check_text
 from qstore.worker.events import log

@@ -10,8 +10,8 @@ from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.binds import Bind
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.serialization import dump_json
-from qstore.tasks.sending.outgoing import check_bind, in_transaction
-from qstore.tasks.waiting.parking import Stores
+from qstore.tasks.parking import Stores
+from qstore.tasks.sending import check_bind, in_transaction
 from qstore.validation import Seconds, check_text, seconds
 
 KEEP = timedelta(days=7)

@@ -8,7 +8,7 @@ from typing import Any
 from sqlalchemy import text
 
 from qstore.activity.records import Attempt, EndedCall
-from qstore.calls.reading import Calls
+from qstore.calls.operations import Calls
 from tests.tasks.application import Application
 
 

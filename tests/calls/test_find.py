@@ -13,9 +13,9 @@ from pydantic_core import from_json
 from sqlalchemy import event
 
 import qstore
-from qstore.calls import scan
+from qstore.calls import search
 from qstore.calls.filter import CallFilter
-from qstore.calls.reading import Calls
+from qstore.calls.operations import Calls
 from qstore.calls.records import CallCount
 from tests.calls.scene import Scene
 
@@ -85,8 +85,8 @@ def test_pages_merge_the_queues_and_end_with_the_calls_without_a_time(each_datab
 
 
 def test_a_search_whose_time_is_over_says_how_far_it_has_looked(sync_scene, monkeypatch):
-    monkeypatch.setattr(scan, "MOST", 4)
-    monkeypatch.setattr(scan, "RANGE", 4)
+    monkeypatch.setattr(search, "MOST", 4)
+    monkeypatch.setattr(search, "RANGE", 4)
     scene, wanted = sync_scene, CallFilter(arguments={"number": 0})
     first, *_ = [scene.send(number=number) for number in range(10)]
     page = scene.calls.find(wanted, seconds=0)
@@ -100,7 +100,7 @@ def test_a_search_whose_time_is_over_says_how_far_it_has_looked(sync_scene, monk
 
 def test_only_rows_with_the_wanted_text_are_parsed(sync_scene, monkeypatch):
     refs, parse = [sync_scene.send(order_id=number) for number in range(5)], Mock(wraps=from_json)
-    monkeypatch.setattr(scan, "from_json", parse)
+    monkeypatch.setattr(search, "from_json", parse)
     assert sync_scene.refs(arguments={"order_id": 3}) == [refs[3]]
     assert parse.call_count <= 2
 

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import select, text
 
 import qstore
-from qstore.calls.keys import progress_key
+from qstore.calls.stored import progress_key
 from tests.calls.scene import Scene, id_of
 
 

@@ -11,8 +11,8 @@ from sqlalchemy import MetaData
 from sqlalchemy.orm import sessionmaker
 
 import qstore
-from qstore.calls import reading, scan
-from qstore.calls.keys import progress_key
+from qstore.calls import operations
+from qstore.calls.stored import progress_key
 from qstore.tasks.schedules import Ticker
 from tests.dashboard.calling import act, text_of
 from tests.dashboard.reading import browsing, crawl
@@ -126,7 +126,7 @@ def test_the_pages_of_calls_have_each_once_and_a_stopped_search_can_go_on(file, 
         first = visit(search("account=a"))
         assert refs(first) + refs(visit(first.link("Next page"))) == sent[:0:-1]
         monkeypatch.setattr(pages, "SEARCH_SECONDS", 0)
-        monkeypatch.setattr(scan, "MOST", 2)
+        monkeypatch.setattr("qstore.calls.search.MOST", 2)
         stopped = visit(search("account=rare"))
         assert "The search stopped after 2 of the newest calls" in stopped.text
         assert "No call matches" not in stopped.text
@@ -220,7 +220,7 @@ def test_retry_all_counts_only_what_it_changes_also_in_a_file_that_the_dashboard
 def test_a_count_that_stops_says_so_and_the_action_reaches_the_rest(file, monkeypatch):
     sent = [export.send(file, account) for account in ("rare", "a", "a", "a")]
     monkeypatch.setattr(pages, "COUNT_SECONDS", 0)
-    monkeypatch.setattr(scan, "MOST", 2)
+    monkeypatch.setattr("qstore.calls.search.MOST", 2)
     with browsing(file) as visit:
         confirmation = visit("confirm?action=cancel&search=account%3Drare")
         assert "The count stopped before the end" in confirmation.text
@@ -240,8 +240,10 @@ def test_an_action_that_fails_midway_says_how_far_it_came(file, create, monkeypa
         raise OSError("the disk is full")
 
     last = [export.send(file, "ada") for _ in range(3)][-1]
-    monkeypatch.setattr(reading, "BATCH", 2)
-    monkeypatch.setattr(reading, "_let_others_write", lambda *_: monkeypatch.setattr(reading, "write_session", fail))
+    monkeypatch.setattr(operations, "BATCH", 2)
+    monkeypatch.setattr(
+        operations, "_let_others_write", lambda *_: monkeypatch.setattr(operations, "write_session", fail)
+    )
     assert "Stopped after 1 of 3 calls" in text_of(act(create(file), "cancel", "default", up_to=last.ref, counted_at=1))
 
 

@@ -6,7 +6,7 @@ import pytest
 
 import qstore
 from qstore import Limit
-from qstore.activity.waiting import Starts
+from qstore.calls.limits import Starts
 from tests.tasks.application import BOTH_KINDS, wait_until
 
 

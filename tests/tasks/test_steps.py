@@ -14,7 +14,6 @@ from sqlalchemy.util import await_only
 
 import qstore
 from qstore import steps
-from qstore.tasks.running import memory
 from tests.tasks.application import BOTH_KINDS, Note, message, notes_in, wait_until
 
 
@@ -210,7 +209,7 @@ def changed(session, *, flushes):
     ],
 )
 def test_a_mistake_is_named(each_database, body, reason, monkeypatch):
-    monkeypatch.setattr(memory, "MOST_STEPS", 3)
+    monkeypatch.setattr("qstore.tasks.steps.MOST_STEPS", 3)
 
     @each_database.task(atomic=False, max_attempts=1)
     def work(session: Session) -> None:

@@ -16,7 +16,7 @@ from sqlalchemy import JSON, Double, MetaData, create_engine, inspect, select, t
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from qstore import Limit, Tasks, steps
-from qstore.tasks.waiting import watch
+from qstore.tasks import waking
 from tests.concurrency.processes import Child
 from tests.databases import empty_database
 
@@ -84,7 +84,7 @@ def application(early):
 
 
 def work(ready, url, early):
-    watch.TIDYING_INTERVAL = 1.0
+    waking.TIDYING_INTERVAL = 1.0
     options = {"visibility": LEASE, "max_attempts": None, "retry_delay": lambda _: 0.01, "grace": 0.5}
     worker = application(early)[0].worker(sessionmaker(create_engine(url)), concurrency=3, **options)
     signal.signal(signal.SIGTERM, lambda *_: worker.stop())

@@ -7,7 +7,7 @@ from typing import Any
 
 from werkzeug.exceptions import NotFound
 
-from qstore.calls.reading import Calls
+from qstore.calls.operations import Calls
 from qstore.calls.records import STATES, CallPage, CallStatus, parse_ref
 from qstore.dashboard.call_search import CONDITIONS, call_filter, call_stores, search_for
 from qstore.dashboard.pages.arguments import chosen_queue, integer, required

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Literal
 
 from qstore.calls.filter import CallFilter
-from qstore.calls.reading import Calls
+from qstore.calls.operations import Calls
 from qstore.explore import frames
 from qstore.explore.activity import Activity
 from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, WORKERS

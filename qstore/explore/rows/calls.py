@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from qstore.calls.reading import Calls
+from qstore.calls.operations import Calls
 from qstore.calls.records import CallStatus
 from qstore.explore.rows.columns import Column
 from qstore.explore.rows.reading import Reader

@@ -1,0 +1,228 @@
+"""`Calls`: asks about the calls of some queues, finds them and changes them, without the application's code."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from math import inf
+from typing import Any
+
+from pydantic_core import from_json, to_json
+from sqlalchemy import Engine, inspect, or_, select
+from sqlalchemy.orm import sessionmaker
+from sqlalchemy.util import await_only
+
+from qstore.activity import ActivityRepository
+from qstore.backends.binds import engine_of
+from qstore.backends.database.dialects import has_one_writer
+from qstore.calls import cancelling, search
+from qstore.calls.filter import CallFilter
+from qstore.calls.places import Place, connected, rows_in, stored_name
+from qstore.calls.records import CallCount, CallPage, CallStatus, Progress, parse_ref
+from qstore.calls.rows import table
+from qstore.calls.search import Scan
+from qstore.calls.stored import progress_key, result_key
+from qstore.clock import Clock
+from qstore.stores import ACTIVITY, LOCALKV, QUEUES
+from qstore.validation import HIGHEST_INTEGER, check_choice, check_int, check_list
+from qstore.write_session import write_session
+
+BATCH = 500
+"""The most calls that an action changes in one transaction of its own."""
+
+OnProgress = Callable[[int, int], object]
+"""Gets the number of calls that an action has passed, and the number of all that it has found."""
+
+_ALL = CallFilter()
+
+
+class Calls:
+    """The calls in some stores, such as `view.places`. The binds must be sync, and for a change also writable.
+
+    Each method raises a FormatError if a queue that it reads lacks the revision for calls.
+    """
+
+    def __init__(self, places: Iterable[Place], clock: Clock | None = None) -> None:
+        self._places, self._clock = list(places), clock
+        self._queues = {place.name: place for place in self._places if place.store in QUEUES}
+
+    def status(self, ref: str) -> CallStatus | None:
+        """Return what is known about a call, or None."""
+        for queue, ids in self._named([ref]):
+            self._require_revision([queue])
+            for call in self._with_progress(Scan(queue, self._clock, _ALL, with_history=True).among(ids)):
+                return call
+        return None
+
+    def result_json(self, ref: str) -> bytes | None:
+        """Return the JSON of the value that a call has returned. None if none is kept."""
+        return None if (stored := self.stored_result(ref)) is None else to_json(from_json(stored)["data"]["return"])
+
+    def stored_result(self, ref: str) -> bytes | None:
+        """As `result_json`, in the form that the task decodes."""
+        for queue, [id] in self._named([ref]):
+            key = result_key(f"{stored_name(queue)}:{id}")
+            return self._values(queue, [key]).get(key)
+        return None
+
+    def find(
+        self, filter: CallFilter = _ALL, limit: int = 100, *, after: str | None = None, seconds: float = inf
+    ) -> CallPage:
+        """Return a page of calls, newest first. `after`: `next` of the page before. `seconds`: how long to search."""
+        limit, deadline = check_int("limit", limit, at_least=1, at_most=HIGHEST_INTEGER - 1), time.monotonic() + seconds
+        page = search.page(self._chosen(filter), self._clock, filter, limit, after, deadline)
+        return replace(page, calls=self._with_progress(page.calls))
+
+    def count(
+        self, filter: CallFilter = _ALL, cap: int | None = None, *, seconds: float = inf, to: str | None = None
+    ) -> CallCount:
+        """Count calls, up to `cap` and for about `seconds`. `to`: only those that `cancel` or `retry` would change."""
+        number, deadline = 0, time.monotonic() + seconds
+        scans = [self._scan(queue, filter, to) for queue in self._chosen(filter)]
+        most, up_to = HIGHEST_INTEGER if cap is None else cap, dict[str, int]()
+        while scans:
+            for scan in scans:
+                if found := scan.step():
+                    number += len(found)
+                    up_to.setdefault(scan.queue.name, found[0].id)
+            scans = [scan for scan in scans if scan.last is not None]
+            if number > most or time.monotonic() >= deadline:
+                break
+        unread = {scan.queue.name: scan.last for scan in scans if scan.last is not None}
+        return CallCount(min(number, most), not scans and number <= most, unread | up_to)
+
+    def cancel(self, refs: Iterable[str]) -> int:
+        """Cancel those of these calls that are queued, running or dead. Returns their number."""
+        return self._change("cancel", _ALL, self._named(refs), None)
+
+    def retry(self, refs: Iterable[str]) -> int:
+        """Make the delayed ones of these calls due, and redrive the dead ones. Returns their number."""
+        return self._change("retry", _ALL, self._named(refs), None)
+
+    def cancel_all(
+        self, filter: CallFilter, progress: OnProgress | None = None, up_to: Mapping[str, int] | None = None
+    ) -> int:
+        """As `cancel`, for the calls that match a filter. It needs a condition. `up_to`: from `count`."""
+        return self._change("cancel", filter, self._matching(filter, "cancel", up_to), progress)
+
+    def retry_all(
+        self, filter: CallFilter, progress: OnProgress | None = None, up_to: Mapping[str, int] | None = None
+    ) -> int:
+        """As `retry`, for the calls that match a filter. It needs a condition. `up_to`: from `count`."""
+        return self._change("retry", filter, self._matching(filter, "retry", up_to), progress)
+
+    def _chosen(self, filter: CallFilter) -> list[Place]:
+        names = self._queues if filter.queue is None else [check_choice("queue", filter.queue, tuple(self._queues))]
+        queues = [self._queues[name] for name in names]
+        self._require_revision(queues)
+        return queues
+
+    def _named(self, refs: Iterable[str]) -> list[tuple[Place, list[int]]]:
+        ids: dict[str, set[int]] = {}
+        for name, id in filter(None, map(parse_ref, check_list("refs", refs, "refs"))):
+            ids.setdefault(name, set()).add(id)
+        return [(queue, sorted(ids[name])) for name, queue in self._queues.items() if name in ids]
+
+    def _require_revision(self, queues: Sequence[Place]) -> None:
+        """On SQLite, a repository would begin the caller's transaction, whose next write could then fail."""
+        for queue in {(id(queue.bind), queue.mount): queue for queue in queues}.values():
+            with connected(queue) as connection:
+                mount = queue.mount.translated(connection.get_execution_options())
+                if not inspect(connection).has_table(mount.name(ACTIVITY.name, "calls"), mount.schema):
+                    ActivityRepository(connection, naming=queue.mount).require_calls()
+
+    def _scan(self, queue: Place, filter: CallFilter, to: str | None) -> Scan:
+        if to is None:
+            return Scan(queue, self._clock, filter)
+        to_retry = check_choice("to", to, ("cancel", "retry")) == "retry"
+        return Scan(queue, self._clock, filter, states=("queued", "running", "dead"), to_retry=to_retry)
+
+    def _matching(
+        self, filter: CallFilter, action: str, up_to: Mapping[str, int] | None
+    ) -> list[tuple[Place, list[int]]]:
+        """Find all ids before the first change, because the caller's transaction keeps the write lock from then on."""
+        filter.require_condition()
+        found = []
+        for queue in self._chosen(filter):
+            scan, ids = self._scan(queue, filter, action), list[int]()
+            if up_to is not None:
+                scan.last = up_to.get(queue.name)
+            while scan.last is not None:
+                ids += [call.id for call in scan.step()]
+            found.append((queue, ids[::-1]))
+        return found
+
+    def _change(
+        self, action: str, filter: CallFilter, found: list[tuple[Place, list[int]]], progress: OnProgress | None
+    ) -> int:
+        total, passed, changed = sum(len(ids) for _, ids in found), 0, 0
+        for queue, ids in found:
+            scan = self._scan(queue, filter, action)
+            batches = [ids[start : start + BATCH] for start in range(0, len(ids), BATCH)]
+            # A group must not start a later call between two batches, before or in place of an earlier one.
+            for batch in batches if action == "retry" else reversed(batches):
+                passed += len(batch)
+                if isinstance(queue.bind, (Engine, sessionmaker)):
+                    with write_session(queue.bind) as session:
+                        locked_at = time.monotonic()
+                        changed += self._change_batch(action, filter, scan, batch, session)
+                    if passed < total:
+                        _let_others_write(engine_of(queue.bind, queue.naming), time.monotonic() - locked_at)
+                else:
+                    changed += self._change_batch(action, filter, scan, batch, queue.bind)
+                if progress is not None:
+                    progress(passed, total)
+        return changed
+
+    def _change_batch(self, action: str, filter: CallFilter, scan: Scan, ids: list[int], transaction: Any) -> int:
+        place = scan.queue
+        typed = {"event_type": Any} if QUEUES[place.store].has_groups else {}
+        queue = QUEUES[place.store].repository(transaction, naming=place.naming, clock=self._clock, **typed)
+        queue._begin_writing()
+        queue.activity.require_calls()
+        if action == "retry":
+            calls = scan.among(ids, transaction)
+            delayed, dead = ([call.id for call in calls if call.state == state] for state in ("queued", "dead"))
+            return int((queue.make_due(delayed) if delayed else 0) + (queue.redrive(dead) if dead else 0))
+        if not filter.is_empty:  # since the search, a call can have started, or have been replaced
+            ids = sorted(call.id for call in scan.among(ids, transaction))
+        keys = self._localkv(place)
+        localkv = None if keys is None else LOCALKV.repository(transaction, naming=keys.naming, clock=self._clock)
+        return len(cancelling.cancel(queue, localkv, stored_name(place), ids)) if ids else 0
+
+    def _with_progress(self, calls: list[CallStatus]) -> list[CallStatus]:
+        reported: dict[str, Progress] = {}
+        for name, queue in self._queues.items():
+            running = (call for call in calls if call.state == "running" and call.queue == name)
+            by_key = {progress_key(f"{stored_name(queue)}:{call.id}"): call for call in running}
+            for key, value in self._values(queue, list(by_key)).items():
+                if (fields := from_json(value))["attempt"] == by_key[key].attempts:
+                    reported[by_key[key].ref] = Progress(fields["done"], fields.get("of"), fields.get("note"))
+        return [replace(call, progress=reported[call.ref]) if call.ref in reported else call for call in calls]
+
+    def _localkv(self, queue: Place) -> Place | None:
+        beside = (each for each in self._places if each.bind is queue.bind and each.naming == queue.mount)
+        return next((each for each in beside if each.store == LOCALKV.name), None)
+
+    def _values(self, queue: Place, keys: list[str]) -> dict[str, bytes]:
+        if not keys or (localkv := self._localkv(queue)) is None:
+            return {}
+        kv, values = table(localkv.naming, LOCALKV.name, "kv", "key", "value", "expires_at").c, dict[str, bytes]()
+        is_live = or_(kv.expires_at.is_(None), kv.expires_at > rows_in(queue, self._clock).now * 1000)
+        with connected(localkv) as connection:
+            for start in range(0, len(keys), BATCH):
+                query = select(kv.key, kv.value).where(kv.key.in_(keys[start : start + BATCH]), is_live)
+                values |= {key: bytes(value) for key, value in connection.execute(query)}
+        return values
+
+
+def _let_others_write(engine: Engine, held: float) -> None:
+    """SQLite has no line for its write lock. A writer that waits tries again at intervals, and must find it free."""
+    if not has_one_writer(engine.dialect):
+        return
+    if engine.dialect.is_async:
+        await_only(asyncio.sleep(held))
+    else:
+        time.sleep(held)

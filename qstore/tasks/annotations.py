@@ -1,0 +1,205 @@
+"""Reads the signatures and annotations of tasks, and marks the types that an annotation cannot tell."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from functools import cache
+from types import NoneType, UnionType
+from typing import Annotated, Any, Union, get_args, get_origin
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+from pydantic import TypeAdapter
+from typing_extensions import get_type_hints, is_typeddict
+
+from qstore.errors import InvalidInput, short_repr
+from qstore.serialization import dump_typed
+from qstore.serialization.decoding import read
+
+Parameter = inspect.Parameter
+
+
+def parameters_of(function: Callable[..., Any]) -> Mapping[str, Parameter]:
+    """Return the parameters that a caller has. A wrapper that names only some of them supplies the others."""
+    inner = _signature(function, follow_wrapped=True).parameters
+    for wrapper in filter(inspect.isfunction, _wrappers(function)):
+        own = _signature(wrapper, follow_wrapped=False).parameters
+        if own.keys() < inner.keys() and all(each.kind is not each.VAR_KEYWORD for each in own.values()):
+            return {name: each.replace(annotation=inner[name].annotation) for name, each in own.items()}
+    return inner
+
+
+def return_annotation(function: Callable[..., Any]) -> Any:
+    """Return the annotation of the result, or `Parameter.empty`."""
+    return _signature(function, follow_wrapped=True).return_annotation
+
+
+def decorators_of(function: Callable[..., Any]) -> list[str]:
+    """Return the names of the decorators that have wrapped a function."""
+    return [maker_of(each) if inspect.isfunction(each) else type(each).__name__ for each in _wrappers(function)]
+
+
+def maker_of(function: Any) -> str:
+    """Return the name of the outermost function that defines this one. `functools.wraps` does not change it."""
+    return str(function.__code__.co_qualname).partition(".<locals>")[0]
+
+
+def underlying(annotation: Any, *, or_none: bool) -> Any:
+    """Return the class behind `NewType`, type aliases, `Annotated` and type arguments. `or_none`: also `| None`."""
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if origin is Annotated:
+        inner = arguments[0]
+    elif origin in (Union, UnionType):
+        others = [each for each in arguments if each is not NoneType]
+        inner = others[0] if or_none and len(others) == 1 else None
+    elif type(annotation).__name__ == "TypeAliasType":  # of `typing` or `typing_extensions`
+        inner = annotation.__value__
+    else:
+        inner = origin or getattr(annotation, "__supertype__", None)
+    return annotation if inner is None else underlying(inner, or_none=or_none)
+
+
+def unpacked(annotation: Any) -> list[Parameter] | None:
+    """Return the parameters that `**kwargs: Unpack[…]` stands for. None for another annotation."""
+    if _form(annotation) != "Unpack":
+        return None
+    [fields] = get_args(annotation)
+    if not is_typeddict(fields := get_origin(fields) or fields):
+        raise TypeError("Unpack needs a TypedDict")
+    parameters = []
+    for name, hint in get_type_hints(fields, include_extras=True).items():
+        kind, is_required = hint, name in fields.__required_keys__  # it misses the qualifiers in quoted annotations
+        while (form := _form(kind)) in ("Required", "NotRequired", "ReadOnly"):
+            is_required = is_required if form == "ReadOnly" else form == "Required"
+            [kind] = get_args(kind)
+        default = Parameter.empty if is_required else None
+        parameters.append(Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=kind))
+    return parameters
+
+
+def _form(annotation: Any) -> str | None:
+    """`typing` and `typing_extensions` can have two objects for one name."""
+    origin = get_origin(annotation)
+    return None if isinstance(origin, type) else getattr(origin, "__name__", None)
+
+
+def _wrappers(function: Any) -> Iterator[Any]:
+    while hasattr(function, "__wrapped__"):
+        yield function
+        function = function.__wrapped__
+
+
+def _signature(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
+    if sys.version_info >= (3, 14):  # the annotations can name types that are imported only for type checkers
+        from annotationlib import Format  # noqa: PLC0415  it is new in this version
+
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
+
+
+TYPES_FIELD = "data_types"
+"""The field of a message that says what the JSON of its arguments and their annotations cannot tell.
+
+It is a list of marks. Each has the path of a value in `data`, and its type or its time zone:
+`[[["order", "ids", 0], "uuid"], [["start"], "zone:Europe/Berlin"]]`.
+"""
+
+Path = tuple[str | int, ...]
+Mark = list[Any]
+
+TYPES = {"uuid": UUID, "datetime": datetime, "date": date, "time": time, "timedelta": timedelta, "decimal": Decimal}
+"""A datetime is also a date, so it comes first."""
+
+ZONE = "zone:"
+
+_has_time = re.compile(r"T\d\d:").search
+
+
+def dump_with_types(name: str, value: Any, adapter: TypeAdapter[Any], marks: list[Mark]) -> str:
+    """Convert an argument to JSON, and add its marks. InvalidInput if it would not arrive as it is."""
+    try:
+        dumped = dump_typed(name, value, adapter)
+    except InvalidInput as error:
+        try:
+            arrived = read(adapter.dump_json(value, warnings=False), adapter)
+        except (ValueError, TypeError):
+            raise error from error.__cause__
+        texts: dict[Path, Any] = {}
+        for path, part in _parts(value, (name,)):
+            kind = next((kind for kind, each in TYPES.items() if isinstance(part, each)), None)
+            if kind is not None and isinstance(_at(arrived, path[1:]), str):
+                texts[path] = json.loads(dump_typed(name, part, _adapter(kind)))
+                marks.append([list(path), kind])
+        if not texts:
+            raise
+        dumped = dump_typed(name, _replaced(value, (name,), texts), adapter)
+    if _has_time(dumped):
+        for path, part in _parts(value, (name,)):
+            if isinstance(part, datetime) and isinstance(part.tzinfo, ZoneInfo) and part.tzinfo.key:
+                marks.append([list(path), ZONE + part.tzinfo.key])
+    return dumped
+
+
+def restore_types(arguments: dict[str, Any], marks: Any) -> dict[str, Any]:
+    """Return decoded arguments with their types. A value that its annotation has already converted stays."""
+    values: dict[Path, Any] = {}
+    try:
+        for keys, kind in marks:
+            part = values.get(path := tuple(keys), _at(arguments, path))
+            if kind.startswith(ZONE):
+                if isinstance(part, datetime) and part.tzinfo is not None:
+                    values[path] = _in_zone(part, ZoneInfo(kind.removeprefix(ZONE)))
+            elif isinstance(part, str):
+                values[path] = read(json.dumps(part), _adapter(kind))
+    except (ValueError, TypeError, LookupError, AttributeError, OSError) as error:
+        expected = "expected types and time zones that this process knows, and that fit the arguments"
+        raise InvalidInput(TYPES_FIELD, f"{expected}, found {short_repr(marks)}") from error
+    return {name: _replaced(value, (name,), values) for name, value in arguments.items()}
+
+
+@cache
+def _adapter(kind: str) -> TypeAdapter[Any]:
+    return TypeAdapter(TYPES[kind])
+
+
+def _in_zone(moment: datetime, zone: ZoneInfo) -> datetime:
+    same = moment.replace(tzinfo=zone)  # `astimezone` would move a time that the change of the clocks skips
+    return same if same.utcoffset() == moment.utcoffset() else moment.astimezone(zone)
+
+
+def _parts(value: Any, path: Path) -> Iterator[tuple[Path, Any]]:
+    """Yield the values in dicts, lists and tuples."""
+    if isinstance(value, dict) or type(value) in (list, tuple):
+        for key, part in value.items() if isinstance(value, dict) else enumerate(value):
+            if type(key) in (str, int):
+                yield from _parts(part, (*path, key))
+    else:
+        yield path, value
+
+
+def _at(value: Any, path: Path) -> Any:
+    """Return the value at a path, or None."""
+    try:
+        for key in path:
+            value = value[key]
+    except (LookupError, TypeError):
+        return None
+    return value
+
+
+def _replaced(value: Any, path: Path, new: dict[Path, Any]) -> Any:
+    """Return a copy of the value at a path, with the new values in their places."""
+    if isinstance(value, dict):
+        copy = value.copy()
+        for key, part in value.items():
+            copy[key] = _replaced(part, (*path, key), new)
+        return copy
+    if type(value) in (list, tuple):
+        return type(value)(_replaced(part, (*path, index), new) for index, part in enumerate(value))
+    return new.get(path, value)

@@ -1,1 +1,0 @@
-"""Defines a task: its options, and how its arguments become JSON."""

@@ -1,0 +1,311 @@
+"""The parameters of a task: converts the arguments of a call to JSON, and back."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+from collections.abc import Callable, Mapping
+from functools import cached_property, lru_cache, partial
+from types import SimpleNamespace
+from typing import Any, get_type_hints
+
+from pydantic import PydanticUserError, TypeAdapter, ValidationError
+from pydantic_core import to_jsonable_python
+from sqlalchemy import inspect as inspect_orm
+from sqlalchemy.orm import InstanceState
+
+from qstore.errors import InvalidInput, InvalidType, short_repr
+from qstore.serialization.comparison import equal
+from qstore.serialization.decoding import problems, read
+from qstore.tasks.annotations import (
+    TYPES_FIELD,
+    Mark,
+    Parameter,
+    decorators_of,
+    dump_with_types,
+    maker_of,
+    parameters_of,
+    restore_types,
+    return_annotation,
+    underlying,
+    unpacked,
+)
+
+UNRESOLVED = (NameError, AttributeError, TypeError, SyntaxError)
+"""What the evaluation of an annotation can raise."""
+
+SESSIONS = {False: ("Session", "scoped_session"), True: ("AsyncSession", "async_scoped_session")}
+"""SQLAlchemy's classes for a sync and an async function. The async ones can be imported only with the extra."""
+
+RESULT = "return"
+"""The name of the return value. No parameter can have it."""
+
+_names_session = re.compile(r"(Optional\[|Annotated\[)*[\w.]*Session\b(?!\.)").match
+
+
+class Parameters:
+    """Reads annotations only when they are needed, so they can name classes that the module defines later."""
+
+    def __init__(self, function: Callable[..., Any], *, takes_context: bool) -> None:
+        inner = inspect.unwrap(function)
+        if not inspect.isfunction(inner) or inner.__qualname__.split(".")[-2:-1] not in ([], ["<locals>"]):
+            raise InvalidType.of("function", function, "a function, and no method or class. Call it from a function")
+        if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
+            raise InvalidType(
+                "function", f"expected a function, found a generator: remove `yield` from {inner.__name__}"
+            )
+        self._name, self._globals = inner.__name__, inner.__globals__
+        self._is_async = inspect.iscoroutinefunction(inner)
+        self._returns = return_annotation(inner)
+        self._decorators = decorators_of(function)
+        self.all = parameters_of(function)
+        self.takes_context = takes_context
+        """Whether the first parameter gets the value of `around`."""
+        for each in self.all.values():
+            if each.kind is each.VAR_POSITIONAL:
+                is_nested = "<locals>" in inner.__code__.co_qualname
+                advice = f". If {maker_of(inner)} is a decorator, let it use functools.wraps" if is_nested else ""
+                raise InvalidInput("function", f"expected named parameters in {self._name}, found {each}{advice}")
+        self._rest = next((each for each in self.all.values() if each.kind is each.VAR_KEYWORD), None)
+        if takes_context and self._first() is None:
+            advice = "Add one, or pass context=False"
+            raise InvalidInput("context", f"expected a first parameter for it in {self._name}, found none. {advice}")
+        self._adapters: dict[str, TypeAdapter[Any]] = {}
+        self.begins_with_session()  # refuses a session of the wrong kind
+
+    def _first(self) -> Parameter | None:
+        first = next(iter(self.all.values()), None)
+        return None if first is None or first.kind in (first.KEYWORD_ONLY, first.VAR_KEYWORD) else first
+
+    def begins_with_session(self) -> bool:
+        """Whether the first parameter is for a session, as far as its annotation can be resolved by now."""
+        if self.takes_context or (first := self._first()) is None:
+            return False
+        if first.annotation is first.empty:
+            return first.name == "session"
+        try:
+            kind = underlying(self._annotation(first), or_none=first.default is first.empty)
+        except UNRESOLVED:  # it is imported only for type checkers
+            text = str(getattr(first.annotation, "__forward_arg__", first.annotation)).strip("'\"]")
+            is_named = text.endswith("Session") or (first.default is first.empty and bool(_names_session(text)))
+            return first.name == "session" or is_named
+        names = {each.__name__ for each in getattr(kind, "__mro__", ()) if each.__module__.startswith("sqlalchemy.")}
+        if not names.isdisjoint(SESSIONS[not self._is_async]):
+            expected, advice = ("an AsyncSession", "remove") if self._is_async else ("a Session", "add")
+            found = f"found {kind.__name__}. Change the annotation, or {advice} `async`"
+            raise InvalidType(first.name, f"expected {expected} in {self._name}, {found}")
+        return not names.isdisjoint(SESSIONS[self._is_async])
+
+    @cached_property
+    def takes_session(self) -> bool:
+        """Whether the function gets the worker's session."""
+        return self.begins_with_session()
+
+    @cached_property
+    def _sent(self) -> inspect.Signature:
+        """The parameters whose arguments are in the message. Those of `Unpack` take the place of `**kwargs`."""
+        parameters = list(self.all.values())[self.takes_context or self.takes_session :]
+        if self._rest is not None:
+            try:
+                fields = unpacked(self._annotation(self._rest))
+            except UNRESOLVED as error:
+                raise _unresolved(self._rest.name, self._name, error) from error
+            parameters[-1:] = [self._rest] if fields is None else fields
+        return inspect.Signature(parameters)
+
+    @cached_property
+    def _named(self) -> dict[str, Parameter]:
+        return {name: each for name, each in self._sent.parameters.items() if each is not self._rest}
+
+    @cached_property
+    def _takes_any_name(self) -> bool:
+        return len(self._named) < len(self._sent.parameters)
+
+    def named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the arguments of a call by name."""
+        try:
+            arguments = self._sent.bind(*args, **kwargs).arguments
+        except InvalidInput:
+            raise
+        except TypeError as error:
+            raise self._unfit(f": {error}") from error
+        if self._rest is not None and self._takes_any_name:
+            rest = arguments.pop(self._rest.name, {})
+            if twice := rest.keys() & self._named.keys():
+                raise self._unfit(f", found the positional-only {min(twice)} as a keyword")
+            arguments |= rest
+        return arguments
+
+    def encode(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the fields of a message that hold these arguments. InvalidInput if one would not arrive as it is."""
+        self._check_names(arguments)
+        marks: list[Mark] = []
+        data = {name: json.loads(self._dump(name, value, marks)) for name, value in arguments.items()}
+        return {"data": data, TYPES_FIELD: marks} if marks else {"data": data}
+
+    def decode(self, fields: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the arguments in the fields of a message. InvalidInput if they do not fit the function."""
+        self._check_names(data := fields.get("data", {}))
+        return self._decode(data, fields)
+
+    def _decode(self, data: Mapping[str, Any], fields: Mapping[str, Any]) -> dict[str, Any]:
+        arguments = {}
+        for name, value in data.items():
+            try:
+                arguments[name] = read(json.dumps(value), self._adapter(name))
+            except ValidationError as error:
+                raise InvalidInput(name, problems(error)) from error
+        return restore_types(arguments, fields[TYPES_FIELD]) if TYPES_FIELD in fields else arguments
+
+    def stored_value(self, name: str, data: Mapping[str, Any]) -> Any:
+        """Return the JSON value of an argument in a message, or that of its default."""
+        if not isinstance(data, Mapping):
+            raise self._unfit(f" in a dict, found a {type(data).__name__}")
+        if name in data:
+            return data[name]
+        return to_jsonable_python(self.all[name].default, fallback=str)
+
+    @staticmethod
+    def of_result(function: Callable[..., Any]) -> Parameters:
+        """Return what encodes the results of any callable, by its return annotation."""
+        inner = inspect.unwrap(function)
+        while isinstance(inner, partial):
+            inner = inspect.unwrap(inner.func)
+        inner = getattr(inner, "__func__", inner)
+        hint = inner if isinstance(inner, type) else Any
+        if inspect.isfunction(inner) and (annotation := return_annotation(inner)) is not Parameter.empty:
+            try:
+                holder = SimpleNamespace(__annotations__={RESULT: annotation})
+                hint = get_type_hints(holder, inner.__globals__, include_extras=True)[RESULT]
+            except UNRESOLVED as error:
+                raise _unresolved(RESULT, inner.__name__, error) from error
+        name = getattr(inner, "__name__", "the step")
+        try:
+            return _returning(name, hint)
+        except TypeError:  # `Annotated` can have values without a hash
+            return _returning.__wrapped__(name, hint)
+
+    def encode_result(self, value: Any) -> bytes:
+        """Return the JSON of a return value. InvalidInput if it would not arrive as it is."""
+        marks: list[Mark] = []
+        data = {RESULT: json.loads(self._dump(RESULT, value, marks))}
+        return json.dumps({"data": data, TYPES_FIELD: marks} if marks else {"data": data}).encode()
+
+    def decode_result(self, stored: bytes) -> Any:
+        """Return the value in the JSON of `encode_result`. InvalidInput if it no longer fits the annotation."""
+        fields = json.loads(stored)
+        return self._decode(fields["data"], fields)[RESULT]
+
+    def for_call(self, first: Any, arguments: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        """Return the positional and the keyword arguments for the function. `first`: its session or context."""
+        kwargs, parameters = dict(arguments), self._named.values()
+        args = [kwargs.pop(each.name, each.default) for each in parameters if each.kind is each.POSITIONAL_ONLY]
+        return [first, *args] if self.takes_session or self.takes_context else args, kwargs
+
+    def problems(self) -> list[str]:
+        """Return why calls cannot be sent. A parameter with a default may have a type that no message can hold."""
+        try:
+            parameters = self._sent.parameters
+        except InvalidInput as error:
+            return [str(error)]
+        found = []
+        for name, each in parameters.items():
+            try:
+                self._adapter(name)
+            except InvalidInput as error:
+                if each.default is each.empty or not isinstance(error, InvalidType):
+                    found.append(str(error))
+        return found
+
+    def _check_names(self, arguments: object) -> None:
+        if not isinstance(arguments, Mapping):
+            raise self._unfit(f" in a dict, found a {type(arguments).__name__}")
+        parameters = self._named
+        for name in arguments:
+            if name not in parameters and not self._is_for_rest(name):
+                raise self._unfit(f", found the unknown argument {short_repr(name)}")
+        for name, each in parameters.items():
+            if name not in arguments and each.default is each.empty:
+                raise self._unfit(f", but {name} is missing")
+
+    def _is_for_rest(self, name: object) -> bool:
+        """Whether `**kwargs` takes a name. That of the session or the context is not free."""
+        return self._takes_any_name and isinstance(name, str) and self.all.get(name, self._rest) is self._rest
+
+    def _unfit(self, found: str) -> InvalidType:
+        names = ", ".join("**" * (each is self._rest) + name for name, each in self._sent.parameters.items())
+        return InvalidType("arguments", f"expected the arguments of {self._name}({names}){found}{self._wrapped()}")
+
+    def _wrapped(self) -> str:
+        if not self._decorators:
+            return ""
+        return (
+            f". If the decorator {' or '.join(self._decorators)} supplies an argument, give this parameter a default,"
+            " or let the wrapper name its own parameters"
+        )
+
+    def _dump(self, name: str, value: Any, marks: list[Mark]) -> str:
+        if (found := _orm_object(value)) is not None:
+            raise InvalidType(name, f"expected a value, found the ORM object {type(found).__name__}. Pass its id")
+        adapter = self._adapter(name)
+        try:
+            checked = adapter.validate_python(value)
+        except ValidationError as error:
+            raise InvalidType(name, f"expected the type that {self._name} declares: {problems(error)}") from error
+        if equal(value, checked):
+            return dump_with_types(name, checked, adapter, marks)
+        if type(checked) is not type(value):
+            expected, found = type(checked).__name__, type(value).__name__
+            raise InvalidType(name, f"expected {expected}, as {self._name} has it, found {found}. Convert it first")
+        return dump_with_types(name, value, adapter, marks)  # it names the part that differs
+
+    def _adapter(self, name: str) -> TypeAdapter[Any]:
+        if (adapter := self._adapters.get(name)) is not None:
+            return adapter
+        if name == RESULT:
+            parameter = Parameter("result", Parameter.KEYWORD_ONLY, annotation=self._returns)
+        elif self._rest is not None and name not in self._sent.parameters:
+            return self._adapter(self._rest.name)
+        else:
+            parameter = self._sent.parameters[name]
+        try:
+            adapter = TypeAdapter(self._annotation(parameter))
+            if not adapter.pydantic_complete:  # a field of a model has a type that is not defined yet
+                adapter.rebuild()
+        except PydanticUserError as error:  # it is a TypeError
+            found = f"found {short_repr(parameter.annotation)}{self._wrapped()}"
+            raise InvalidType(name, f"expected a type that pydantic knows in {self._name}, {found}") from error
+        except UNRESOLVED as error:
+            raise _unresolved(name, self._name, error) from error
+        self._adapters[name] = adapter
+        return adapter
+
+    def _annotation(self, parameter: Parameter) -> Any:
+        if parameter.annotation is parameter.empty:
+            return Any
+        holder = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
+        return get_type_hints(holder, self._globals, include_extras=True)[parameter.name]
+
+
+def _unresolved(name: str, function: str, error: Exception) -> InvalidInput:
+    reason = str(error).partition("\n")[0]
+    advice = "Import or define the type at the top level of its module, and not under TYPE_CHECKING"
+    return InvalidInput(name, f"its type in {function} cannot be resolved: {reason}. {advice}")
+
+
+@lru_cache(1000)
+def _returning(name: str, hint: Any) -> Parameters:
+    def function() -> None: ...
+
+    function.__name__, function.__annotations__ = name, {RESULT: hint}
+    return Parameters(function, takes_context=False)
+
+
+def _orm_object(value: Any, depth: int = 3) -> object:
+    """Return an object of a mapped class that is this value or in it, or None."""
+    if isinstance(value, (dict, list, tuple, set)):
+        parts = (value.values() if isinstance(value, dict) else value) if depth else ()
+        return next((found for part in parts if (found := _orm_object(part, depth - 1)) is not None), None)
+    is_plain = isinstance(value, (str, int, float))
+    return value if not is_plain and isinstance(inspect_orm(value, raiseerr=False), InstanceState) else None

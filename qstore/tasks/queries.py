@@ -1,0 +1,158 @@
+"""The methods of `Tasks` that ask about calls, find them and cancel them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.util import greenlet_spawn
+
+from qstore.backends.aio.binds import AsyncBind, is_async, sync_bind
+from qstore.backends.binds import Bind, write_for
+from qstore.calls import model
+from qstore.calls.filter import CallFilter
+from qstore.calls.operations import Calls
+from qstore.calls.places import MountedPlace, MountedTables
+from qstore.calls.records import CallStatus
+from qstore.clock import Clock
+from qstore.errors import InvalidInput, InvalidType
+from qstore.mounting import MountedStores
+from qstore.stores import LOCALKV
+from qstore.tasks.message import Sent
+from qstore.tasks.sending import loop_to_send_on
+from qstore.validation import Since
+
+if TYPE_CHECKING:
+    from qstore.tasks.task import Task
+
+
+class Conditions(TypedDict, total=False):
+    """The filter of `find`, `cancel_all` and `retry_all`."""
+
+    task: str | Task[..., Any] | None
+    queue: str | None
+    state: str | Iterable[str] | None
+    group: str | None
+    arguments: Mapping[str, Any] | None
+    since: Since | None
+    until: Since | None
+
+
+class CallQueries:
+    """The part of `Tasks` that is about calls which have been sent."""
+
+    stores: MountedStores
+    all_queues: tuple[str, ...]
+    clock: Clock | None
+    registered: dict[str, Task[..., Any]]
+
+    @cached_property
+    def Call(self) -> type[model.Call]:  # noqa: N802  it is a class
+        """A mapped class with a row for each known call of these queues. Use it only for reading, with `select()`.
+
+        Its attributes are those of `CallStatus` except `progress` and `waits_for`, and `id`. `arguments` is a JSON
+        column.
+        """
+        return model.mapped_class(self._tables, self.clock)
+
+    @overload
+    def status(self, bind: Bind, call: Sent | str) -> CallStatus | None: ...
+    @overload
+    def status(self, bind: AsyncBind, call: Sent | str) -> Coroutine[Any, Any, CallStatus | None]: ...
+    def status(self, bind: Any, call: Sent | str) -> Any:
+        """Return what is known about a call, or None. `call`: what `send` has returned, or its `ref`."""
+        return self._ask(bind, lambda calls: calls.status(_ref(call)))
+
+    @overload
+    def find(self, bind: Bind, *, limit: int = 100, **conditions: Unpack[Conditions]) -> list[CallStatus]: ...
+    @overload
+    def find(
+        self, bind: AsyncBind, *, limit: int = 100, **conditions: Unpack[Conditions]
+    ) -> Coroutine[Any, Any, list[CallStatus]]: ...
+    def find(self, bind: Any, *, limit: int = 100, **conditions: Any) -> Any:
+        """Return the newest calls that meet all conditions. Those without a `sent_at` come last.
+
+        - `task` (a task or its name), `queue`, `group`, and `state` (one or several).
+        - `arguments`: top-level values that must be equal, as `send` encodes them. A default is not found.
+        - `since`, `until`: the earliest and the latest `sent_at`. An aware datetime, or a duration such as `"12h"`.
+        """
+        filter = self._filter(conditions)
+        return self._ask(bind, lambda calls: calls.find(filter, limit).calls)
+
+    @overload
+    def cancel(self, bind: Bind, call: Sent | str) -> bool: ...
+    @overload
+    def cancel(self, bind: AsyncBind, call: Sent | str) -> Coroutine[Any, Any, bool]: ...
+    def cancel(self, bind: Any, call: Sent | str) -> Any:
+        """Cancel a call that is queued, running or dead. Returns whether it did. The bind decides who commits."""
+        return self._ask(bind, lambda calls: calls.cancel([_ref(call)]) > 0)
+
+    @overload
+    def cancel_all(self, bind: Bind, **conditions: Unpack[Conditions]) -> int: ...
+    @overload
+    def cancel_all(self, bind: AsyncBind, **conditions: Unpack[Conditions]) -> Coroutine[Any, Any, int]: ...
+    def cancel_all(self, bind: Any, **conditions: Any) -> Any:
+        """Cancel the calls that meet the conditions of `find`, at least one. Returns how many it has cancelled.
+
+        With an engine, it commits in batches, so that the application can go on writing.
+        """
+        filter = self._filter(conditions)
+        return self._ask(bind, lambda calls: calls.cancel_all(filter))
+
+    @overload
+    def retry_all(self, bind: Bind, **conditions: Unpack[Conditions]) -> int: ...
+    @overload
+    def retry_all(self, bind: AsyncBind, **conditions: Unpack[Conditions]) -> Coroutine[Any, Any, int]: ...
+    def retry_all(self, bind: Any, **conditions: Any) -> Any:
+        """Make delayed calls due now, and redrive dead ones. Returns their number. Otherwise as `cancel_all`."""
+        filter = self._filter(conditions)
+        return self._ask(bind, lambda calls: calls.retry_all(filter))
+
+    @cached_property
+    def _tables(self) -> list[MountedTables]:
+        queues = map(self.stores.queue, self.all_queues)
+        return [MountedTables(queue.name, queue.store, queue.naming, self.stores.naming) for queue in queues]
+
+    def _filter(self, conditions: dict[str, Any]) -> CallFilter:
+        if unknown := conditions.keys() - Conditions.__optional_keys__:
+            expected = ", ".join(Conditions.__annotations__)
+            raise InvalidType(min(unknown), f"the filter has no such condition. Expected {expected}")
+        task = conditions.get("task")
+        name = getattr(task, "name", task)
+        return CallFilter(**conditions | {"task": name}, encodings=partial(self._encodings, name))
+
+    def _encodings(self, task: str | None, name: str, value: Any) -> list[Any]:
+        """Return how the tasks that have this parameter would send a value. Its annotation can have a serializer."""
+        found = []
+        for each in list(self.registered.values()):
+            if task in (None, each.name, *each.former_names) and name in each.parameters.all:
+                with suppress(InvalidInput, KeyError):  # the value has another type, or the parameter is not sent
+                    found.append(json.loads(each.parameters._dump(name, value, [])))
+        return found
+
+    def _calls(self, bind: Bind) -> Calls:
+        mount = self.stores.naming
+        queues = [MountedPlace(each.name, each.store, each.naming, mount, bind) for each in self._tables]
+        return Calls([*queues, MountedPlace(LOCALKV.name, LOCALKV.name, mount, mount, bind)], self.clock)
+
+    def _ask(self, bind: Any, work: Callable[[Calls], Any]) -> Any:
+        """For an async bind, this returns a coroutine, except in a sync task of an async worker."""
+        if isinstance(bind, (Session, Connection, scoped_session, Engine, sessionmaker)):
+            return work(self._calls(bind))
+        if not is_async(bind):
+            raise InvalidType.of("bind", bind, "a session, connection or engine first")
+        inner = sync_bind(bind, write_for(self.stores.naming))
+        asking = greenlet_spawn(work, self._calls(inner))
+        if (loop := loop_to_send_on()) is not None and isinstance(inner, Engine):
+            return asyncio.run_coroutine_threadsafe(asking, loop).result()
+        return asking
+
+
+def _ref(call: Sent | str) -> str:
+    return call.ref if isinstance(call, Sent) else call

@@ -1,1 +1,0 @@
-"""Runs the calls of tasks, in a worker or in a test."""

@@ -1,0 +1,294 @@
+"""The ways to send a call: in the caller's transaction, at its commit, or in a transaction of its own."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
+from copy import deepcopy
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, Protocol, overload
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.util import greenlet_spawn
+
+from qstore import commit_writes
+from qstore.backends.aio.binds import AsyncBind, is_async, is_scoped_session, sync_bind
+from qstore.backends.binds import Bind
+from qstore.errors import InvalidInput, InvalidType
+from qstore.tasks import deduplication
+from qstore.tasks.after import check_calls
+from qstore.tasks.message import Message, SendOptions, Sent
+from qstore.tasks.writing import write
+from qstore.validation import Seconds, check_list, check_text
+from qstore.worker.handler import loop_of_thread
+from qstore.write_session import async_write_session, write_session
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
+    from sqlalchemy.orm import Session, scoped_session
+
+    from qstore.tasks.registry import Tasks
+
+P = ParamSpec("P")
+
+
+class Definition(Protocol):
+    """What a sender needs to know of its task."""
+
+    tasks: Tasks
+    name: str
+    queue: str
+    expires: float | None
+
+    def named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the arguments of a call by name."""
+
+    def encode(self, arguments: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+        """Check the arguments of a call. Returns its group, and the JSON object of its message."""
+
+
+class Sender(Generic[P]):
+    """Sends calls of a task. With a session or connection, they are part of your transaction."""
+
+    def __init__(self, task: Definition, options: SendOptions) -> None:
+        self._task, self._options = task, options
+
+    @overload
+    def send(self, bind: Bind, /, *args: P.args, **kwargs: P.kwargs) -> Sent: ...
+    @overload
+    def send(self, bind: AsyncBind, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Sent]: ...
+    def send(self, bind: Any = None, /, *args: Any, **kwargs: Any) -> Any:
+        """Let a worker call the task with these arguments. With an async bind, await the result.
+
+        With an engine or sessionmaker, this is a transaction of its own. InvalidInput if the arguments do not fit the
+        function, or would not arrive as they are.
+        """
+        check_bind(bind)
+        return in_transaction(bind, self.message(self._task.named(args, kwargs)).send)
+
+    def send_on_commit(
+        self,
+        session: Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> None:
+        """Send the call at the session's next commit, in this transaction. A rollback drops it.
+
+        It checks the arguments now, and runs no statement. Do not await it.
+        """
+        found = sync_session(session)
+        self.message(self._task.named(args, kwargs)).send_on_commit(found)
+
+    @overload
+    def send_many(self, bind: Bind, calls: Iterable[Mapping[str, Any]], /) -> list[Sent]: ...
+    @overload
+    def send_many(self, bind: AsyncBind, calls: Iterable[Mapping[str, Any]], /) -> Coroutine[Any, Any, list[Sent]]: ...
+    def send_many(self, bind: Any, calls: Iterable[Mapping[str, Any]], /) -> Any:
+        """Send several calls, all or none. Each is a dict of arguments."""
+        check_bind(bind)
+        if self._options.unique is not None:
+            raise InvalidInput("unique", "expected none with send_many, because a key is for one message. Use send")
+        encoded = [self._encode(arguments) for arguments in check_list("calls", calls, "dicts of arguments")]
+        return in_transaction(bind, Outgoing(self._task.tasks, self._task.name, self._options, encoded).send_all)
+
+    def message(self, arguments: Mapping[str, Any], *, scheduled_for: datetime | None = None) -> Outgoing:
+        """Check and encode a call, without sending it."""
+        group, message = self._encode(arguments)
+        if scheduled_for is not None:
+            message["scheduled_for"] = scheduled_for.isoformat()
+        return Outgoing(self._task.tasks, self._task.name, self._options, [(group, message)])
+
+    def _encode(self, arguments: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+        group, message = self._task.encode(arguments)
+        return self._options.group or group, message
+
+
+class DefaultSender(Sender[P]):
+    """Sends calls without options, and creates the senders that have some. It is the base class of `Task`."""
+
+    def __init__(self, task: Definition) -> None:
+        is_ordered = task.queue in task.tasks.ordered_queues
+        super().__init__(task, SendOptions(queue=task.queue, is_ordered=is_ordered, expires=task.expires))
+        commit_writes.listen()
+
+    def options(
+        self,
+        *,
+        delay: Seconds | None = None,
+        at: datetime | None = None,
+        queue: str | None = None,
+        group: str | None = None,
+        unique: str | None = None,
+        unique_for: Seconds | None = None,
+        replace: bool = False,
+        headers: Mapping[str, Any] | None = None,
+        expires: Seconds | datetime | None = None,
+        after: Sent | str | Iterable[Sent | str] | None = None,
+        despite_dead: bool = False,
+    ) -> Sender[P]:
+        """Return a sender with options.
+
+        `delay` or `at`: when the call is due; not on ordered queues. `queue`, `group`: in place of those of the task.
+        `unique`: send nothing if a message of this task with this key still waits for its first delivery. With
+        `unique_for`: if one was sent within these seconds. `replace`: the waiting message gets the new arguments and
+        headers. `headers`: JSON values for `current_message()`. `expires`: no attempt starts after this time, or so
+        many seconds after the call is due. `after`: one call or several, each a `Sent` or its `ref`. The call starts
+        when they are no longer queued or running. A dead letter among them holds it back, unless `despite_dead`.
+        """
+        queue = self._task.queue if queue is None else self._task.tasks.check_queue(queue)
+        options = SendOptions(
+            queue=queue,
+            is_ordered=queue in self._task.tasks.ordered_queues,
+            delay=delay,
+            at=at,
+            group=None if group is None else check_text("group", group),
+            unique=unique,
+            unique_for=unique_for,
+            replace=replace,
+            after=None if after is None else check_calls(after, self._task.tasks.all_queues),
+            despite_dead=despite_dead,
+            expires=self._task.expires if expires is None else expires,
+            headers={} if headers is None else headers,
+        )
+        return Sender(self._task, options)
+
+
+if TYPE_CHECKING:
+    from qstore.tasks.registry import Tasks
+
+
+@dataclass(frozen=True, slots=True)
+class Outgoing:
+    """Checked calls of one task. `calls`: the group and the message of each."""
+
+    tasks: Tasks
+    name: str
+    options: SendOptions
+    calls: list[tuple[str, dict[str, Any]]]
+
+    def send(self, transaction: Any) -> Sent:
+        """Send the only call, in a sync session or connection."""
+        return self.send_all(transaction)[0]
+
+    def send_all(self, transaction: Any) -> list[Sent]:
+        """Send the calls, in a sync session or connection."""
+        if not isinstance(transaction, Connection):
+            commit_writes.refuse_after_commit(sync_session(transaction))
+        headers = dict(self.options.headers)
+        with self.tasks.tracer.sending(self.options.queue, self.name, headers, is_delayed=self._is_delayed) as sent:
+            sent.extend(write(transaction, self._messages(headers)))
+        return sent
+
+    def send_on_commit(self, session: Session) -> None:
+        """Let the next commit of a session send the calls."""
+        headers = dict(self.options.headers)
+        with self.tasks.tracer.sending(self.options.queue, self.name, headers, is_delayed=self._is_delayed):
+            for message in self._messages(headers):
+                message.check()
+                message.fields = deepcopy(message.fields)  # the caller can change its objects before the commit
+                commit_writes.add(session, write, message)
+
+    @property
+    def _is_delayed(self) -> bool:
+        return bool(self.options.delay or self.options.at)
+
+    def _messages(self, headers: dict[str, Any]) -> list[Message]:
+        options, key = self.options, ""
+        more: dict[str, Any] = {"headers": headers} if headers else {}
+        if options.unique is not None:
+            scope = self.tasks.all_queues[0]  # not the queue of the task, which a deployment can change within a period
+            key = deduplication.key_of(scope, self.name, options.unique, has_period=options.unique_for is not None)
+            if options.unique_for is None:
+                more["unique"] = key
+        return [Message(self.tasks, options, group, fields | more, key) for group, fields in self.calls]
+
+
+def in_transaction(bind: Any, work: Callable[[Any], Any]) -> Any:
+    """Call a function with the caller's sync session or connection, or with a new session that is committed.
+
+    For an async bind, this returns a coroutine, except in a sync task of an async worker.
+    """
+    if isinstance(bind, (Session, Connection, scoped_session)):
+        return work(bind)
+    if isinstance(bind, (Engine, sessionmaker)):
+        with write_session(bind) as session:
+            return work(session)
+    sending = _in_async_transaction(bind, work)
+    if (loop := loop_to_send_on()) is not None and isinstance(sync_bind(bind), Engine):
+        return send_on(loop, sending)
+    return sending
+
+
+def check_bind(bind: object) -> None:
+    """Refuse what is no bind. A caller has usually forgotten it."""
+    if not isinstance(bind, (Session, Connection, scoped_session, Engine, sessionmaker)) and not is_async(bind):
+        raise InvalidType.of("bind", bind, "a session, connection or engine first, and then the arguments of the task")
+
+
+def sync_session(given: Any) -> Session:
+    """Return the `Session` of any kind of session. InvalidType for other binds."""
+    session = given() if isinstance(given, scoped_session) or is_scoped_session(given) else given
+    session = getattr(session, "sync_session", session)
+    if not isinstance(session, Session):
+        raise InvalidType.of("session", given, "a session first, and then the arguments. With other binds, use send")
+    return session
+
+
+async def _in_async_transaction(bind: Any, work: Callable[[Any], Any]) -> Any:
+    if not isinstance(inner := sync_bind(bind), Engine):
+        return await greenlet_spawn(work, inner)
+    async with async_write_session(bind) as session:
+        return await session.run_sync(work)
+
+
+def loop_to_send_on() -> asyncio.AbstractEventLoop | None:
+    """In the thread of such a task, return the worker's event loop. None where the caller can await."""
+    if (loop := loop_of_thread.get()) is not None:
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return loop
+    return None
+
+
+def send_on(loop: asyncio.AbstractEventLoop, sending: Coroutine[Any, Any, Any]) -> Sent | list[Sent]:
+    """Run a send on the loop, and wait for its result."""
+    result = asyncio.run_coroutine_threadsafe(sending, loop).result()
+    return _FinishedList(result) if isinstance(result, list) else _FinishedSent(result.queue, result.id, result.is_new)
+
+
+class _Finished(Coroutine[Any, Any, Any]):
+    """A result that is also a coroutine that returns it, because the task may pass it to `asyncio.run`."""
+
+    def send(self, _value: Any, /) -> Never:
+        raise StopIteration(self)
+
+    def throw(self, error: Any, *_: Any) -> Never:
+        raise error
+
+    def close(self) -> None:
+        pass
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        yield from ()
+        return self
+
+
+class _FinishedSent(Sent, _Finished):
+    __hash__ = Sent.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return other == self._plain()
+
+    def __repr__(self) -> str:
+        return repr(self._plain())
+
+    def _plain(self) -> Sent:
+        return Sent(self.queue, self.id, self.is_new)
+
+
+class _FinishedList(list[Sent], _Finished):
+    pass

@@ -1,0 +1,181 @@
+"""What one run of a task remembers of earlier ones: its steps, sleeps and waits. `qstore.steps` is the interface."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import Any
+
+from sqlalchemy.orm import Session
+
+from qstore.backends.zope import announce_write, current_transaction, transaction_manager
+from qstore.calls.parking import ParkedCall
+from qstore.calls.steps import KeptStep
+from qstore.errors import InvalidInput, PayloadTooLarge, QstoreError, short_repr
+from qstore.localqueue.repository import LARGEST_PAYLOAD
+from qstore.tasks.current import Call
+from qstore.tasks.parameters import Parameters
+from qstore.tasks.parking import Park, Stores
+from qstore.validation import check_text
+from qstore.worker.delivery import Join
+from qstore.worker.outcomes import Reject
+from qstore.worker.sessions.base import has_uncommitted_changes
+
+MOST_STEPS = 10_000
+
+LONGEST_NAME = 500
+
+
+class NoSignal(Reject, QstoreError):
+    """The timeout of `steps.wait` has passed. Unless the task catches this, its call becomes a dead letter."""
+
+
+class UnfitTask(Reject, QstoreError):
+    """A task cannot have steps as it is defined. No retry cures this, so its call becomes a dead letter."""
+
+
+class StepLog:
+    """The steps of one run. Each method is sync: an async task calls it in a greenlet."""
+
+    def __init__(self, call: Call, session: Session) -> None:
+        self._call, self._session, self._id = call, session, (call.message.queue, call.message.id)
+        self._stores = Stores.on(call.task.tasks, session)
+        self._delivery = call.message._followed()
+        """None in `tasks.drain`."""
+        self._kept: dict[str, KeptStep] | None = None
+        self._seen: set[str] = set()
+        self._current: str | None = None
+        self._now = 0.0
+        """The store's time when it was last read."""
+
+    def run(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
+        """Return the kept result of a step, or call it and keep its result."""
+        result = Parameters.of_result(function)
+        with self._step(name, "step") as kept:
+            step = kept
+            if step is None:
+                self._call.message.raise_if_stopped()
+                try:
+                    step = self._keep(KeptStep(name, "step", _encode(name, result, call())))
+                except BaseException:
+                    self._end(commits=False)
+                    raise
+        return result.decode_result((step.result or "").encode())
+
+    def sleep(self, name: str, seconds: float) -> None:
+        """Raise Park until a time has passed since the first run came here."""
+        with self._step(name, "sleep") as kept:
+            step = kept
+            if self._delivery is None:
+                return
+            if step is None or (step.until or 0) > self._now:
+                self._read_time()
+                step = step or self._keep(KeptStep(name, "sleep", until=self._now + seconds))
+                self._end(commits=True)
+            if (until := step.until or 0) > self._now:
+                waits_for = (
+                    f"the end of its sleep {short_repr(name)}, at {datetime.fromtimestamp(until, UTC):%F %T} UTC"
+                )
+                raise self._park(ParkedCall(self._call.task.name, "sleep", "", waits_for), until)
+
+    def wait(self, name: str, signal: str, timeout: float) -> Any:
+        """Return the value of a signal. Raise Park until there is one, and NoSignal after the timeout."""
+        with self._step(name, "waiting", "signal", "no signal") as kept:
+            step = kept
+            if step is None or step.kind == "waiting":
+                self._read_time()
+                until = self._now + timeout if step is None else step.until or 0
+                value = self._stores.parked.signal(signal)
+                self._end(commits=True)  # on SQLite, a transaction that has read cannot wait for the write lock
+                if value is not None:
+                    step = self._keep(KeptStep(name, "signal", value, until))
+                elif until <= self._now:
+                    step = self._keep(KeptStep(name, "no signal", until=until))
+                else:
+                    if step is None:
+                        self._keep(KeptStep(name, "waiting", until=until))
+                    waits_for = f"the signal {short_repr(signal)}, until {datetime.fromtimestamp(until, UTC):%F %T} UTC"
+                    raise self._park(ParkedCall(self._call.task.name, "signal", signal, waits_for), until)
+        if step.result is None:
+            raise NoSignal(f"the signal {short_repr(signal)} has not come before the timeout of {short_repr(name)}")
+        return json.loads(step.result)
+
+    def forget(self, join: Join) -> None:
+        """Delete the steps, with the ack."""
+        stores, (queue, id) = self._stores_of_worker().joined(join), self._id
+        stores.steps.forget(queue, [id])
+        if any(each.kind != "step" for each in (self._kept or {}).values()):
+            stores.parked.forget(queue, [id])
+
+    @contextmanager
+    def _step(self, name: str, *kinds: str) -> Iterator[KeptStep | None]:
+        """Check that a step can begin. Yields what is kept under its name."""
+        check_text("name", name, at_most=LONGEST_NAME)
+        if self._current is not None:
+            found = f"{short_repr(name)} begins inside or beside {short_repr(self._current)}"
+            raise QstoreError(f"steps run one after the other, but {found}. Send a task for work that runs beside it")
+        if name in self._seen:
+            raise QstoreError(
+                f"the step {short_repr(name)} comes twice in one run. In a loop, put a number in its name"
+            )
+        self._current = name
+        try:
+            if has_uncommitted_changes(self._session):
+                found = f"the step {short_repr(name)} begins with uncommitted changes, which each run would repeat"
+                raise QstoreError(f"{found}. Make them inside a step, or after the last one")
+            kept = self._load()
+            if name not in kept and len(kept) >= MOST_STEPS:
+                raise Reject(
+                    f"a call can have {MOST_STEPS:,} steps. Do more in each, or send another call for the rest"
+                )
+            self._seen.add(name)
+            yield kept[name] if name in kept and kept[name].kind in kinds else None
+        finally:
+            self._current = None
+
+    def _load(self) -> dict[str, KeptStep]:
+        if self._kept is None:
+            self._stores.activity.require_calls()
+            self._kept = {each.name: each for each in self._stores.steps.of_call(*self._id)}
+            self._end(commits=True)  # a step can be slow, and must not hold a connection for this
+            if self._delivery is not None:
+                self._delivery.last_writes += (self.forget,)
+        return self._kept
+
+    def _keep(self, step: KeptStep) -> KeptStep:
+        self._session.flush()
+        self._stores.steps.keep(*self._id, step)
+        self._end(commits=True)
+        self._load()[step.name] = step
+        return step
+
+    def _read_time(self) -> None:
+        self._now = self._stores.activity.now()
+
+    def _park(self, reason: ParkedCall, until: float) -> Park:
+        return Park(self._stores_of_worker(), self._id, reason, until - self._now + 0.001)
+
+    def _stores_of_worker(self) -> Stores:
+        return self._call.stores or self._stores
+
+    def _end(self, *, commits: bool) -> None:
+        """End the transaction of the session. If zope.sqlalchemy manages it, only its manager may."""
+        if (manager := transaction_manager(self._session)) is None:
+            self._session.commit() if commits else self._session.rollback()
+        elif current_transaction(manager) is not None:
+            if commits and self._session.in_transaction():
+                announce_write(self._session)
+            manager.commit() if commits else manager.abort()
+            if manager.explicit:
+                manager.begin()
+
+
+def _encode(name: str, result: Parameters, value: object) -> str:
+    try:
+        if len(encoded := result.encode_result(value)) > LARGEST_PAYLOAD:
+            raise PayloadTooLarge("return", size=len(encoded), limit=LARGEST_PAYLOAD)
+    except InvalidInput as error:
+        raise Reject(f"the result of the step {short_repr(name)} cannot be stored: {error}") from error
+    return encoded.decode()

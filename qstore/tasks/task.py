@@ -1,0 +1,229 @@
+"""A task: a registered function with its options."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from dataclasses import replace
+from functools import update_wrapper
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, overload
+
+from qstore.backends.aio.binds import AsyncBind
+from qstore.backends.binds import Bind
+from qstore.errors import InvalidInput, InvalidType
+from qstore.tasks import results
+from qstore.tasks.limits import Limit
+from qstore.tasks.message import Sent
+from qstore.tasks.parameters import Parameters
+from qstore.tasks.sending import DefaultSender
+from qstore.validation import Seconds, check_list, check_text, seconds
+from qstore.worker import MessageOptions
+from qstore.worker.delivery import check_atomic, check_max_attempts, check_retry_delay, check_retry_on, check_timeout
+
+if TYPE_CHECKING:
+    from qstore.tasks.registry import Tasks
+
+P = ParamSpec("P")
+R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any], covariant=True)  # noqa: PLC0105  it is public under this name
+
+LONGEST_NAME = 200
+
+
+class TaskOptions(TypedDict, total=False):
+    """The arguments of `@tasks.task`, except `context`, which changes the type of the result."""
+
+    name: str
+    former_names: Iterable[str]
+    queue: str
+    group: str
+    max_attempts: int | None
+    retry_delay: Seconds | Callable[[int], Seconds]
+    retry_on: type[BaseException] | tuple[type[BaseException], ...]
+    timeout: Seconds
+    atomic: bool
+    keep_result: Seconds | None
+    keep_arguments: bool
+    expires: Seconds | None
+    limit: Limit | None
+    cron: str
+    every: Seconds
+    timezone: str
+
+
+OPTIONS = (*TaskOptions.__annotations__, "context")
+
+SHARED_OPTIONS = tuple(
+    name for name in OPTIONS if name not in ("name", "former_names", "group", "cron", "every", "timezone")
+)
+
+
+class Task(DefaultSender[P], Generic[P, F]):
+    """A function that `@tasks.task` has registered. Calling it calls the function, now."""
+
+    def __init__(self, tasks: Tasks, function: F, options: Mapping[str, Any]) -> None:
+        parameters = Parameters(function, takes_context=_takes_context(options))
+        update_wrapper(self, function, updated=())
+        self.tasks, self.function, self.parameters = tasks, function, parameters
+        self.name: str = check_text("name", options.get("name", function.__name__), at_most=LONGEST_NAME)
+        if self.name == "<lambda>":
+            raise InvalidInput("name", "a lambda has no name: pass name=")
+        former = check_list("former_names", options.get("former_names", ()), "names")
+        self.former_names = tuple(check_text("former_names", name, at_most=LONGEST_NAME) for name in former)
+        self.queue: str = tasks.check_queue(options.get("queue"))
+        self.group: str | None = options.get("group")
+        self.is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
+        self.message_options = _message_options(options)
+        self.keep_result, self.keep_arguments, self.expires = _call_options(options)
+        super().__init__(self)
+        if self.group is not None:
+            if not self._options.is_ordered:
+                raise InvalidInput("group", f"expected none, because {self.queue!r} is not one of the ordered_queues")
+            self._check_parameter("group", self.group)
+        self.limit: Limit | None = self._named_limit(_limit_in(options))
+
+    if TYPE_CHECKING:
+
+        @property
+        def __call__(self) -> F:
+            """For type checkers, the task has the signature of its function."""
+
+    else:
+
+        def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+            """Call the function."""
+            return self.function(*args, **kwargs)
+
+        def __getattr__(self, name: str) -> Any:
+            """Help with the names that other task queues have for `send`."""
+            is_send = name in ("delay", "apply_async", "defer", "enqueue")
+            advice = ". Use send(session, …), or options(delay=…).send(session, …)" if is_send else ""
+            raise AttributeError(f"a task has no attribute {name!r}{advice}")
+
+    @overload
+    def result(
+        self: Task[P, Callable[..., Coroutine[Any, Any, R]]], bind: Bind, call: Sent | str, timeout: Seconds = 0
+    ) -> R: ...
+    @overload
+    def result(
+        self: Task[P, Callable[..., Coroutine[Any, Any, R]]], bind: AsyncBind, call: Sent | str, timeout: Seconds = 0
+    ) -> Coroutine[Any, Any, R]: ...
+    @overload
+    def result(self: Task[P, Callable[..., R]], bind: Bind, call: Sent | str, timeout: Seconds = 0) -> R: ...
+    @overload
+    def result(
+        self: Task[P, Callable[..., R]], bind: AsyncBind, call: Sent | str, timeout: Seconds = 0
+    ) -> Coroutine[Any, Any, R]: ...
+    def result(self, bind: Any, call: Sent | str, timeout: Seconds = 0) -> Any:
+        """Return the value that a call has returned. The task needs `keep_result`. With an async bind, await it.
+
+        `timeout`: seconds to wait for the call; it needs an engine or a sessionmaker. NotFinished if the call is still
+        queued or running, CallFailed if it is dead, cancelled or expired, and NoResult if no result is kept.
+        """
+        return results.read(self, bind, call, timeout)
+
+    def named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the arguments of a call by name."""
+        return self.parameters.named(args, kwargs)
+
+    def encode(self, arguments: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+        """Check the arguments of a call. Returns its group, and the JSON object of its message."""
+        message = {"kind": self.name, **self.parameters.encode(arguments)}
+        if not self.keep_arguments:
+            message["keep_arguments"] = False
+        if self.group is None:
+            return self.name, message
+        return str(arguments.get(self.group, self.parameters.all[self.group].default)), message
+
+    def why_unfit(self, *, is_async: bool) -> str | None:
+        """Return why a worker with sync or async sessions cannot run the task, or None."""
+        if self.is_async and not is_async:
+            return f"the task {self.name} is async, so it needs an AsyncSession: use an async_sessionmaker"
+        if is_async and not self.is_async and self.parameters.takes_session:
+            return f"the task {self.name} is not async, so it cannot use an AsyncSession: use a sessionmaker"
+        return None
+
+    def without_context(self) -> InvalidInput:
+        """Return the error for a task with `context=True` that would run without `around`."""
+        expected = "expected a function that takes the message and returns a context manager"
+        return InvalidInput("around", f"{expected}, because the task {self.name} has context=True. Found none")
+
+    def _check_parameter(self, option: str, name: str) -> None:
+        parameters = self.parameters
+        names = [name for name, each in parameters.all.items() if each.kind is not each.VAR_KEYWORD]
+        names = names[parameters.takes_context or parameters.begins_with_session() :]
+        if name not in names:
+            expected = f"a parameter of {self.name} ({', '.join(names) or 'it has none'})"
+            raise InvalidInput(option, f"expected {expected}, found {name!r}")
+
+    def _named_limit(self, limit: Limit | None) -> Limit | None:
+        if limit is None:
+            return None
+        if limit.by is not None:
+            self._check_parameter("by", limit.by)
+        limit = replace(limit, name=limit.name or self.name)
+        for other in self.tasks.registered.values():
+            if other.name != self.name and other.limit and other.limit.name == limit.name and other.limit != limit:
+                found = f"the task {other.name} has another limit of this name: {other.limit}"
+                raise InvalidInput("limit", f"{found}. Pass the same Limit, or another name=")
+        return limit
+
+    def __repr__(self) -> str:
+        return f"<task {self.name} of the queue {self.queue}>"
+
+
+def check_defaults(tasks: Tasks, defaults: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Check the options that all tasks share."""
+    if defaults is None:
+        return {}
+    if not isinstance(defaults, Mapping):
+        raise InvalidType.of("defaults", defaults, "a dict of options of @tasks.task")
+    for name in defaults:
+        if name not in SHARED_OPTIONS:
+            expected = f"expected options that tasks can share ({', '.join(SHARED_OPTIONS)})"
+            raise InvalidInput("defaults", f"{expected}, found {name!r}")
+    tasks.check_queue(defaults.get("queue"))
+    _takes_context(defaults)
+    _message_options(defaults)
+    _call_options(defaults)
+    _limit_in(defaults)
+    return dict(defaults)
+
+
+def _takes_context(options: Mapping[str, Any]) -> bool:
+    if not isinstance(value := options.get("context", False), bool):
+        raise InvalidType.of("context", value, "bool")
+    return value
+
+
+def _limit_in(options: Mapping[str, Any]) -> Limit | None:
+    if (limit := options.get("limit")) is not None and not isinstance(limit, Limit):
+        raise InvalidType.of("limit", limit, "a qstore.Limit, such as Limit(at_once=3)")
+    return limit
+
+
+def _call_options(options: Mapping[str, Any]) -> tuple[float | None, bool, float | None]:
+    """Check `keep_result`, `keep_arguments` and `expires`."""
+    if not isinstance(keep_arguments := options.get("keep_arguments", True), bool):
+        raise InvalidType.of("keep_arguments", keep_arguments, "bool")
+    keep_result, expires = (
+        None if options.get(name) is None else seconds(name, options[name], above_zero=True)
+        for name in ("keep_result", "expires")
+    )
+    return keep_result, keep_arguments, expires
+
+
+def _message_options(options: Mapping[str, Any]) -> MessageOptions:
+    """Check the options that replace the settings of the worker."""
+    checked = MessageOptions()
+    if "max_attempts" in options:
+        checked["max_attempts"] = check_max_attempts(options["max_attempts"])
+    if (timeout := options.get("timeout")) is not None:
+        checked["timeout"] = check_timeout(timeout)
+    if (delay := options.get("retry_delay")) is not None:
+        checked["retry_delay"] = check_retry_delay(delay)
+    if (kinds := options.get("retry_on")) is not None:
+        checked["retry_on"] = check_retry_on(kinds)
+    if "atomic" in options:
+        checked["atomic"] = check_atomic(options["atomic"])
+    return checked

@@ -1,0 +1,69 @@
+"""Creates the worker of tasks: a `Worker` for each queue, whose handler calls the task of each message."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from qstore.backends.aio.binds import is_async
+from qstore.errors import InvalidInput, InvalidType
+from qstore.tasks.handler import TaskHandler
+from qstore.tasks.parking import Stores
+from qstore.tasks.waking import Waker
+from qstore.validation import check_list
+from qstore.worker import AsyncWorker, Worker
+from qstore.worker.settings import check_callbacks, check_periodic, new_worker_id
+
+if TYPE_CHECKING:
+    from qstore.tasks.registry import Tasks
+
+HISTORY = 86400
+"""Seconds for which the activity store keeps the successes of tasks."""
+
+NO_ENGINE = (
+    "expected sessions that know their engine by now. With Flask, create the worker in `with app.app_context():`, and"
+    " pass `around=lambda message: app.app_context()`, so that each task has a context too"
+)
+
+
+def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, options: dict[str, Any]) -> Any:
+    """Check the arguments of `Tasks.worker`, and return the worker."""
+    makes_sessions = callable(sessions) and (hasattr(sessions, "class_") or hasattr(sessions, "session_factory"))
+    if not makes_sessions:
+        raise InvalidType.of("sessions", sessions, "a sessionmaker, an async_sessionmaker or a scoped session")
+    if "session" in options:
+        raise InvalidType("session", "a worker of tasks has no such argument. It uses its first argument, `sessions`")
+    awaited, has_around = is_async(sessions), options.get("around") is not None
+    check_callbacks(options, awaited=awaited)
+    given = tasks.all_queues if queues is None else check_list("queues", queues, "names of queues")
+    if not (names := list(dict.fromkeys(tasks.check_queue(name, "queues") for name in given))):
+        raise InvalidInput("queues", f"expected some of {', '.join(tasks.all_queues)}, found none")
+    if not isinstance(concurrency, Mapping):
+        concurrency = dict.fromkeys(names, concurrency)
+    for name in concurrency:
+        tasks.check_queue(name, "concurrency")
+    for task in tasks.registered.values():
+        if task.queue in names and (reason := task.why_unfit(is_async=awaited)):
+            raise InvalidInput("sessions", f"{reason}, or leave its queue {task.queue!r} to another worker (queues=)")
+        if task.queue in names and task.parameters.takes_context and not has_around:
+            raise task.without_context()
+    shared = {"history": HISTORY, **options}
+    if shared.get("worker_id") is None:
+        shared["worker_id"] = new_worker_id()
+    watch = Waker(tasks)
+    periodic = [*check_periodic(shared.pop("periodic", ())), watch]
+    factory = getattr(sessions, "session_factory", sessions)
+    kind: Any = AsyncWorker if awaited else Worker
+    try:
+        repositories, localkv = (
+            {name: tasks.repository(factory, name) for name in tasks.all_queues},
+            tasks.localkv(factory),
+        )
+    except RuntimeError as error:  # as Flask-SQLAlchemy raises
+        raise InvalidInput("sessions", NO_ENGINE) from error
+    stores, workers = Stores(tasks, repositories.__getitem__), []
+    for name in names:
+        own = {"concurrency": concurrency.get(name, 1), "periodic": tasks.schedules.periodic(name)}
+        handler = TaskHandler(tasks, name, stores, localkv, watch, periodic, is_async=awaited, has_around=has_around)
+        workers.append(kind(repositories[name], handler, session=sessions, **shared | own))
+    return kind.combine(workers)
