@@ -19,7 +19,7 @@ from qstore.backends.binds import Bind, CallerTransaction
 from qstore.backends.database.database import ClosedDatabase, Database
 from qstore.backends.database.engine_watcher import with_new_pool
 from qstore.backends.database.errors import opened_path
-from qstore.backends.database.together import FollowedDatabase, GuestDatabase
+from qstore.backends.database.together import AwaitingDatabase, FollowedDatabase, GuestDatabase
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import SERVER_NOW, Statement
 from qstore.backends.sqlite.driver_thread import DriverThreadDatabase
@@ -34,6 +34,9 @@ R = TypeVar("R", bound="Repository[Any]")
 A = TypeVar("A", bound="AsyncRepository")
 AnyRepository = TypeVar("AnyRepository", bound="Repository[Any] | AsyncRepository")
 OperationsT = TypeVar("OperationsT")
+
+Join = Callable[[Any], Any]
+"""Returns the sync repository of a store in one transaction."""
 
 READ_TIME = Statement(f"SELECT {SERVER_NOW}")
 
@@ -301,6 +304,15 @@ def followed_by(repository: AnyRepository, then: Callable[[Transaction], object]
     return cast(AnyRepository, twin)
 
 
+def awaiting(repository: Repository[Any] | AsyncRepository) -> Any:
+    """Return a sync repository as it is. For an async one, return a sync one that works in a greenlet."""
+    if not isinstance(repository, AsyncRepository):
+        return repository
+    sync = copy(repository._sync)
+    sync._database = AwaitingDatabase(sync._database)
+    return sync
+
+
 def as_guest(repository: Repository[Any] | AsyncRepository, transaction: Transaction) -> Any:
     """Return the sync repository of a store in the transaction of another store in the same database."""
     sync = copy(_sync_of(repository))
@@ -308,9 +320,7 @@ def as_guest(repository: Repository[Any] | AsyncRepository, transaction: Transac
     return sync
 
 
-def in_one_transaction(
-    repository: Repository[Any] | AsyncRepository, work: Callable[[Callable[[Any], Any]], Any]
-) -> Any:
+def in_one_transaction(repository: Repository[Any] | AsyncRepository, work: Callable[[Join], Any]) -> Any:
     """Call a function in a transaction of a store on an engine. For an async store, await the result.
 
     The function gets `as_guest` for this transaction. On SQLite, it may run in another thread.

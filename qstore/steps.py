@@ -12,7 +12,7 @@ from typing import Any, ParamSpec, TypeVar, overload
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from qstore.errors import InvalidType, QstoreError
-from qstore.tasks.current import current_call
+from qstore.tasks.running import current_call
 from qstore.tasks.steps import LONGEST_NAME, NoSignal, StepLog, UnfitTask
 from qstore.validation import Seconds, check_text, seconds
 from qstore.worker.handler import current_session
@@ -32,23 +32,23 @@ def run(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwarg
     """
     if not callable(function) or inspect.iscoroutinefunction(function):
         raise InvalidType.of("function", function, "a sync function, and then its arguments. Or await steps.run_async")
-    if (memory := _memory(is_async=False)) is None:
+    if (log := _step_log(is_async=False)) is None:
         return function(*args, **kwargs)
-    result: R = memory.run(name, function, lambda: function(*args, **kwargs))
+    result: R = log.run(name, function, lambda: function(*args, **kwargs))
     return result
 
 
 def sleep(name: str, seconds: Seconds) -> None:
     """Go on after some seconds. Until then, the call holds no thread and no connection, and uses no attempt."""
     duration = _duration("seconds", seconds)
-    if (memory := _memory(is_async=False)) is not None:
-        memory.sleep(name, duration)
+    if (log := _step_log(is_async=False)) is not None:
+        log.sleep(name, duration)
 
 
 def wait(name: str, signal: str, timeout: Seconds) -> Any:
     """Return the value of `tasks.signal`, and sleep until there is one. NoSignal after `timeout` seconds."""
     checked = _check_wait(signal, timeout)
-    return _in_delivery(_memory(is_async=False)).wait(name, *checked)
+    return _in_delivery(_step_log(is_async=False)).wait(name, *checked)
 
 
 @overload
@@ -63,22 +63,22 @@ async def run_async(name: str, function: Callable[..., Any], /, *args: Any, **kw
     def call() -> Any:
         return await_only(value) if inspect.isawaitable(value := function(*args, **kwargs)) else value
 
-    if (memory := _memory(is_async=True)) is None:
+    if (log := _step_log(is_async=True)) is None:
         return await greenlet_spawn(call)
-    return await greenlet_spawn(memory.run, name, function, call)
+    return await greenlet_spawn(log.run, name, function, call)
 
 
 async def sleep_async(name: str, seconds: Seconds) -> None:
     """As `sleep`, in an async task."""
     duration = _duration("seconds", seconds)
-    if (memory := _memory(is_async=True)) is not None:
-        await greenlet_spawn(memory.sleep, name, duration)
+    if (log := _step_log(is_async=True)) is not None:
+        await greenlet_spawn(log.sleep, name, duration)
 
 
 async def wait_async(name: str, signal: str, timeout: Seconds) -> Any:  # noqa: ASYNC109  it outlasts the task
     """As `wait`, in an async task."""
     checked = _check_wait(signal, timeout)
-    return await greenlet_spawn(_in_delivery(_memory(is_async=True)).wait, name, *checked)
+    return await greenlet_spawn(_in_delivery(_step_log(is_async=True)).wait, name, *checked)
 
 
 _duration = seconds
@@ -88,13 +88,13 @@ def _check_wait(signal: str, timeout: Seconds) -> tuple[str, float]:
     return check_text("signal", signal, at_most=LONGEST_NAME), seconds("timeout", timeout)
 
 
-def _in_delivery(memory: StepLog | None) -> StepLog:
-    if memory is None:
+def _in_delivery(log: StepLog | None) -> StepLog:
+    if log is None:
         raise QstoreError("steps.wait needs a worker, but the task was called directly. In a test, use tasks.drain")
-    return memory
+    return log
 
 
-def _memory(*, is_async: bool) -> StepLog | None:
+def _step_log(*, is_async: bool) -> StepLog | None:
     """Return the steps of the running task. None outside of a delivery."""
     if (call := current_call.get(None)) is None:
         return None
@@ -109,7 +109,4 @@ def _memory(*, is_async: bool) -> StepLog | None:
     if ((sync := sync_session(session := current_session())) is not session) != is_async:
         advice = "Use steps.run, sleep and wait" if is_async else "Await steps.run_async, sleep_async and wait_async"
         raise UnfitTask(f"{task} is {'not ' if is_async else ''}async. {advice}")
-    if call.memory is None:
-        call.memory = StepLog(call, sync)
-    found: StepLog = call.memory
-    return found
+    return call.steps(sync)

@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from qstore.errors import BackendUnsupported, InvalidType
 from qstore.tasks import CurrentMessage, Sent, Tasks
-from qstore.tasks.tracer import Tracer
+from qstore.tasks.queues import Tracer
 from qstore.worker import Retry
 
 if TYPE_CHECKING:

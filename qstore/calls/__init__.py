@@ -1,1 +1,1 @@
-"""Calls: ask about one, find them, cancel them."""
+"""The life of a call, without the application's code. `docs/contributing.md` has a drawing of it."""

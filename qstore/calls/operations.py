@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -24,6 +25,7 @@ from qstore.calls.records import CallCount, CallPage, CallStatus, Progress, pars
 from qstore.calls.rows import table
 from qstore.calls.search import Scan
 from qstore.calls.stored import progress_key, result_key
+from qstore.calls.stores import CallStores, in_batches
 from qstore.clock import Clock
 from qstore.stores import ACTIVITY, LOCALKV, QUEUES
 from qstore.validation import HIGHEST_INTEGER, check_choice, check_int, check_list
@@ -102,10 +104,19 @@ class Calls:
         return self._change("retry", _ALL, self._named(refs), None)
 
     def cancel_all(
-        self, filter: CallFilter, progress: OnProgress | None = None, up_to: Mapping[str, int] | None = None
+        self,
+        filter: CallFilter,
+        progress: OnProgress | None = None,
+        up_to: Mapping[str, int] | None = None,
+        but: str | None = None,
     ) -> int:
-        """As `cancel`, for the calls that match a filter. It needs a condition. `up_to`: from `count`."""
-        return self._change("cancel", filter, self._matching(filter, "cancel", up_to), progress)
+        """As `cancel`, for the calls that match a filter. It needs a condition.
+
+        `up_to`: from `count`. `but`: the ref of a call to leave out.
+        """
+        found = self._matching(filter, "cancel", up_to)
+        others = [(queue, [id for id in ids if f"{queue.name}:{id}" != but]) for queue, ids in found]
+        return self._change("cancel", filter, others, progress)
 
     def retry_all(
         self, filter: CallFilter, progress: OnProgress | None = None, up_to: Mapping[str, int] | None = None
@@ -160,7 +171,7 @@ class Calls:
         total, passed, changed = sum(len(ids) for _, ids in found), 0, 0
         for queue, ids in found:
             scan = self._scan(queue, filter, action)
-            batches = [ids[start : start + BATCH] for start in range(0, len(ids), BATCH)]
+            batches = in_batches(ids, BATCH)
             # A group must not start a later call between two batches, before or in place of an earlier one.
             for batch in batches if action == "retry" else reversed(batches):
                 passed += len(batch)
@@ -176,7 +187,7 @@ class Calls:
                     progress(passed, total)
         return changed
 
-    def _change_batch(self, action: str, filter: CallFilter, scan: Scan, ids: list[int], transaction: Any) -> int:
+    def _change_batch(self, action: str, filter: CallFilter, scan: Scan, ids: Sequence[int], transaction: Any) -> int:
         place = scan.queue
         typed = {"event_type": Any} if QUEUES[place.store].has_groups else {}
         queue = QUEUES[place.store].repository(transaction, naming=place.naming, clock=self._clock, **typed)
@@ -188,9 +199,11 @@ class Calls:
             return int((queue.make_due(delayed) if delayed else 0) + (queue.redrive(dead) if dead else 0))
         if not filter.is_empty:  # since the search, a call can have started, or have been replaced
             ids = sorted(call.id for call in scan.among(ids, transaction))
-        keys = self._localkv(place)
-        localkv = None if keys is None else LOCALKV.repository(transaction, naming=keys.naming, clock=self._clock)
-        return len(cancelling.cancel(queue, localkv, stored_name(place), ids)) if ids else 0
+        localkv = None
+        if (keys := self._localkv(place)) is not None:
+            localkv = partial(LOCALKV.repository, transaction, naming=keys.naming, clock=self._clock)
+        name = stored_name(place)
+        return cancelling.cancel(CallStores([name], lambda _: queue, localkv), name, ids) if ids else 0
 
     def _with_progress(self, calls: list[CallStatus]) -> list[CallStatus]:
         reported: dict[str, Progress] = {}
@@ -212,8 +225,8 @@ class Calls:
         kv, values = table(localkv.naming, LOCALKV.name, "kv", "key", "value", "expires_at").c, dict[str, bytes]()
         is_live = or_(kv.expires_at.is_(None), kv.expires_at > rows_in(queue, self._clock).now * 1000)
         with connected(localkv) as connection:
-            for start in range(0, len(keys), BATCH):
-                query = select(kv.key, kv.value).where(kv.key.in_(keys[start : start + BATCH]), is_live)
+            for batch in in_batches(keys, BATCH):
+                query = select(kv.key, kv.value).where(kv.key.in_(batch), is_live)
                 values |= {key: bytes(value) for key, value in connection.execute(query)}
         return values
 

@@ -23,6 +23,7 @@ from qstore.calls.filter import CallFilter, text_in_json
 from qstore.calls.places import Place, connected, rows_in
 from qstore.calls.records import STATES, CallPage, CallStatus, parse_ref
 from qstore.calls.rows import NO_TEXT, NO_TIME, Part, Sql
+from qstore.calls.stored import StoredCall
 from qstore.clock import Clock
 from qstore.errors import InvalidInput, short_repr
 from qstore.validation import HIGHEST_INTEGER, check_text
@@ -212,11 +213,9 @@ class Scan:
         id, state, task, json, group, attempts, sent, finished, started, error, waits_for = row
         arguments = _object(json)
         if task is None:
-            message = arguments or {}
-            if not isinstance(task := message.get("kind"), str) or not task:
+            if (call := StoredCall.of(self.queue.name, id, arguments, enqueued_at=sent)) is None:
                 return None
-            arguments = data if isinstance(data := message.get("data"), dict) else {}
-            sent = message.get("sent_at") if sent is None else sent
+            task, arguments, sent = call.task, call.arguments if isinstance(call.arguments, dict) else {}, call.sent_at
         if self._filter.task not in (None, task) or not self._filter.accepts_arguments(arguments):
             return None
         if not self._is_in_time(sent_at := _datetime(sent)):

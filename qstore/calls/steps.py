@@ -1,12 +1,13 @@
-"""The steps, sleeps and waits that calls have begun or finished."""
+"""The checkpoints of calls: the steps, sleeps and waits that they have begun or finished."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from qstore.calls.table import OF_CALL, Table
+from qstore.calls.stores import OF_CALL, OF_CALLS, Table
 
-_KEEP = """
+_SAVE = """
     INSERT INTO {steps} (queue, message_id, name, kind, result, until, kept_at)
     SELECT CAST(:queue AS text), CAST(:id AS bigint), CAST(:name AS text), CAST(:kind AS text), CAST(:result AS text),
            CAST(:until AS double precision), <now>
@@ -14,17 +15,25 @@ _KEEP = """
     ON CONFLICT (queue, message_id, name) DO UPDATE
     SET kind = excluded.kind, result = excluded.result, until = excluded.until, kept_at = excluded.kept_at"""
 
+_DELIVER = f"""
+    UPDATE {{steps}} SET kind = 'signal', result = CAST(:value AS text), kept_at = <now>
+     WHERE {OF_CALLS} AND kind = 'waiting' AND <bounded>"""
 
-class KeptStep(NamedTuple):
-    """What a call remembers under one name. `result`: JSON. `until`: the end of a sleep, or the timeout of a wait.
+
+class Checkpoint(NamedTuple):
+    """What a call has stored under one name. `result`: JSON. `until`: the end of a sleep, or the timeout of a wait.
 
     A wait is `waiting` until it has its signal (`signal`) or its timeout has passed (`no signal`).
     """
 
     name: str
-    kind: Literal["step", "sleep", "waiting", "signal", "no signal"]
+    kind: Literal["begun", "step", "sleep", "waiting", "signal", "no signal"]
     result: str | None = None
     until: float | None = None
+
+
+BEGUN = Checkpoint("", "begun")
+"""Stored before the first step of a call with a deadline. No step can have the empty name."""
 
 
 class Steps(Table):
@@ -32,15 +41,19 @@ class Steps(Table):
 
     name = "steps"
 
-    def of_call(self, queue: str, id: int) -> list[KeptStep]:
-        """Return what a call remembers, oldest first."""
+    def of_call(self, queue: str, id: int) -> list[Checkpoint]:
+        """Return the checkpoints of a call, oldest first."""
         text = f"SELECT name, kind, result, until FROM {{steps}} WHERE {OF_CALL} ORDER BY kept_at, name"
-        return [KeptStep(*row) for row in self._read(text, queue=queue, id=id)]
+        return [Checkpoint(*row) for row in self._read(text, queue=queue, id=id)]
 
-    def exist(self, queue: str, id: int) -> bool:
-        """Whether a call has a step."""
+    def has_begun(self, queue: str, id: int) -> bool:
+        """Whether a call has begun a step, a sleep or a wait."""
         return bool(self._read(f"SELECT 1 FROM {{steps}} WHERE {OF_CALL} LIMIT 1", queue=queue, id=id))
 
-    def keep(self, queue: str, id: int, step: KeptStep) -> None:
-        """Add or replace a step."""
-        self._change(_KEEP, queue=queue, id=id, **step._asdict())
+    def save(self, queue: str, id: int, checkpoint: Checkpoint) -> None:
+        """Add or replace a checkpoint."""
+        self._change(_SAVE, queue=queue, id=id, **checkpoint._asdict())
+
+    def end_waits(self, queue: str, ids: Sequence[int], value: str) -> None:
+        """Give the open wait of each of these calls the JSON of a signal."""
+        self._change(_DELIVER, queue=queue, ids=ids, value=value)

@@ -1,46 +1,166 @@
-"""What a call stores: the fields of its message, and its keys in the localkv."""
+"""The record of a stored call, and its keys in the localkv. No other module reads the fields of a call's message."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from typing import Any
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, NamedTuple, Required, TypedDict
 
-KEPT_FOR = 86400
-"""Seconds for which a cancelled or expired call is known."""
+from qstore.errors import UndecodablePayload
+from qstore.queues.cancelling import Locked
+from qstore.queues.records import QueuedMessage
 
 LAST_SECOND = 253_402_214_400
 """The epoch seconds of the last day that a datetime can have."""
 
 
-def fields_of(payload: object) -> dict[str, Any] | None:
-    """Return the JSON object of a message. None if it has no `kind`, and so is no call."""
-    return payload if isinstance(payload, dict) and isinstance(payload.get("kind"), str) and payload["kind"] else None
+class Fields(TypedDict, total=False):
+    """The JSON object of a call's message, as qstore writes it. `docs/file-formats.md` describes each field."""
+
+    kind: Required[str]
+    data: dict[str, Any]
+    data_types: list[Any]
+    keep_arguments: bool
+    headers: dict[str, Any]
+    unique: str
+    scheduled_for: str
+    sent_at: float
+    expires_at: float
+    after: float
 
 
-def parse_fields(stored: bytes | str) -> dict[str, Any] | None:
-    """As `fields_of`, for the stored text."""
-    try:
-        return fields_of(json.loads(stored))
-    except (ValueError, RecursionError):
+class CallId(NamedTuple):
+    """The queue of a call, and the id of its message."""
+
+    queue: str
+    id: int
+
+
+@dataclass(slots=True, eq=False)
+class StoredCall:
+    """A message or dead letter that has a `kind`. Another program can have written anything into its other fields."""
+
+    queue: str
+    id: int
+    task: str
+    _fields: dict[str, Any]
+    group: str | None = None
+    attempts: int = 0
+    """Includes an attempt that is running."""
+    enqueued_at: float | None = None
+    """In epoch seconds. The transport has no such column."""
+    is_running: bool = False
+
+    @classmethod
+    def of(cls, queue: str, id: int, payload: object, **columns: Any) -> StoredCall | None:
+        """Return the call in a decoded payload. None if the payload is no call."""
+        if isinstance(payload, dict) and isinstance(task := payload.get("kind"), str) and task:
+            return cls(queue, id, task, payload, **columns)
         return None
 
+    @classmethod
+    def parse(cls, queue: str, id: int, text: bytes | str, **columns: Any) -> StoredCall | None:
+        """As `of`, for the stored JSON."""
+        try:
+            return cls.of(queue, id, json.loads(text), **columns)
+        except (ValueError, RecursionError):
+            return None
 
-def kept_arguments(fields: Mapping[str, Any]) -> str | None:
-    """Return the JSON of the arguments, if the call keeps them when it has finished."""
-    return None if fields.get("keep_arguments") is False else json.dumps(fields.get("data", {}))
+    @classmethod
+    def peeked(cls, queue: str, message: QueuedMessage) -> StoredCall | None:
+        """As `of`, for a result of `peek`."""
+        try:
+            payload = message.payload
+        except UndecodablePayload:
+            return None
+        columns = {"group": message.group_id, "attempts": message.attempts, "is_running": message.is_in_flight}
+        return cls.of(queue, message.id, payload, **columns)
 
+    @classmethod
+    def locked(cls, queue: str, row: Locked, message: QueuedMessage | None) -> StoredCall | None:
+        """As `of`, for a locked row. `message`: the result of `peek`, or None for a dead letter."""
+        return cls.parse(
+            queue,
+            row.id,
+            row.payload,
+            group=row.group.decode(errors="replace") if isinstance(row.group, bytes) else row.group,
+            attempts=(row.attempts or 0) if message is None else message.attempts,
+            enqueued_at=row.enqueued_at / 1000 if isinstance(row.enqueued_at, int) else None,
+            is_running=message is not None and message.is_in_flight,
+        )
 
-def time_in(fields: Mapping[str, Any], name: str) -> float | None:
-    """Return the epoch seconds in `sent_at` or `expires_at`."""
-    value = fields.get(name)
-    return float(value) if isinstance(value, (int, float)) and 0 <= value < LAST_SECOND else None
+    @property
+    def ref(self) -> str:
+        """`QUEUE:ID`."""
+        return f"{self.queue}:{self.id}"
 
+    @property
+    def arguments(self) -> Any:
+        """The JSON values of the arguments by name, if the message is well-formed."""
+        return self._fields.get("data", {})
 
-def unique_key_in(fields: Mapping[str, Any]) -> str:
-    """Return the key in the localkv that makes the call unique while it waits, or an empty text."""
-    key = fields.get("unique")
-    return key if isinstance(key, str) and key.startswith("qstore:unique:") else ""
+    @property
+    def argument_types(self) -> Any:
+        """The marks for the types that the JSON of the arguments cannot tell, or None."""
+        return self._fields.get("data_types")
+
+    @property
+    def kept_arguments(self) -> str | None:
+        """The JSON of the arguments, if the call keeps them when it has ended."""
+        return None if self._fields.get("keep_arguments") is False else json.dumps(self._fields.get("data", {}))
+
+    @property
+    def headers(self) -> dict[str, Any]:
+        """The headers that the sender has passed."""
+        return headers if isinstance(headers := self._fields.get("headers"), dict) else {}
+
+    @property
+    def sent_at(self) -> float | None:
+        """The epoch seconds at which the call was sent. Version 0.2.0 did not store them in an ordered queue."""
+        return self._time("sent_at") if self.enqueued_at is None else self.enqueued_at
+
+    @property
+    def scheduled_for(self) -> datetime | None:
+        """The tick, if a schedule has sent the call."""
+        if "scheduled_for" not in self._fields:
+            return None
+        try:
+            tick = datetime.fromisoformat(self._fields["scheduled_for"])
+        except (TypeError, ValueError):
+            return None
+        return tick if tick.tzinfo else tick.replace(tzinfo=UTC)
+
+    @property
+    def has_conditions(self) -> bool:
+        """Whether the call has a deadline, dependencies or a unique key. Most calls have none."""
+        fields = self._fields
+        return "expires_at" in fields or "after" in fields or "unique" in fields
+
+    @property
+    def deadline(self) -> float | None:
+        """The epoch seconds after which the call no longer starts."""
+        return self._time("expires_at")
+
+    @property
+    def has_dependencies(self) -> bool:
+        """Whether the call was sent with `after=`."""
+        return "after" in self._fields
+
+    @property
+    def earliest_start(self) -> float:
+        """With dependencies: the epoch seconds at which the call's own delay ends, or 0."""
+        return self._time("after") or 0
+
+    @property
+    def unique_key(self) -> str:
+        """The key in the localkv that makes the call unique until it starts, or an empty text."""
+        key = self._fields.get("unique")
+        return key if isinstance(key, str) and key.startswith("qstore:unique:") else ""
+
+    def _time(self, name: str) -> float | None:
+        value = self._fields.get(name)
+        return float(value) if isinstance(value, (int, float)) and 0 <= value < LAST_SECOND else None
 
 
 def result_key(ref: str) -> str:
@@ -51,3 +171,8 @@ def result_key(ref: str) -> str:
 def progress_key(ref: str) -> str:
     """Return the key of the progress: `attempt`, `done`, `of` and `note`. It counts only while this attempt runs."""
     return f"qstore:progress:{ref}"
+
+
+def postponement_key(ref: str) -> str:
+    """Return the key of the epoch seconds since which no worker has been able to read a call."""
+    return f"qstore:postponed:{ref}"

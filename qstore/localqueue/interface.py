@@ -64,8 +64,10 @@ class LocalQueueOperations(Protocol):
     def delete_dead_letters(self, tx: Transaction, ids: Sequence[int] | None) -> int:
         """Delete dead letters, or all of them (None). Returns their number."""
 
-    def undo_receive(self, tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0) -> None:
-        """Return messages to the queue as if they had not been received."""
+    def undo_receive(
+        self, tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0, strict: bool = False
+    ) -> None:
+        """Return messages to the queue as if they had not been received. `strict`: StaleReceipt if one is lost."""
 
     def peek(self, tx: Transaction, ids: Ranges, limit: int) -> list[QueuedMessage]:
         """Read the first messages with these ids."""

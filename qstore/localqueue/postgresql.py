@@ -140,10 +140,10 @@ def delete_dead_letters(tx: Transaction, ids: Sequence[int] | None) -> int:
     return tx.change(statements.DELETE_DEAD_LETTERS, **chosen(ids))
 
 
-def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0) -> None:
-    """Return messages to the queue as if they had not been received."""
+def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0, strict: bool = False) -> None:
+    """Return messages to the queue as if they had not been received. `strict`: StaleReceipt for a lost message."""
     for message in sorted(messages, key=lambda message: message.id):
-        tx.change(
+        is_returned = tx.change(
             statements.UNDO_RECEIVE,
             id=message.id,
             receipt=message.receipt_handle.partition(":")[2],
@@ -151,6 +151,8 @@ def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: in
             has_expired=message.previous_lease_expired and not delay,
             delay=delay,
         )
+        if strict and not is_returned:
+            _raise_if_stale(tx, message.id, "return", or_gone=True)
 
 
 def peek(tx: Transaction, ids: Ranges, limit: int) -> list[QueuedMessage]:

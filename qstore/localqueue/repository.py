@@ -245,6 +245,10 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         receipt = _valid_receipt(message, "nack")
         return self._database.write(self._operations.nack, receipt, _milliseconds("delay", delay), True)
 
+    def _give_back_strictly(self, message: ReceivedMessage, delay: Seconds) -> None:
+        """For workers: as `give_back`, but StaleReceipt if the message was delivered again or no longer exists."""
+        return self._database.write(self._operations.undo_receive, [message], _milliseconds("delay", delay), True)
+
     def _dead_letter_existing(self, message: ReceivedMessage, reason: str) -> None:
         """For workers: as `dead_letter`, but StaleReceipt also if the message no longer exists."""
         return self._database.write(self._operations.dead_letter, _valid_receipt(message, "dead_letter"), reason, True)

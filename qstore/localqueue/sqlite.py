@@ -158,14 +158,16 @@ def delete_dead_letters(tx: Transaction, ids: Sequence[int] | None) -> int:
     return sum(tx.change(statements.DELETE_DEAD_LETTERS, first=first, last=last) for first, last in ranges(ids))
 
 
-def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0) -> None:
-    """Return messages to the queue as if they had not been received."""
+def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0, strict: bool = False) -> None:
+    """Return messages to the queue as if they had not been received. `strict`: StaleReceipt for a lost message."""
     for message in messages:
         uuid = message.receipt_handle.partition(":")[2]
         binds = {"id": message.id, "receipt": uuid, "attempt": message.attempt}
         if tx.change(statements.UNDO_RECEIVE, visible_at=milliseconds(tx.now()) + delay, **binds):
             expired = message.previous_lease_expired and not delay
             tx.change(statements.MARK_STILL_EXPIRED if expired else statements.MARK_GIVEN_BACK, id=message.id)
+        elif strict:
+            _raise_if_stale(tx, message.id, "return", or_gone=True)
 
 
 def peek(tx: Transaction, ids: Ranges, limit: int) -> list[QueuedMessage]:

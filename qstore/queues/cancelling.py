@@ -18,13 +18,17 @@ STUB_HOLDER = "cancelled:"
 
 
 class Locked(NamedTuple):
-    """A message or a dead letter, as it is stored. `attempts`: only of a dead letter."""
+    """A message or a dead letter, as it is stored. `attempts`: only of a dead letter.
+
+    `due_at`: only of a message in the localqueue, in epoch seconds.
+    """
 
     id: int
     group: bytes | str | None
     payload: bytes | str
     enqueued_at: int | None
     attempts: int | None
+    due_at: float | None
 
 
 # A claim and an ack lock the group before its message.
@@ -54,7 +58,10 @@ def _select(dialect: str, key: str, *, dead: bool) -> Statement:
         columns = f"seq, {text.format('group_id')}, {text.format('event')}, NULL"
     else:
         columns = f"id, NULL, {text.format('payload_data')}, enqueued_at"
-    rows = f"SELECT {columns}, attempts FROM {{dead_letters}}" if dead else f"SELECT {columns}, NULL FROM {{messages}}"
+    due_at = "NULL" if key == "seq" else "CAST(visible_at AS double precision) / 1000"
+    rows = f"SELECT {columns}, " + (
+        "attempts, NULL FROM {dead_letters}" if dead else f"NULL, {due_at} FROM {{messages}}"
+    )
     if dialect == "postgresql":
         return Statement(f"{rows} WHERE {is_chosen(key)} AND {LIMIT_LOCK_WAIT} ORDER BY {key} FOR UPDATE")
     return Statement(f"{rows} WHERE {key} BETWEEN :first AND :last")

@@ -1,15 +1,18 @@
-"""Unique messages. Each has a key in the localkv, which the sender writes in the transaction of the message.
+"""`unique=`: a call has a key in the localkv, which the sender writes in the transaction of the message.
 
-The key stays locked until the commit. The worker deletes it before the handler starts, and so waits for the sender.
+The key stays locked until the commit. The worker deletes it before the task starts, and so waits for the sender.
 """
 
 from __future__ import annotations
 
 from hashlib import sha256
-from typing import Any
 from urllib.parse import quote
 
-from qstore.errors import UndecodablePayload
+from qstore.calls.ending import end_calls
+from qstore.calls.parking import Parked
+from qstore.calls.readiness import is_alive
+from qstore.calls.stored import StoredCall
+from qstore.calls.stores import CallStores
 from qstore.localkv.repository import LONGEST_KEY
 from qstore.tasks.message import Message, Sent
 
@@ -25,48 +28,52 @@ def key_of(scope: str, task: str, unique: str, *, has_period: bool) -> str:
     return key if len(key.encode()) <= LONGEST_KEY else f"qstore:{kind}:{sha256(rest.encode()).hexdigest()}"
 
 
-def take_key(transaction: Any, message: Message) -> Sent | None:
-    """Lock the key of a message. Returns the earlier message that makes it superfluous, or None if it must be sent."""
-    localkv, period = message.tasks.localkv(transaction), message.options.unique_for
+def take_key(stores: CallStores, message: Message) -> Sent | None:
+    """Lock the key of a message. Returns the earlier call that makes it superfluous, or None if it must be sent."""
+    localkv, period = stores.localkv, message.options.unique_for
     if period is None:
         id = localkv.increment(message.key, 0)
-        return _waiting(transaction, message, id) if id else None
+        holder = _holder(stores, message, id) if id else None
+        if holder is None or (message.options.replace and not _replace(stores, holder, message)):
+            return None
+        return Sent(holder.queue, holder.id, is_new=False)
     while not localkv.put(message.key, b"", ttl=period, if_not_exists=True):
         if (earlier := localkv.get(message.key)) is not None:  # otherwise, it has just expired
-            queue, _, id = earlier.decode().rpartition(":")
-            return Sent(queue, int(id or 0), is_new=False)
+            queue, _, number = earlier.decode().rpartition(":")
+            return Sent(queue, int(number or 0), is_new=False)
     return None
 
 
-def save_key(transaction: Any, message: Message, sent: Sent, delay: float) -> None:
-    """Let the key point to the message that was sent."""
-    localkv, period = message.tasks.localkv(transaction), message.options.unique_for
-    if period is None:
-        localkv.put(message.key, b"%d" % sent.id, ttl=delay + KEY_LIFETIME)
+def save_key(stores: CallStores, message: Message, sent: Sent, delay: float) -> None:
+    """Let the key point to the call that was sent."""
+    if (period := message.options.unique_for) is None:
+        stores.localkv.put(message.key, b"%d" % sent.id, ttl=delay + KEY_LIFETIME)
     else:
-        localkv.put(message.key, f"{sent.queue}:{sent.id}".encode(), ttl=period)
+        stores.localkv.put(message.key, sent.ref.encode(), ttl=period)
 
 
-def _waiting(transaction: Any, message: Message, id: int) -> Sent | None:
-    """Return the message of the key if it waits for its first delivery, in any queue. Replace it, if that is wanted."""
-    for name in dict.fromkeys((message.options.queue, *message.tasks.all_queues)):
-        queue = message.tasks.repository(transaction, name)
-        for found in queue.peek([id]):
-            if found.attempts or _key_in(found) != message.key:
-                continue
-            if message.options.replace:
-                if not queue.rewrite(id, message.fields):  # a worker has claimed it since
-                    return None
-                if found.group_id != (message.group if message.options.is_ordered else None):
-                    queue.delete(id)  # here, it could overlap with the calls of its new group
-                    return None
-            return Sent(name, id, is_new=False)
+def _holder(stores: CallStores, message: Message, id: int) -> StoredCall | None:
+    """Return the call to which a key points, in any queue, if it waits for its first attempt and can still start."""
+    for name in dict.fromkeys((message.options.queue, *stores.names)):
+        for call in stores.calls(name, [id]):
+            if call.unique_key == message.key and not call.attempts and is_alive(stores, call):
+                return call
     return None
 
 
-def _key_in(message: Any) -> object:
-    try:
-        payload = message.payload
-    except UndecodablePayload:
-        return None
-    return payload.get("unique") if isinstance(payload, dict) else None
+def _replace(stores: CallStores, old: StoredCall, message: Message) -> bool:
+    """Give a waiting call the contents of a message. Returns False if the message must be sent as a new call."""
+    queue, options, fields = stores.queue(old.queue), message.options, message.fields.copy()
+    is_parked = stores.activity.has_calls() and Parked(stores).get(old.queue, old.id) is not None
+    if options.expires is not None:  # the call keeps its time, from which `expires` counts
+        due_at = [row.due_at or 0 for row in ([] if is_parked else queue._lock([old.id]))]
+        fields["expires_at"] = options.deadline(max([stores.now(), *due_at]))
+    if not queue.rewrite(old.id, dict(fields)):  # a worker has claimed it since
+        return False
+    end_calls(stores, [old], "replaced", has_rows=is_parked)
+    if old.group != (message.group if options.is_ordered else None):
+        queue.delete(old.id)  # here, it could overlap with the calls of its new group
+        return False
+    if is_parked:  # its new arguments can have another limit
+        queue.make_due([old.id])
+    return True

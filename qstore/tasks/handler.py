@@ -4,38 +4,38 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
-from inspect import isawaitable
-from typing import TYPE_CHECKING, Any, Never
+from dataclasses import replace
+from functools import partial
+from typing import Any, Never
 
 from sqlalchemy import Engine
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.util import await_only
 from typing_extensions import override
 
 from qstore.backends.postgresql.checkouts import Use, used_for
-from qstore.calls.stored import fields_of, kept_arguments, time_in, unique_key_in
+from qstore.calls.deadlines import until_deadline
+from qstore.calls.ending import Ending, end_calls, forget_postponements, free_unique_keys
+from qstore.calls.stored import StoredCall, postponement_key
+from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput, QstoreError, StoreBusy, short_repr
+from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.queues.cancelling import STUB
-from qstore.tasks import endings
-from qstore.tasks.current import Call, current_call, read_call
-from qstore.tasks.gate import Gate
-from qstore.tasks.parking import Stores
+from qstore.tasks.admission import Admission
+from qstore.tasks.running import RunningCall, check_ready, current_call
+from qstore.tasks.schedules import Schedules
 from qstore.tasks.waking import Waker
 from qstore.worker import MessageOptions, Reject, Retry
-from qstore.worker.delivery import Delivery, Message, Rules
+from qstore.worker.delivery import Delivery, Message, Rules, Write
 from qstore.worker.events import log
-from qstore.worker.handler import GetSession, Handler, Known, PeriodicFunction, loop_of_thread
-from qstore.worker.outcomes import Dropped, LeaseLost
-from qstore.worker.store.leases import Leases
-
-if TYPE_CHECKING:
-    from qstore.tasks.registry import Tasks
+from qstore.worker.handler import GetSession, Handler, Known, PeriodicFunction, WriteWithLease, loop_of_thread
+from qstore.worker.outcomes import Dropped, Interrupted, LeaseLost
 
 POSTPONEMENT, LONGEST_POSTPONEMENT = 5, 3600
 """Seconds for which a message waits for a worker that can read it: each time, and in all."""
@@ -55,29 +55,30 @@ class TaskHandler(Handler):
 
     label = "tasks"
     can_report_later = True
+    waker: Waker
 
     def __init__(
         self,
-        tasks: Tasks,
+        schedules: Schedules,
         queue: str,
-        stores: Stores,
-        localkv: Any,
-        watch: Waker,
+        stores: CallStores,
+        localkv: LocalKvRepository | AsyncLocalKvRepository,
+        waker: Waker,
         periodic: Sequence[PeriodicFunction],
         *,
         is_async: bool,
         has_around: bool,
     ) -> None:
-        self._tasks, self._queue, self.localkv, self._is_async = tasks, queue, localkv, is_async
-        self._stores, self._repository, self._watch = stores, stores.queue(queue), watch
-        self._gate = Gate(stores, queue, watch, _result)
-        self.shared_periodic, self._has_around = periodic, has_around
+        self._tasks, self._schedules, self._queue, self._stores = schedules.tasks, schedules, queue, stores
+        self.localkv, self.waker, self.shared_periodic = localkv, waker, periodic
+        self._is_async, self._has_around = is_async, has_around
+        self._admission = Admission(self._tasks, stores, waker.tell)
 
     @override
     def known(self) -> Known:
         """Return the tasks that the worker can run, also those of other queues, and the schedules of its queue."""
-        tasks, schedules = self._tasks.registered.copy(), self._tasks.schedules.registered.copy()
-        fit = [task for task in tasks.values() if not task.why_unfit(is_async=self._is_async)]
+        tasks, schedules = self._tasks.registered.copy(), self._schedules.registered.copy()
+        fit = [task for task in tasks.values() if not task.session_mismatch(is_async=self._is_async)]
         return Known(
             [name for task in fit for name in (task.name, *task.former_names)],
             [name for name, each in schedules.items() if each.task.queue == self._queue],
@@ -85,11 +86,11 @@ class TaskHandler(Handler):
 
     @override
     def begin_run(self, look_again: Callable[[], None]) -> None:
-        self._watch.on_woken[self._queue] = look_again
+        self.waker.on_woken[self._queue] = look_again
 
     @override
     def wake_for_drain(self, engine: Engine) -> bool:
-        return self._watch.look(engine)
+        return self.waker.look(engine)
 
     @override
     def warnings(self) -> list[str]:
@@ -100,12 +101,10 @@ class TaskHandler(Handler):
         return f"the task {message.kind}"
 
     @override
-    def arguments_of(self, message: Message) -> str | None:
-        return kept_arguments(fields_of(message.payload) or {})
-
-    @override
-    def sent_at(self, message: Message) -> float | None:
-        return message.enqueued_at if message.group is None else time_in(fields_of(message.payload) or {}, "sent_at")
+    def history_of(self, message: Message, *, has_succeeded: bool) -> tuple[str | None, float | None]:
+        if not isinstance(call := message.parsed, StoredCall):
+            return None, message.enqueued_at
+        return call.kept_arguments if has_succeeded else None, call.sent_at
 
     @override
     def can_be_atomic(self, *, by_default: bool) -> bool:
@@ -113,29 +112,37 @@ class TaskHandler(Handler):
 
     @override
     def rules_for(self, message: Message, rules: Rules) -> Rules:
-        fields = fields_of(message.payload)
-        task = None if fields is None else self._tasks.lookup(fields["kind"])
+        columns = {"group": message.group, "attempts": message.attempt, "enqueued_at": message.enqueued_at}
+        call = message.parsed = StoredCall.of(self._queue, message.id, message.payload, **columns)
+        task = None if call is None else self._tasks.lookup(call.task)
         return rules.replaced(UNKNOWN_TASK if task is None else task.message_options)
 
     @override
+    def dead_letter_writes(self, message: Message) -> Sequence[Write]:
+        return [self._ending(call, "dead")] if isinstance(call := message.parsed, StoredCall) else []
+
+    @override
     @contextmanager
-    def surround(self, delivery: Delivery, leases: Leases) -> Iterator[None]:
-        message, leave = delivery.message, None
+    def surround(self, delivery: Delivery, write_with_lease: WriteWithLease) -> Iterator[None]:
+        if not isinstance(stored := delivery.message.parsed, StoredCall):
+            raise Dropped if delivery.message.payload == STUB else Reject(NO_KIND)
+        leave = None
+        with used_for(Use.QSTORE):
+            time_left = self._check_ready(delivery, stored) if stored.has_conditions else math.inf
+            call = self._read(delivery, stored)
         try:
-            with used_for(Use.QSTORE):
-                call = self._read(delivery)
-                if call.task.limit is not None or "after" in message.payload or "unique" in message.payload:
-                    with self._before_task(message):
-                        if "after" in message.payload:
-                            self._gate.wait_for_others(delivery)
-                        leave = self._gate.enter(delivery, leases)
-                        self._free_key(message)
-            try:
-                with call.as_current():
-                    yield
-            except Exception:
-                self._forget_postponement(message)
-                raise
+            if call.task.task_limit is not None or stored.has_conditions:
+                with used_for(Use.QSTORE), self._before_task(stored):
+                    if call.task.task_limit is not None:
+                        line = call.task.task_limit.queue_of(stored)
+                        leave = self._admission.enter(stored, line, time_left, partial(write_with_lease, delivery))
+                    free_unique_keys(self._stores, [stored])  # so the task sees the changes of each skipped sender
+            with call.as_current():
+                yield
+        except (Exception, Interrupted):
+            with suppress(*STORE_ERRORS), used_for(Use.QSTORE):
+                forget_postponements(self._stores, [stored])
+            raise
         finally:
             if leave is not None:
                 with suppress(*STORE_ERRORS), used_for(Use.QSTORE):  # then the place ends with the lease
@@ -152,65 +159,44 @@ class TaskHandler(Handler):
         if call.task.keep_result is None:
             return value
         if self._is_async:
-            return self._keep_when_done(call, delivery, value)
-        self._keep(call, delivery, value)
+            return _keep_result(call, value)
+        call.keep_result(value)
         return None
 
-    async def _keep_when_done(self, call: Call, delivery: Delivery, value: Any) -> None:
-        self._keep(call, delivery, await value)
+    def _check_ready(self, delivery: Delivery, call: StoredCall) -> float:
+        with self._before_task(call):
+            try:
+                time_left = check_ready(self._stores, call)
+            except Dropped:
+                free_unique_keys(self._stores, [call])
+                delivery.last_writes = (self._ending(replace(call, attempts=call.attempts - 1), "expired"),)
+                raise
+        delivery.longest_delay = until_deadline(math.inf, time_left)
+        return time_left
 
-    def _keep(self, call: Call, delivery: Delivery, value: Any) -> None:
-        ended = self._ended(delivery.message, delivery.message.attempt)
-        delivery.last_writes += (endings.with_result(ended, call.task, value, self._repository, self.localkv),)
-
-    def _ended(self, message: Message, attempts: int) -> endings.Ended:
-        return endings.Ended(self._queue, message.id, message.group, message.payload, attempts, self.sent_at(message))
-
-    def _read(self, delivery: Delivery) -> Call:
-        """Return the call in a message. Raises Retry, Reject or Dropped if the task must not run."""
-        message = delivery.message
-        if (fields := fields_of(message.payload)) is None:
-            raise Dropped if message.payload == STUB else Reject(NO_KIND)
-        if (deadline := time_in(fields, "expires_at")) is not None:
-            with self._before_task(message):
-                if _result(self.localkv.now()) > deadline and not self._has_steps(message):
-                    self._free_key(message)
-                    ended = self._ended(message, message.attempt - 1)
-                    delivery.last_writes = (endings.expired(ended, self._repository),)
-                    raise Dropped("expired")
+    def _read(self, delivery: Delivery, stored: StoredCall) -> RunningCall:
+        """Raises Retry or Reject if this worker cannot run the call."""
+        rules = delivery.rules
         try:
-            call = read_call(
+            call = RunningCall.read(
                 self._tasks,
-                self._queue,
-                fields,
-                id=message.id,
-                group=message.group,
-                attempt=message.attempt,
-                max_attempts=delivery.rules.max_attempts,
-                sent_at=self.sent_at(message),
+                self._stores,
+                stored,
+                rules.max_attempts,
                 is_async=self._is_async,
+                has_around=self._has_around,
             )
-            if call.task.parameters.takes_context and not self._has_around:
-                raise call.task.without_context()
         except InvalidInput as error:
-            self._postpone(message, fields["kind"], error)
-        call.is_atomic, call.stores = delivery.rules.atomic, self._stores
+            self._postpone(stored, error)
+        call.is_atomic, call.delivery = rules.atomic, delivery
         call.message._follow(delivery)
         return call
 
-    def _has_steps(self, message: Message) -> bool:
-        def look(stores: Stores) -> bool:
-            return stores.activity.has_calls() and stores.steps.exist(self._queue, message.id)
-
-        return bool(_result(self._stores.transaction(look)))
-
-    def _free_key(self, message: Message) -> None:
-        """Wait for senders that have skipped a message, so that the task sees their changes."""
-        if key := unique_key_in(message.payload):
-            _result(self.localkv.delete(key, if_value=b"%d" % message.id))
+    def _ending(self, call: StoredCall, ending: Ending) -> Write:
+        return lambda join: end_calls(self._stores.joined(join), [call], ending)
 
     @contextmanager
-    def _before_task(self, message: Message) -> Iterator[None]:
+    def _before_task(self, call: StoredCall) -> Iterator[None]:
         """The task has not run, so an error of the store must not use up its attempts."""
         try:
             yield
@@ -219,39 +205,32 @@ class TaskHandler(Handler):
         except StoreBusy as error:
             raise Retry(1, count=False) from error
         except STORE_ERRORS as error:
-            self._warn(message, message.payload["kind"], error)
+            _warn(call, error)
             raise Retry(POSTPONEMENT, count=False) from error
 
-    def _postpone(self, message: Message, kind: str, error: InvalidInput) -> Never:
+    def _postpone(self, call: StoredCall, error: InvalidInput) -> Never:
         """Leave a message to a worker with newer code, for an hour."""
-        key, localkv = self._postponement_key(message), self.localkv
-        try:
-            now = _result(localkv.now())
-            if (first := _result(localkv.get(key))) is None:
-                _result(localkv.put(key, repr(now).encode(), ttl=POSTPONEMENT_KEY_LIFETIME, if_not_exists=True))
+        key, localkv = postponement_key(call.ref), self._stores.localkv
+        with suppress(*STORE_ERRORS):  # the next delivery notes the time
+            now = localkv.now()
+            if (first := localkv.get(key)) is None:
+                localkv.put(key, repr(now).encode(), ttl=POSTPONEMENT_KEY_LIFETIME, if_not_exists=True)
             elif now >= float(first) + LONGEST_POSTPONEMENT:
-                _result(localkv.delete(key))
-                raise Reject(f"no worker could run the task {short_repr(kind)} for an hour: {error}") from error
-        except STORE_ERRORS:
-            pass  # the next delivery notes the time
-        self._warn(message, kind, error)
+                raise Reject(f"no worker could run the task {short_repr(call.task)} for an hour: {error}") from error
+        _warn(call, error)
         raise Retry(POSTPONEMENT, count=False) from error
 
-    def _warn(self, message: Message, kind: str, error: Exception) -> None:
-        text = "message %d of the queue %s is postponed, because this worker cannot run its task %s: %s"
-        log(logging.WARNING, text, message.id, self._queue, short_repr(kind), error)
 
-    def _forget_postponement(self, message: Message) -> None:
-        """After a failure: if the message becomes a dead letter, its redrive begins a new hour."""
-        with suppress(*STORE_ERRORS), used_for(Use.QSTORE):
-            if _result(self.localkv.exists(key := self._postponement_key(message))):
-                _result(self.localkv.delete(key))
-
-    def _postponement_key(self, message: Message) -> str:
-        return f"qstore:postponed:{self._queue}:{message.id}"
+def _warn(call: StoredCall, error: Exception) -> None:
+    text = "message %d of the queue %s is postponed, because this worker cannot run its task %s: %s"
+    log(logging.WARNING, text, call.id, call.queue, short_repr(call.task), error)
 
 
-async def _run_in_thread(call: Call, first: object, delivery: Delivery) -> Any:
+async def _keep_result(call: RunningCall, value: Awaitable[object]) -> None:
+    call.keep_result(await value)
+
+
+async def _run_in_thread(call: RunningCall, first: object, delivery: Delivery) -> Any:
     """Run a sync task. An executor would limit the concurrency, and a task that hangs would block the exit."""
     result: Future[Any] = Future()
     result.set_running_or_notify_cancel()
@@ -277,8 +256,3 @@ async def _run_in_thread(call: Call, first: object, delivery: Delivery) -> Any:
     if errors:
         raise errors.pop()
     return value
-
-
-def _result(value: Any) -> Any:
-    """Return the result of a repository's call. An async worker runs this in a greenlet."""
-    return await_only(value) if isawaitable(value) else value

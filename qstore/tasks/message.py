@@ -5,17 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from qstore.backends.database.transaction import max_payload_of
+from qstore.calls.stored import Fields
 from qstore.errors import InvalidInput, InvalidType
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.serialization import dump_json
+from qstore.tasks.queues import TaskQueues
 from qstore.transport.repository import LONGEST_ID
 from qstore.validation import HIGHEST_INTEGER, check_text, seconds
-
-if TYPE_CHECKING:
-    from qstore.tasks.registry import Tasks
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,11 +77,11 @@ class SendOptions:
         """Return the seconds until the call is due. `now` is only used with `at`."""
         return (self.delay or 0) if self.at is None else max(0, self.at.timestamp() - now)
 
-    def deadline_after(self, now: float) -> float:
+    def deadline(self, due_at: float) -> float:
         """Return the epoch seconds after which no attempt starts. Call this only with `expires`."""
         if isinstance(self.expires, datetime):
             return max(0.0, self.expires.timestamp())
-        return float(now + self.delay_after(now) + self.expires)
+        return float(due_at + self.expires)
 
     def _check_queue(self) -> None:
         if not self.is_ordered:
@@ -118,11 +117,13 @@ class SendOptions:
 class Message:
     """The message of a call. `fields`: its JSON object. `key`: in the localkv; empty if it is not unique."""
 
-    tasks: Tasks
+    tasks: TaskQueues
     options: SendOptions
     group: str
-    fields: dict[str, Any]
+    fields: Fields
     key: str
+    delay: float = 0
+    """The seconds for which the queue hides it. It is set when the message is written."""
 
     def check(self) -> None:
         """InvalidInput if the queue would refuse the message."""

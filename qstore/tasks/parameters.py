@@ -137,26 +137,26 @@ class Parameters:
             arguments |= rest
         return arguments
 
-    def encode(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the fields of a message that hold these arguments. InvalidInput if one would not arrive as it is."""
+    def encode(self, arguments: Mapping[str, Any]) -> tuple[dict[str, Any], list[Mark]]:
+        """Return the JSON values of arguments, and their marks. InvalidInput if one would not arrive as it is."""
         self._check_names(arguments)
         marks: list[Mark] = []
         data = {name: json.loads(self._dump(name, value, marks)) for name, value in arguments.items()}
-        return {"data": data, TYPES_FIELD: marks} if marks else {"data": data}
+        return data, marks
 
-    def decode(self, fields: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the arguments in the fields of a message. InvalidInput if they do not fit the function."""
-        self._check_names(data := fields.get("data", {}))
-        return self._decode(data, fields)
+    def decode(self, data: Any, marks: Any = None) -> dict[str, Any]:
+        """Return the arguments for the results of `encode`. InvalidInput if they do not fit the function."""
+        self._check_names(data)
+        return self._decode(data, marks)
 
-    def _decode(self, data: Mapping[str, Any], fields: Mapping[str, Any]) -> dict[str, Any]:
+    def _decode(self, data: Mapping[str, Any], marks: Any) -> dict[str, Any]:
         arguments = {}
         for name, value in data.items():
             try:
                 arguments[name] = read(json.dumps(value), self._adapter(name))
             except ValidationError as error:
                 raise InvalidInput(name, problems(error)) from error
-        return restore_types(arguments, fields[TYPES_FIELD]) if TYPES_FIELD in fields else arguments
+        return arguments if marks is None else restore_types(arguments, marks)
 
     def stored_value(self, name: str, data: Mapping[str, Any]) -> Any:
         """Return the JSON value of an argument in a message, or that of its default."""
@@ -195,7 +195,7 @@ class Parameters:
     def decode_result(self, stored: bytes) -> Any:
         """Return the value in the JSON of `encode_result`. InvalidInput if it no longer fits the annotation."""
         fields = json.loads(stored)
-        return self._decode(fields["data"], fields)[RESULT]
+        return self._decode(fields["data"], fields.get(TYPES_FIELD))[RESULT]
 
     def for_call(self, first: Any, arguments: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and the keyword arguments for the function. `first`: its session or context."""

@@ -1,4 +1,4 @@
-"""The methods of `Tasks` that ask about calls, find them and cancel them."""
+"""The methods of `Tasks` that find calls, cancel and retry them, and send them signals."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import asyncio
 import json
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
+from typing import Any, TypedDict, Unpack, overload
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
@@ -18,18 +19,21 @@ from qstore.backends.binds import Bind, write_for
 from qstore.calls import model
 from qstore.calls.filter import CallFilter
 from qstore.calls.operations import Calls
-from qstore.calls.places import MountedPlace, MountedTables
 from qstore.calls.records import CallStatus
-from qstore.clock import Clock
+from qstore.calls.signals import LONGEST_NAME, send_signal
 from qstore.errors import InvalidInput, InvalidType
-from qstore.mounting import MountedStores
-from qstore.stores import LOCALKV
+from qstore.localqueue.repository import LARGEST_PAYLOAD
+from qstore.serialization import dump_json
 from qstore.tasks.message import Sent
-from qstore.tasks.sending import loop_to_send_on
-from qstore.validation import Since
+from qstore.tasks.running import current_call
+from qstore.tasks.sending import check_bind, in_transaction, loop_to_send_on
+from qstore.tasks.task import Catalog, Task
+from qstore.validation import Seconds, Since, check_text, seconds
 
-if TYPE_CHECKING:
-    from qstore.tasks.task import Task
+ENGINES = Engine, sessionmaker
+
+KEEP = timedelta(days=7)
+"""How long a signal is kept by default."""
 
 
 class Conditions(TypedDict, total=False):
@@ -44,13 +48,8 @@ class Conditions(TypedDict, total=False):
     until: Since | None
 
 
-class CallQueries:
+class CallQueries(Catalog):
     """The part of `Tasks` that is about calls which have been sent."""
-
-    stores: MountedStores
-    all_queues: tuple[str, ...]
-    clock: Clock | None
-    registered: dict[str, Task[..., Any]]
 
     @cached_property
     def Call(self) -> type[model.Call]:  # noqa: N802  it is a class
@@ -91,6 +90,9 @@ class CallQueries:
     def cancel(self, bind: AsyncBind, call: Sent | str) -> Coroutine[Any, Any, bool]: ...
     def cancel(self, bind: Any, call: Sent | str) -> Any:
         """Cancel a call that is queued, running or dead. Returns whether it did. The bind decides who commits."""
+        if _ref(call) == self._own_ref() and not isinstance(sync_bind(bind) if is_async(bind) else bind, ENGINES):
+            found = "found that of the running task, whose session could then commit nothing"
+            raise InvalidInput("call", f"expected another call, {found}. To end the task, return, or raise Reject")
         return self._ask(bind, lambda calls: calls.cancel([_ref(call)]) > 0)
 
     @overload
@@ -100,10 +102,11 @@ class CallQueries:
     def cancel_all(self, bind: Any, **conditions: Any) -> Any:
         """Cancel the calls that meet the conditions of `find`, at least one. Returns how many it has cancelled.
 
-        With an engine, it commits in batches, so that the application can go on writing.
+        With an engine, it commits in batches, so that the application can go on writing. In a task, it leaves out
+        the task's own call.
         """
-        filter = self._filter(conditions)
-        return self._ask(bind, lambda calls: calls.cancel_all(filter))
+        filter, own = self._filter(conditions), self._own_ref()
+        return self._ask(bind, lambda calls: calls.cancel_all(filter, but=own))
 
     @overload
     def retry_all(self, bind: Bind, **conditions: Unpack[Conditions]) -> int: ...
@@ -114,10 +117,27 @@ class CallQueries:
         filter = self._filter(conditions)
         return self._ask(bind, lambda calls: calls.retry_all(filter))
 
-    @cached_property
-    def _tables(self) -> list[MountedTables]:
-        queues = map(self.stores.queue, self.all_queues)
-        return [MountedTables(queue.name, queue.store, queue.naming, self.stores.naming) for queue in queues]
+    @overload
+    def signal(self, bind: Bind, name: str, value: Any = None, keep: Seconds = KEEP) -> bool: ...
+    @overload
+    def signal(
+        self, bind: AsyncBind, name: str, value: Any = None, keep: Seconds = KEEP
+    ) -> Coroutine[Any, Any, bool]: ...
+    def signal(self, bind: Any, name: str, value: Any = None, keep: Seconds = KEEP) -> Any:
+        """Store a JSON value for `steps.wait`, and wake the calls that wait for it. The bind decides who commits.
+
+        It is kept for `keep` seconds, so it can come before the wait. During this time, another signal of this name
+        changes nothing, and returns False.
+        """
+        check_bind(bind)
+        name, kept_for = check_text("name", name, at_most=LONGEST_NAME), seconds("keep", keep, above_zero=True)
+        stored = dump_json("value", value, at_most=LARGEST_PAYLOAD)
+        return in_transaction(bind, lambda it: send_signal(self.call_stores(it), name, stored, kept_for))
+
+    def _own_ref(self) -> str | None:
+        """In a task of this `Tasks`, return the ref of its call."""
+        call = current_call.get(None)
+        return call.stored.ref if call is not None and call.task.tasks is self else None
 
     def _filter(self, conditions: dict[str, Any]) -> CallFilter:
         if unknown := conditions.keys() - Conditions.__optional_keys__:
@@ -136,19 +156,14 @@ class CallQueries:
                     found.append(json.loads(each.parameters._dump(name, value, [])))
         return found
 
-    def _calls(self, bind: Bind) -> Calls:
-        mount = self.stores.naming
-        queues = [MountedPlace(each.name, each.store, each.naming, mount, bind) for each in self._tables]
-        return Calls([*queues, MountedPlace(LOCALKV.name, LOCALKV.name, mount, mount, bind)], self.clock)
-
     def _ask(self, bind: Any, work: Callable[[Calls], Any]) -> Any:
         """For an async bind, this returns a coroutine, except in a sync task of an async worker."""
         if isinstance(bind, (Session, Connection, scoped_session, Engine, sessionmaker)):
-            return work(self._calls(bind))
+            return work(self.calls_on(bind))
         if not is_async(bind):
             raise InvalidType.of("bind", bind, "a session, connection or engine first")
         inner = sync_bind(bind, write_for(self.stores.naming))
-        asking = greenlet_spawn(work, self._calls(inner))
+        asking = greenlet_spawn(work, self.calls_on(inner))
         if (loop := loop_to_send_on()) is not None and isinstance(inner, Engine):
             return asyncio.run_coroutine_threadsafe(asking, loop).result()
         return asking

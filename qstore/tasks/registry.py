@@ -8,7 +8,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, Unpack, overload
 from weakref import WeakKeyDictionary
 
-from pydantic import TypeAdapter
 from sqlalchemy import Engine, MetaData
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlalchemy.util import greenlet_spawn
@@ -20,14 +19,13 @@ from qstore.errors import InvalidInput, InvalidType
 from qstore.mounting import MountedStores, mount
 from qstore.tasks import testing
 from qstore.tasks.queries import CallQueries
+from qstore.tasks.queues import Tracer
 from qstore.tasks.schedules import Schedules
 from qstore.tasks.sending import check_bind
-from qstore.tasks.signals import Signalling
 from qstore.tasks.task import OPTIONS, Task, TaskOptions, check_defaults
 from qstore.tasks.testing import Around, SentCall
-from qstore.tasks.tracer import Tracer
 from qstore.tasks.worker import create_worker
-from qstore.validation import Seconds, check_choice, check_list
+from qstore.validation import Seconds, check_list
 from qstore.worker import AsyncWorker, Worker
 from qstore.worker.settings import QueueOptions, check_callbacks
 
@@ -38,8 +36,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 C = TypeVar("C")
 S = TypeVar("S", bound="Session | AsyncSession")
-
-_ANY_JSON: TypeAdapter[Any] = TypeAdapter(Any)
 
 _queues_with_tasks: WeakKeyDictionary[MountedStores, set[str]] = WeakKeyDictionary()
 
@@ -60,7 +56,7 @@ class ContextTaskDecorator(Protocol):
         """Register a function whose first parameter is for its context."""
 
 
-class Tasks(CallQueries, Signalling):
+class Tasks(CallQueries):
     """Mounts named queues on the base of your models, and registers the functions that workers call.
 
     The first of `queues` is the default of each task. In `ordered_queues`, the messages of a group are handled one at a
@@ -103,9 +99,7 @@ class Tasks(CallQueries, Signalling):
             raise InvalidInput("queues", f"another Tasks on this base already has the queue {min(shared)!r}. {advice}")
         taken.update(self.all_queues)
         self.clock = clock
-        self.registered: dict[str, Task[..., Any]] = {}
-        """The tasks by name."""
-        self._by_former_name: dict[str, Task[..., Any]] = {}
+        self.registered, self._by_former_name = {}, {}
         self.schedules = Schedules(self)
         self.tracer = Tracer()
 
@@ -162,10 +156,6 @@ class Tasks(CallQueries, Signalling):
         self._by_former_name.update(dict.fromkeys(task.former_names, task))
         return task
 
-    def lookup(self, kind: str) -> Task[..., Any] | None:
-        """Return the task that has this name, or had it formerly."""
-        return self.registered.get(kind) or self._by_former_name.get(kind)
-
     def __getitem__(self, name: str) -> Task[..., Any]:
         """Return the task of a name or former name. The KeyError suggests similar names."""
         if (task := self.lookup(name)) is None:
@@ -184,12 +174,6 @@ class Tasks(CallQueries, Signalling):
         """Raise one InvalidInput that lists each task whose calls cannot be sent, because of a parameter's type."""
         if problems := self.problems():
             raise InvalidInput("tasks", "\n- ".join(["these cannot be sent:", *problems]))
-
-    def problems(self) -> list[str]:
-        """Return the lines of `check`."""
-        return [
-            f"{name}: {each}" for name, task in self.registered.copy().items() for each in task.parameters.problems()
-        ]
 
     def schedule(
         self,
@@ -234,7 +218,7 @@ class Tasks(CallQueries, Signalling):
         `concurrency`: for each queue, or a dict by queue, in which a missing one gets 1. The other options are those of
         `Worker`. With async sessions, the worker is async, and runs sync tasks without a session in threads.
         """
-        return create_worker(self, sessions, queues, concurrency, options)
+        return create_worker(self.schedules, sessions, queues, concurrency, options)
 
     @overload
     def sent(self, bind: Bind) -> list[SentCall]: ...
@@ -272,20 +256,6 @@ class Tasks(CallQueries, Signalling):
         if not hasattr(session, "sync_session"):
             raise InvalidType.of("session", session, "a Session or an AsyncSession. With an engine, use a worker")
         return greenlet_spawn(testing.drain, self, session.sync_session, session, around)
-
-    def check_queue(self, name: str | None, field: str = "queue") -> str:
-        """Return the name of a queue, or that of the default one for None. InvalidInput if it is unknown."""
-        return self.all_queues[0] if name is None else check_choice(field, name, self.all_queues)
-
-    def repository(self, bind: Any, name: str) -> Any:
-        """Return the repository of a queue. In an ordered one, the events are plain JSON values."""
-        if name in self.ordered_queues:
-            return self.stores.transport(bind, name=name, event_type=_ANY_JSON, clock=self.clock)
-        return self.stores.localqueue(bind, name=name, clock=self.clock)
-
-    def localkv(self, bind: Any) -> Any:
-        """Return the localkv, which has the keys of unique messages and the ticks of schedules."""
-        return self.stores.localkv(bind, clock=self.clock)
 
     def __repr__(self) -> str:
         return f"<{len(self.registered)} tasks in the queues {', '.join(self.all_queues)}>"

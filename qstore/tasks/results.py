@@ -5,33 +5,36 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from sqlalchemy import Engine
 from sqlalchemy.orm import sessionmaker
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from qstore.backends.aio.binds import is_async, sync_bind
+from qstore.backends.binds import Bind
 from qstore.errors import CallFailed, InvalidInput, NoResult, NotFinished, short_repr
 from qstore.tasks.message import Sent
 from qstore.tasks.parameters import Parameters
+from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sending import check_bind
 from qstore.validation import Seconds, seconds
 
-if TYPE_CHECKING:
-    from qstore.tasks.registry import Tasks
-
 FIRST_PAUSE, LONGEST_PAUSE = 0.01, 0.25
-"""Seconds between two looks."""
+"""Seconds between two looks at the status."""
 
 
 class Source(Protocol):
     """What this module needs to know of a task."""
 
-    tasks: Tasks
     name: str
+    former_names: tuple[str, ...]
     parameters: Parameters
     keep_result: float | None
+
+    @property
+    def tasks(self) -> TaskQueues:
+        """The `Tasks` in which it is registered."""
 
 
 def read(task: Source, bind: Any, call: Sent | str, timeout: Seconds) -> Any:
@@ -46,13 +49,14 @@ def read(task: Source, bind: Any, call: Sent | str, timeout: Seconds) -> Any:
     return _wait(task, sync, call, wait, time.sleep)
 
 
-def _wait(task: Source, bind: Any, call: Sent | str, wait: float, sleep: Callable[[float], None]) -> Any:
+def _wait(task: Source, bind: Bind, call: Sent | str, wait: float, sleep: Callable[[float], None]) -> Any:
     ends, pause = time.monotonic() + wait, FIRST_PAUSE
+    calls, ref = task.tasks.calls_on(bind), call.ref if isinstance(call, Sent) else call
     while True:
-        if (status := task.tasks.status(bind, call)) is None:
-            found = short_repr(call.ref if isinstance(call, Sent) else call)
+        if (status := calls.status(ref)) is None:
+            found = short_repr(ref)
             raise NoResult(f"the call {found} is unknown. It is not committed yet, or it has ended too long ago")
-        if getattr(task.tasks.lookup(status.task), "name", None) != task.name:
+        if status.task not in (task.name, *task.former_names):
             raise NoResult(f"expected a call of {task.name}, found that {status.ref} is one of {status.task!r}")
         if status.state not in ("queued", "running"):
             break
@@ -63,7 +67,7 @@ def _wait(task: Source, bind: Any, call: Sent | str, wait: float, sleep: Callabl
     if status.state != "succeeded":
         text = f"the call {status.ref} of {task.name} is {status.state}" + (f": {status.error}" if status.error else "")
         raise CallFailed(text, state=status.state, error=status.error)
-    if (stored := task.tasks._calls(bind).stored_result(status.ref)) is None:
+    if (stored := calls.stored_result(status.ref)) is None:
         advice = "Give the task keep_result=" if task.keep_result is None else "Its time is over"
         raise NoResult(f"the call {status.ref} of {task.name} has succeeded, but no result is kept. {advice}")
     return task.parameters.decode_result(stored)

@@ -2,11 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any, Self
 
-from sqlalchemy.orm import Session
+from sqlalchemy import event
+from sqlalchemy.orm import Session, scoped_session
+
+from qstore.backends.zope import current_transaction
+
+ZOPE_EVENTS = (
+    "after_begin",
+    "after_attach",
+    "after_flush",
+    "after_bulk_update",
+    "after_bulk_delete",
+    "before_commit",
+    "do_orm_execute",
+)
 
 
 class Savepoints:
@@ -76,3 +90,65 @@ class _Transaction:
         except BaseException:
             self.rollback()
             raise
+
+
+@contextmanager
+def in_each_app_context(session: Session) -> Iterator[None]:
+    """Let `db.session` of Flask-SQLAlchemy be the test's session, also in an application context of `around`."""
+    # A session of Flask-SQLAlchemy has no public way to its extension, and a test need not have an application context.
+    scoped = getattr(getattr(session, "_db", None), "session", None)
+    with ExitStack() as stack:
+        if isinstance(scoped, scoped_session):
+            stack.callback(setattr, scoped.registry, "createfunc", scoped.registry.createfunc)
+            scoped.registry.createfunc = lambda: session
+        yield
+
+
+@contextmanager
+def in_place_of_zope(session: Session, savepoints: Savepoints) -> Iterator[Callable[[], None]]:
+    """Let the transaction managers of zope.sqlalchemy end savepoints, and not the test's transaction.
+
+    Yields a function that looks for new ones. If `around` or the task registers the session, this lasts for one call.
+    """
+    of_test, followed = _registrations(session), set[Any]()
+
+    def follow(*_: object) -> None:
+        for registration in _registrations(session) - followed:
+            followed.add(registration)
+            manager = registration.transaction_manager
+            manager = getattr(manager, "manager", manager)  # the default one has another for each thread
+            if registration not in of_test:
+                stack.callback(_unregister, session, registration)
+            if "commit" not in vars(manager):
+                stack.enter_context(_ending_savepoints(manager, savepoints))
+
+    with ExitStack() as stack:
+        for name in ("after_attach", "do_orm_execute") if "zope.sqlalchemy" in sys.modules else ():
+            event.listen(session, name, follow)
+            stack.callback(event.remove, session, name, follow)
+        follow()
+        yield follow
+
+
+def _registrations(session: Session) -> set[Any]:
+    owners = (getattr(listener, "__self__", None) for listener in session.dispatch.after_flush)
+    return {owner for owner in owners if type(owner).__name__ == "ZopeTransactionEvents"}
+
+
+def _unregister(session: Session, registration: Any) -> None:
+    for name in ZOPE_EVENTS:
+        if event.contains(session, name, listener := getattr(registration, name)):
+            event.remove(session, name, listener)
+    if current_transaction(registration.transaction_manager) is not None:
+        registration.transaction_manager.abort()  # until then, zope.sqlalchemy takes the session for joined
+
+
+@contextmanager
+def _ending_savepoints(manager: Any, savepoints: Savepoints) -> Iterator[None]:
+    begin = manager.begin
+    manager.begin = lambda: current_transaction(manager) or begin()
+    manager.commit, manager.abort = savepoints.commit, savepoints.rollback
+    try:
+        yield
+    finally:
+        del manager.begin, manager.commit, manager.abort

@@ -18,8 +18,11 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from qstore.backends.database.errors import in_one_line
+from qstore.calls.readiness import is_alive
+from qstore.calls.stored import StoredCall
 from qstore.errors import InvalidInput, InvalidType, QstoreError, StoreBusy, short_repr
 from qstore.tasks.message import Sent
+from qstore.tasks.task import Catalog, Task
 from qstore.tasks.timetable import Cron, Interval, timetable
 from qstore.validation import Seconds, check_text
 from qstore.worker.events import log
@@ -64,6 +67,12 @@ class State(BaseModel, extra="allow"):
     """The latest tick that was sent or skipped."""
     last_sent: SentTick | None = None
 
+    def due(self, ticks: Cron | Interval, now: datetime) -> datetime | None:
+        """Return the latest tick of a timetable, if no worker has taken it yet."""
+        tick, _ = ticks.around(now)
+        first_seen = self.first_seen.get(str(ticks), now)
+        return tick if tick > first_seen and (self.last_tick is None or tick > self.last_tick) else None
+
 
 class StoredMessage(BaseModel):
     """The message of a schedule in the localkv, so that it can be sent without the application's code."""
@@ -100,7 +109,7 @@ class Schedule:
     """A task that is sent at each tick of a timetable."""
 
     name: str
-    task: Any
+    task: Task[..., Any]
     timetable: Cron | Interval
     arguments: dict[str, Any]
 
@@ -121,7 +130,7 @@ class Schedule:
         return StoredMessage(
             queue=self.task.queue,
             group=group if outgoing.options.is_ordered else None,
-            message=fields,
+            message=dict(fields),
             expires=self.task.expires,
             last_run=old.last_run if old else None,
         )
@@ -135,12 +144,6 @@ class Schedule:
                 f"expected the state of a schedule in the key {self.key!r}, found {short_repr(stored)}. Delete the key"
             ) from error
 
-    def due(self, state: State, now: datetime) -> datetime | None:
-        """Return the latest tick, if no worker has taken it yet."""
-        tick, _ = self.timetable.around(now)
-        first_seen = state.first_seen.get(str(self.timetable), now)
-        return tick if tick > first_seen and (state.last_tick is None or tick > state.last_tick) else None
-
     def described(self, state: State, now: datetime) -> State:
         """Return the state with the definition of this process."""
         definition = str(self.timetable)
@@ -151,13 +154,13 @@ class Schedule:
 class Schedules:
     """The schedules of one `Tasks`."""
 
-    def __init__(self, tasks: Any) -> None:
+    def __init__(self, tasks: Catalog) -> None:
         self.tasks = tasks
         self.registered: dict[str, Schedule] = {}
 
     def add(
         self,
-        task: Any,
+        task: Task[..., Any],
         *,
         name: str | None = None,
         cron: str | None = None,
@@ -226,7 +229,8 @@ class Ticker:
                 "definition": str(schedule.timetable),
                 "last_tick": (state := schedule.state(stored.get(schedule.key))).last_tick,
                 "last_sent": state.last_sent and state.last_sent.tick,
-                "next_tick": schedule.due(state, now) or schedule.timetable.around(max(now, state.last_tick or now))[1],
+                "next_tick": state.due(schedule.timetable, now)
+                or schedule.timetable.around(max(now, state.last_tick or now))[1],
             }
             for schedule in schedules
         ]
@@ -259,7 +263,7 @@ class Ticker:
             is_new = str(schedule.timetable) not in state.first_seen
         else:
             is_new = schedule.described(state, now) != state
-        if is_due := is_new or schedule.due(state, now):
+        if is_due := is_new or state.due(schedule.timetable, now):
             while not self._advance(engine, schedule):
                 pass  # another worker was faster, perhaps with another definition
         old = StoredMessage.read(stored.get(schedule.message_key))
@@ -275,7 +279,7 @@ class Ticker:
             localkv = self._tasks.localkv(session)
             stored, now = localkv.get(schedule.key), datetime.fromtimestamp(localkv.now(), UTC)
             old = schedule.state(stored)
-            new, tick = schedule.described(old, now), schedule.due(old, now)
+            new, tick = schedule.described(old, now), old.due(schedule.timetable, now)
             new.last_tick = tick or old.last_tick
             if new == old:
                 return True
@@ -283,7 +287,7 @@ class Ticker:
                 return False
             if tick is None:
                 return True
-            if old.last_sent is not None and self._is_queued(session, old.last_sent):
+            if old.last_sent is not None and self._is_alive(session, old.last_sent):
                 skipped = "schedule %s: skipped the tick of %s, because the message of %s is still in the queue"
                 log(logging.INFO, skipped, schedule.name, tick, old.last_sent.tick)
                 return True
@@ -292,9 +296,10 @@ class Ticker:
             localkv.put(schedule.key, new.model_dump_json().encode())
         return True
 
-    def _is_queued(self, session: Session, sent: SentTick) -> bool:
-        """Whether a message waits or is being handled. A deployment can have moved its task, or removed its queue."""
-        stores = self._tasks.stores
-        if sent.queue not in (*stores.queues, *stores.ordered_queues):
+    def _is_alive(self, session: Session, sent: SentTick) -> bool:
+        """Whether the call of a tick runs or can still start. A deployment can have removed its queue."""
+        if sent.queue not in (*self._tasks.stores.queues, *self._tasks.stores.ordered_queues):
             return False
-        return bool(self._tasks.repository(session, sent.queue).peek([sent.id]))
+        stores = self._tasks.call_stores(session)
+        calls = [StoredCall.peeked(sent.queue, each) for each in stores.queue(sent.queue).peek([sent.id])]
+        return any(call is None or is_alive(stores, call) for call in calls)  # None: the stub of a task that still runs

@@ -15,11 +15,13 @@ from sqlalchemy.util import greenlet_spawn
 
 from qstore import commit_writes
 from qstore.backends.aio.binds import AsyncBind, is_async, is_scoped_session, sync_bind
-from qstore.backends.binds import Bind
+from qstore.backends.binds import Bind, CallerTransaction
+from qstore.calls.dependencies import check_calls
+from qstore.calls.stored import Fields
 from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks import deduplication
-from qstore.tasks.after import check_calls
 from qstore.tasks.message import Message, SendOptions, Sent
+from qstore.tasks.queues import TaskQueues
 from qstore.tasks.writing import write
 from qstore.validation import Seconds, check_list, check_text
 from qstore.worker.handler import loop_of_thread
@@ -29,7 +31,6 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
     from sqlalchemy.orm import Session, scoped_session
 
-    from qstore.tasks.registry import Tasks
 
 P = ParamSpec("P")
 
@@ -37,15 +38,18 @@ P = ParamSpec("P")
 class Definition(Protocol):
     """What a sender needs to know of its task."""
 
-    tasks: Tasks
     name: str
     queue: str
     expires: float | None
 
+    @property
+    def tasks(self) -> TaskQueues:
+        """The `Tasks` in which it is registered."""
+
     def named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name."""
 
-    def encode(self, arguments: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+    def encode(self, arguments: Mapping[str, Any]) -> tuple[str, Fields]:
         """Check the arguments of a call. Returns its group, and the JSON object of its message."""
 
 
@@ -101,7 +105,7 @@ class Sender(Generic[P]):
             message["scheduled_for"] = scheduled_for.isoformat()
         return Outgoing(self._task.tasks, self._task.name, self._options, [(group, message)])
 
-    def _encode(self, arguments: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+    def _encode(self, arguments: Mapping[str, Any]) -> tuple[str, Fields]:
         group, message = self._task.encode(arguments)
         return self._options.group or group, message
 
@@ -156,24 +160,20 @@ class DefaultSender(Sender[P]):
         return Sender(self._task, options)
 
 
-if TYPE_CHECKING:
-    from qstore.tasks.registry import Tasks
-
-
 @dataclass(frozen=True, slots=True)
 class Outgoing:
     """Checked calls of one task. `calls`: the group and the message of each."""
 
-    tasks: Tasks
+    tasks: TaskQueues
     name: str
     options: SendOptions
-    calls: list[tuple[str, dict[str, Any]]]
+    calls: list[tuple[str, Fields]]
 
-    def send(self, transaction: Any) -> Sent:
+    def send(self, transaction: CallerTransaction) -> Sent:
         """Send the only call, in a sync session or connection."""
         return self.send_all(transaction)[0]
 
-    def send_all(self, transaction: Any) -> list[Sent]:
+    def send_all(self, transaction: CallerTransaction) -> list[Sent]:
         """Send the calls, in a sync session or connection."""
         if not isinstance(transaction, Connection):
             commit_writes.refuse_after_commit(sync_session(transaction))
@@ -197,13 +197,16 @@ class Outgoing:
 
     def _messages(self, headers: dict[str, Any]) -> list[Message]:
         options, key = self.options, ""
-        more: dict[str, Any] = {"headers": headers} if headers else {}
         if options.unique is not None:
             scope = self.tasks.all_queues[0]  # not the queue of the task, which a deployment can change within a period
             key = deduplication.key_of(scope, self.name, options.unique, has_period=options.unique_for is not None)
-            if options.unique_for is None:
-                more["unique"] = key
-        return [Message(self.tasks, options, group, fields | more, key) for group, fields in self.calls]
+        messages = [Message(self.tasks, options, group, fields.copy(), key) for group, fields in self.calls]
+        for message in messages:
+            if headers:
+                message.fields["headers"] = headers
+            if key and options.unique_for is None:
+                message.fields["unique"] = key
+        return messages
 
 
 def in_transaction(bind: Any, work: Callable[[Any], Any]) -> Any:

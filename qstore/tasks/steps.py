@@ -1,26 +1,32 @@
-"""What one run of a task remembers of earlier ones: its steps, sleeps and waits. `qstore.steps` is the interface."""
+"""Runs the steps, sleeps and waits of a task, or replays them from their checkpoints."""
 
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from sqlalchemy.orm import Session
+from typing_extensions import override
 
 from qstore.backends.zope import announce_write, current_transaction, transaction_manager
-from qstore.calls.parking import ParkedCall
-from qstore.calls.steps import KeptStep
+from qstore.calls.parking import Parked, ParkedCall
+from qstore.calls.signals import Signals, deliver_kept
+from qstore.calls.steps import BEGUN, Checkpoint, Steps
+from qstore.calls.stored import StoredCall
+from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput, PayloadTooLarge, QstoreError, short_repr
 from qstore.localqueue.repository import LARGEST_PAYLOAD
-from qstore.tasks.current import Call
+from qstore.repository import Join
+from qstore.tasks.current import CurrentMessage
 from qstore.tasks.parameters import Parameters
-from qstore.tasks.parking import Park, Stores
 from qstore.validation import check_text
-from qstore.worker.delivery import Join
-from qstore.worker.outcomes import Reject
+from qstore.worker.delivery import Delivery
+from qstore.worker.outcomes import Interrupted, Reject
 from qstore.worker.sessions.base import has_uncommitted_changes
 
 MOST_STEPS = 10_000
@@ -36,15 +42,46 @@ class UnfitTask(Reject, QstoreError):
     """A task cannot have steps as it is defined. No retry cures this, so its call becomes a dead letter."""
 
 
+class Park(Interrupted):
+    """Ends a delivery, and parks its call for at most some seconds. `then` runs in the same transaction."""
+
+    def __init__(
+        self,
+        stores: CallStores,
+        call: StoredCall,
+        reason: ParkedCall,
+        seconds: float,
+        then: Callable[[CallStores], object] | None = None,
+    ) -> None:
+        super().__init__(f"the call waits for {reason.waits_for}")
+        self.delay = self._seconds = seconds
+        self._stores, self._call, self._reason, self._then = stores, call, reason, then
+
+    @override
+    def write(self, join: Join) -> None:
+        stores = self._stores.joined(join)
+        Parked(stores).park(self._call.queue, [self._call.id], self._reason, self._seconds)
+        if self._then is not None:
+            self._then(stores)
+
+
 class StepLog:
     """The steps of one run. Each method is sync: an async task calls it in a greenlet."""
 
-    def __init__(self, call: Call, session: Session) -> None:
-        self._call, self._session, self._id = call, session, (call.message.queue, call.message.id)
-        self._stores = Stores.on(call.task.tasks, session)
-        self._delivery = call.message._followed()
+    def __init__(
+        self,
+        call: StoredCall,
+        message: CurrentMessage,
+        session: Session,
+        in_session: CallStores,
+        of_worker: CallStores,
+        delivery: Delivery | None,
+    ) -> None:
+        self._call, self._message, self._session, self._id = call, message, session, (call.queue, call.id)
+        self._stores, self._of_worker = in_session, of_worker
+        self._delivery = delivery
         """None in `tasks.drain`."""
-        self._kept: dict[str, KeptStep] | None = None
+        self._kept: dict[str, Checkpoint] | None = None
         self._seen: set[str] = set()
         self._current: str | None = None
         self._now = 0.0
@@ -56,9 +93,11 @@ class StepLog:
         with self._step(name, "step") as kept:
             step = kept
             if step is None:
-                self._call.message.raise_if_stopped()
+                self._message.raise_if_stopped()
+                if self._call.deadline is not None and not self._load():
+                    self._keep(BEGUN)
                 try:
-                    step = self._keep(KeptStep(name, "step", _encode(name, result, call())))
+                    step = self._keep(Checkpoint(name, "step", _encode(name, result, call())))
                 except BaseException:
                     self._end(commits=False)
                     raise
@@ -72,13 +111,13 @@ class StepLog:
                 return
             if step is None or (step.until or 0) > self._now:
                 self._read_time()
-                step = step or self._keep(KeptStep(name, "sleep", until=self._now + seconds))
+                step = step or self._keep(Checkpoint(name, "sleep", until=self._now + seconds))
                 self._end(commits=True)
             if (until := step.until or 0) > self._now:
                 waits_for = (
                     f"the end of its sleep {short_repr(name)}, at {datetime.fromtimestamp(until, UTC):%F %T} UTC"
                 )
-                raise self._park(ParkedCall(self._call.task.name, "sleep", "", waits_for), until)
+                raise self._park(ParkedCall(self._message.kind, "sleep", "", waits_for), until)
 
     def wait(self, name: str, signal: str, timeout: float) -> Any:
         """Return the value of a signal. Raise Park until there is one, and NoSignal after the timeout."""
@@ -87,30 +126,23 @@ class StepLog:
             if step is None or step.kind == "waiting":
                 self._read_time()
                 until = self._now + timeout if step is None else step.until or 0
-                value = self._stores.parked.signal(signal)
+                value = Signals(self._stores).get(signal)
                 self._end(commits=True)  # on SQLite, a transaction that has read cannot wait for the write lock
                 if value is not None:
-                    step = self._keep(KeptStep(name, "signal", value, until))
+                    step = self._keep(Checkpoint(name, "signal", value, until))
                 elif until <= self._now:
-                    step = self._keep(KeptStep(name, "no signal", until=until))
+                    step = self._keep(Checkpoint(name, "no signal", until=until))
                 else:
                     if step is None:
-                        self._keep(KeptStep(name, "waiting", until=until))
+                        self._keep(Checkpoint(name, "waiting", until=until))
                     waits_for = f"the signal {short_repr(signal)}, until {datetime.fromtimestamp(until, UTC):%F %T} UTC"
-                    raise self._park(ParkedCall(self._call.task.name, "signal", signal, waits_for), until)
+                    raise self._park(ParkedCall(self._message.kind, "signal", signal, waits_for), until)
         if step.result is None:
             raise NoSignal(f"the signal {short_repr(signal)} has not come before the timeout of {short_repr(name)}")
         return json.loads(step.result)
 
-    def forget(self, join: Join) -> None:
-        """Delete the steps, with the ack."""
-        stores, (queue, id) = self._stores_of_worker().joined(join), self._id
-        stores.steps.forget(queue, [id])
-        if any(each.kind != "step" for each in (self._kept or {}).values()):
-            stores.parked.forget(queue, [id])
-
     @contextmanager
-    def _step(self, name: str, *kinds: str) -> Iterator[KeptStep | None]:
+    def _step(self, name: str, *kinds: str) -> Iterator[Checkpoint | None]:
         """Check that a step can begin. Yields what is kept under its name."""
         check_text("name", name, at_most=LONGEST_NAME)
         if self._current is not None:
@@ -126,7 +158,7 @@ class StepLog:
                 found = f"the step {short_repr(name)} begins with uncommitted changes, which each run would repeat"
                 raise QstoreError(f"{found}. Make them inside a step, or after the last one")
             kept = self._load()
-            if name not in kept and len(kept) >= MOST_STEPS:
+            if name not in kept and len(kept) - (BEGUN.name in kept) >= MOST_STEPS:
                 raise Reject(
                     f"a call can have {MOST_STEPS:,} steps. Do more in each, or send another call for the rest"
                 )
@@ -135,30 +167,28 @@ class StepLog:
         finally:
             self._current = None
 
-    def _load(self) -> dict[str, KeptStep]:
+    def _load(self) -> dict[str, Checkpoint]:
         if self._kept is None:
             self._stores.activity.require_calls()
-            self._kept = {each.name: each for each in self._stores.steps.of_call(*self._id)}
+            self._kept = {each.name: each for each in Steps(self._stores).of_call(*self._id)}
             self._end(commits=True)  # a step can be slow, and must not hold a connection for this
             if self._delivery is not None:
-                self._delivery.last_writes += (self.forget,)
+                self._delivery.longest_delay = math.inf  # the deadline no longer holds
         return self._kept
 
-    def _keep(self, step: KeptStep) -> KeptStep:
+    def _keep(self, step: Checkpoint) -> Checkpoint:
         self._session.flush()
-        self._stores.steps.keep(*self._id, step)
+        Steps(self._stores).save(*self._id, step)
         self._end(commits=True)
         self._load()[step.name] = step
         return step
 
     def _read_time(self) -> None:
-        self._now = self._stores.activity.now()
+        self._now = self._stores.now()
 
     def _park(self, reason: ParkedCall, until: float) -> Park:
-        return Park(self._stores_of_worker(), self._id, reason, until - self._now + 0.001)
-
-    def _stores_of_worker(self) -> Stores:
-        return self._call.stores or self._stores
+        then = partial(deliver_kept, name=reason.key) if reason.reason == "signal" else None
+        return Park(self._of_worker, self._call, reason, until - self._now + 0.001, then)
 
     def _end(self, *, commits: bool) -> None:
         """End the transaction of the session. If zope.sqlalchemy manages it, only its manager may."""

@@ -10,18 +10,17 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, o
 
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.binds import Bind
+from qstore.calls.stored import Fields
 from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks import results
-from qstore.tasks.limits import Limit
+from qstore.tasks.limits import Limit, TaskLimit
 from qstore.tasks.message import Sent
 from qstore.tasks.parameters import Parameters
+from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sending import DefaultSender
 from qstore.validation import Seconds, check_list, check_text, seconds
 from qstore.worker import MessageOptions
 from qstore.worker.delivery import check_atomic, check_max_attempts, check_retry_delay, check_retry_on, check_timeout
-
-if TYPE_CHECKING:
-    from qstore.tasks.registry import Tasks
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -61,7 +60,7 @@ SHARED_OPTIONS = tuple(
 class Task(DefaultSender[P], Generic[P, F]):
     """A function that `@tasks.task` has registered. Calling it calls the function, now."""
 
-    def __init__(self, tasks: Tasks, function: F, options: Mapping[str, Any]) -> None:
+    def __init__(self, tasks: Catalog, function: F, options: Mapping[str, Any]) -> None:
         parameters = Parameters(function, takes_context=_takes_context(options))
         update_wrapper(self, function, updated=())
         self.tasks, self.function, self.parameters = tasks, function, parameters
@@ -81,6 +80,7 @@ class Task(DefaultSender[P], Generic[P, F]):
                 raise InvalidInput("group", f"expected none, because {self.queue!r} is not one of the ordered_queues")
             self._check_parameter("group", self.group)
         self.limit: Limit | None = self._named_limit(_limit_in(options))
+        self.task_limit = None if self.limit is None else TaskLimit(self.limit, tasks.all_queues[0], parameters)
 
     if TYPE_CHECKING:
 
@@ -126,16 +126,19 @@ class Task(DefaultSender[P], Generic[P, F]):
         """Return the arguments of a call by name."""
         return self.parameters.named(args, kwargs)
 
-    def encode(self, arguments: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+    def encode(self, arguments: Mapping[str, Any]) -> tuple[str, Fields]:
         """Check the arguments of a call. Returns its group, and the JSON object of its message."""
-        message = {"kind": self.name, **self.parameters.encode(arguments)}
+        data, marks = self.parameters.encode(arguments)
+        message = Fields(kind=self.name, data=data)
+        if marks:
+            message["data_types"] = marks
         if not self.keep_arguments:
             message["keep_arguments"] = False
         if self.group is None:
             return self.name, message
         return str(arguments.get(self.group, self.parameters.all[self.group].default)), message
 
-    def why_unfit(self, *, is_async: bool) -> str | None:
+    def session_mismatch(self, *, is_async: bool) -> str | None:
         """Return why a worker with sync or async sessions cannot run the task, or None."""
         if self.is_async and not is_async:
             return f"the task {self.name} is async, so it needs an AsyncSession: use an async_sessionmaker"
@@ -143,7 +146,7 @@ class Task(DefaultSender[P], Generic[P, F]):
             return f"the task {self.name} is not async, so it cannot use an AsyncSession: use a sessionmaker"
         return None
 
-    def without_context(self) -> InvalidInput:
+    def missing_around(self) -> InvalidInput:
         """Return the error for a task with `context=True` that would run without `around`."""
         expected = "expected a function that takes the message and returns a context manager"
         return InvalidInput("around", f"{expected}, because the task {self.name} has context=True. Found none")
@@ -172,7 +175,24 @@ class Task(DefaultSender[P], Generic[P, F]):
         return f"<task {self.name} of the queue {self.queue}>"
 
 
-def check_defaults(tasks: Tasks, defaults: Mapping[str, Any] | None) -> dict[str, Any]:
+class Catalog(TaskQueues):
+    """The part of `Tasks` that knows its tasks."""
+
+    registered: dict[str, Task[..., Any]]
+    """The tasks by name."""
+    _by_former_name: dict[str, Task[..., Any]]
+
+    def lookup(self, kind: str) -> Task[..., Any] | None:
+        """Return the task that has this name, or had it formerly."""
+        return self.registered.get(kind) or self._by_former_name.get(kind)
+
+    def problems(self) -> list[str]:
+        """Return why the calls of some tasks cannot be sent."""
+        tasks = self.registered.copy()
+        return [f"{name}: {each}" for name, task in tasks.items() for each in task.parameters.problems()]
+
+
+def check_defaults(tasks: TaskQueues, defaults: Mapping[str, Any] | None) -> dict[str, Any]:
     """Check the options that all tasks share."""
     if defaults is None:
         return {}

@@ -1,44 +1,43 @@
-"""Wakes the parked calls whose reason has gone, and deletes the rows of calls that have gone. Any worker can do it."""
+"""Wakes the parked calls whose reason has gone, and sweeps up after crashes. Each worker of tasks does both."""
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from sqlalchemy import Engine
 
-from qstore.calls.limits import Place
-from qstore.calls.parking import BATCH, Look
+from qstore.calls.dependencies import Dependencies, wake_lost
+from qstore.calls.limits import Backlog, LimitQueue, Place, Starts
+from qstore.calls.parking import BATCH, Look, Parked
+from qstore.calls.signals import Signals, deliver_kept
+from qstore.calls.steps import Steps
+from qstore.calls.stored import CallId
+from qstore.calls.stores import CallStores, by_queue, in_batches
 from qstore.errors import StoreBusy
-from qstore.tasks import after
-from qstore.tasks.limits import LimitQueue, free_lost_places, lost_places, prefix_of
-from qstore.tasks.parking import Stores, in_batches
-from qstore.validation import seconds
-
-if TYPE_CHECKING:
-    from qstore.tasks.registry import Tasks
+from qstore.tasks.task import Catalog
 
 PAUSE, IDLE_PAUSE, SHORTEST_PAUSE = 0.6, 1.0, 0.01
 """Seconds between two looks: while there are rows, while there are none, and for a rate."""
 
-TIDYING_INTERVAL = 20.0
+SWEEP_INTERVAL = 20.0
 
 
 class Waker:
-    """A periodic function of each worker of tasks. While no call waits for a limit, a look is one statement."""
+    """A periodic function with a thread or task of its own. Its looks take a constant number of statements."""
 
-    def __init__(self, tasks: Tasks) -> None:
+    def __init__(self, tasks: Catalog) -> None:
         self._tasks = tasks
         self.on_woken: dict[str, Callable[[], None]] = {}
         """Lets the claim of a queue look at once."""
-        self._stores: tuple[Engine, Stores] | None = None
-        self._tidied_at = self._due_at = -math.inf
+        self._stores: tuple[Engine, CallStores] | None = None
+        self._swept_at = self._due_at = -math.inf
 
     def __repr__(self) -> str:
-        return "the watch over parked calls"
+        return "the waking of parked calls"
 
     def __call__(self, engine: Engine) -> float:
         """Look once. Returns the seconds until the next look."""
@@ -51,21 +50,20 @@ class Waker:
     def look(self, engine: Engine) -> bool:
         """Returns whether it has found anything that lets a call go on."""
         if self._stores is None or self._stores[0] is not engine:
-            self._stores = engine, Stores.on(self._tasks, engine)
+            self._stores = engine, self._tasks.call_stores(engine)
         stores, now = self._stores[1], time.monotonic()
         self._due_at = now + IDLE_PAUSE
         if not stores.activity.has_calls():
             return False
-        found = stores.parked.look([stores.queue(name) for name in self._tasks.all_queues])
-        if not found.has_rows:
-            return False
-        has_more = len(found.without_witness) >= BATCH
-        self._due_at = now + (SHORTEST_PAUSE if has_more else PAUSE)
-        woken = self._wake(stores, found)
+        found = Parked(stores).look()
+        has_more = len(found.after_witness) >= BATCH
+        if found.has_rows:
+            self._due_at = now + (SHORTEST_PAUSE if has_more else PAUSE)
+        woken = wake_due(stores, found) | (self._wake_limits(stores) if found.has_limits else set())
         self.tell(woken)
-        if now >= self._tidied_at + TIDYING_INTERVAL:
-            self._tidied_at = now
-            _tidy(stores)
+        if now >= self._swept_at + SWEEP_INTERVAL:
+            self._swept_at = now
+            has_more |= bool(self.sweep(stores, has_rows=found.has_rows))
         return bool(woken) or has_more
 
     def tell(self, queues: set[str]) -> None:
@@ -73,46 +71,69 @@ class Waker:
         for queue in queues & self.on_woken.keys():
             self.on_woken[queue]()
 
-    def _wake(self, stores: Stores, found: Look) -> set[str]:
-        woken: set[str] = set()
-        for calls in in_batches(found.signalled, 1000):
-            woken |= stores.transaction(partial(Stores.wake, calls=calls))
-        for calls in in_batches(found.without_witness, 50):
-            woken |= stores.transaction(partial(after.move_on, calls=calls))
-        if found.limits:
-            places = stores.starts.places()
-            held: dict[str, list[Place]] = {}
-            for place in set(places).difference(lost_places(stores, places)):
-                held.setdefault(place.key, []).append(place)
-            for key, kind in found.limits:
-                woken |= self._wake_line(stores, key, kind, held.get(key, []))
+    def sweep(self, stores: CallStores, *, has_rows: bool) -> set[str]:
+        """Repair what a crash or another program has left, and delete old rows. Returns the queues of woken calls."""
+        if has_rows:
+            for table in (Parked(stores), Steps(stores)):
+                for queue, orphans in by_queue(table.orphans()).items():
+                    for ids in in_batches(orphans, 1000):
+                        table.delete(queue, ids)
+            starts = Starts(stores)
+            for place in starts.lost(starts.places()):
+                stores.transaction(partial(_free_lost, place=place))
+            starts.delete_old()
+            Signals(stores).delete_old()
+        self.tell(woken := wake_lost(stores))
         return woken
 
-    def _wake_line(self, stores: Stores, key: str, kind: str, places: list[Place]) -> set[str]:
-        if (task := self._tasks.lookup(kind)) is None:
+    def _wake_limits(self, stores: CallStores) -> set[str]:
+        limits = [task.task_limit for task in tuple(self._tasks.registered.values()) if task.task_limit is not None]
+        starts = Starts(stores)
+        if not (backlogs := starts.backlogs({each.prefix: each.rule for each in limits}, PAUSE)):
             return set()
-        if (limit := task.limit) is None or not key.startswith(prefix_of(self._tasks, limit)):  # the code has changed
-            batches = in_batches(stores.parked.asleep("limit", key), 1000)
-            return {queue for calls in batches for queue in stores.transaction(partial(Stores.wake, calls=calls))}
-        line = LimitQueue(key, limit)
-        woken = stores.transaction(line.wake) if line.free(stores, places) else set()
-        if limit.rate is not None:
-            count, ends_in = stores.starts.recent(key, period := seconds("period", limit.period))
-            self._due_at = min(self._due_at, time.monotonic() + max(ends_in if count else period, SHORTEST_PAUSE))
-        return woken
+        places = starts.places()
+        running = Counter(place.key for place in set(places).difference(starts.lost(places)))
+        due, outdated = dict[str, LimitQueue](), set[str]()
+        for backlog in backlogs:
+            if (task := self._tasks.lookup(backlog.task)) is None:
+                continue
+            if (limit := task.task_limit) is None or not backlog.key.startswith(limit.prefix):
+                outdated.add(backlog.key)  # a deployment has changed or removed the limit
+                continue
+            if limit.rule.room(running[backlog.key], backlog.recent) > backlog.woken:
+                due[backlog.key] = LimitQueue(backlog.key, limit.rule)
+            if limit.rule.rate is not None:
+                self._look_when_rate_frees(backlog, limit.rule.period)
+        woken = {queue for key in sorted(due) for queue in stores.transaction(due[key].wake)}
+        return woken | _wake(stores, [call for key in outdated for call in Parked(stores).asleep("limit", key)])
+
+    def _look_when_rate_frees(self, backlog: Backlog, period: float) -> None:
+        seconds = period if backlog.rate_frees_in is None else backlog.rate_frees_in
+        self._due_at = min(self._due_at, time.monotonic() + max(seconds, SHORTEST_PAUSE))
 
 
-def _tidy(stores: Stores) -> None:
-    for queue in stores.tasks.all_queues:
-        for table in (stores.parked, stores.steps):
-            for ids in in_batches(table.orphans(stores.queue(queue)), 1000):
-                table.forget(queue, ids)
-    for place in lost_places(stores, stores.starts.places()):
-        stores.transaction(partial(_free, place=place))
-    stores.starts.delete_old()
-    stores.parked.delete_old_signals()
+def wake_due(stores: CallStores, found: Look) -> set[str]:
+    """Wake the calls that have their signal, or whose dependencies have ended. Returns their queues."""
+    woken = _wake(stores, found.signalled.get("", []))
+    for name in filter(None, found.signalled):
+        woken |= stores.transaction(partial(deliver_kept, name=name))
+    for calls in in_batches(found.after_witness, 50):
+        woken |= stores.transaction(partial(_advance, calls=calls))
+    return woken
 
 
-def _free(stores: Stores, place: Place) -> None:
-    stores.starts.lock(place.key)
-    free_lost_places(stores, [place])
+def _wake(stores: CallStores, calls: Sequence[CallId]) -> set[str]:
+    def wake(stores: CallStores, batch: Sequence[CallId]) -> set[str]:
+        return Parked(stores).wake(batch)
+
+    return {queue for batch in in_batches(calls, 1000) for queue in stores.transaction(partial(wake, batch=batch))}
+
+
+def _advance(stores: CallStores, calls: Sequence[CallId]) -> set[str]:
+    return Dependencies(stores).advance(calls)
+
+
+def _free_lost(stores: CallStores, place: Place) -> None:
+    starts = Starts(stores)
+    starts.lock(place.key)
+    starts.free_lost([place])

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from qstore.backends.aio.binds import is_async
+from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks.handler import TaskHandler
-from qstore.tasks.parking import Stores
+from qstore.tasks.schedules import Schedules
 from qstore.tasks.waking import Waker
 from qstore.validation import check_list
 from qstore.worker import AsyncWorker, Worker
 from qstore.worker.settings import check_callbacks, check_periodic, new_worker_id
-
-if TYPE_CHECKING:
-    from qstore.tasks.registry import Tasks
 
 HISTORY = 86400
 """Seconds for which the activity store keeps the successes of tasks."""
@@ -26,8 +24,9 @@ NO_ENGINE = (
 )
 
 
-def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, options: dict[str, Any]) -> Any:
+def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency: Any, options: dict[str, Any]) -> Any:
     """Check the arguments of `Tasks.worker`, and return the worker."""
+    tasks = schedules.tasks
     makes_sessions = callable(sessions) and (hasattr(sessions, "class_") or hasattr(sessions, "session_factory"))
     if not makes_sessions:
         raise InvalidType.of("sessions", sessions, "a sessionmaker, an async_sessionmaker or a scoped session")
@@ -43,15 +42,14 @@ def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, op
     for name in concurrency:
         tasks.check_queue(name, "concurrency")
     for task in tasks.registered.values():
-        if task.queue in names and (reason := task.why_unfit(is_async=awaited)):
+        if task.queue in names and (reason := task.session_mismatch(is_async=awaited)):
             raise InvalidInput("sessions", f"{reason}, or leave its queue {task.queue!r} to another worker (queues=)")
         if task.queue in names and task.parameters.takes_context and not has_around:
-            raise task.without_context()
+            raise task.missing_around()
     shared = {"history": HISTORY, **options}
     if shared.get("worker_id") is None:
         shared["worker_id"] = new_worker_id()
-    watch = Waker(tasks)
-    periodic = [*check_periodic(shared.pop("periodic", ())), watch]
+    waker, periodic = Waker(tasks), check_periodic(shared.pop("periodic", ()))
     factory = getattr(sessions, "session_factory", sessions)
     kind: Any = AsyncWorker if awaited else Worker
     try:
@@ -61,9 +59,11 @@ def create_worker(tasks: Tasks, sessions: Any, queues: Any, concurrency: Any, op
         )
     except RuntimeError as error:  # as Flask-SQLAlchemy raises
         raise InvalidInput("sessions", NO_ENGINE) from error
-    stores, workers = Stores(tasks, repositories.__getitem__), []
+    stores, workers = CallStores(tasks.all_queues, repositories.__getitem__, lambda: localkv), []
     for name in names:
-        own = {"concurrency": concurrency.get(name, 1), "periodic": tasks.schedules.periodic(name)}
-        handler = TaskHandler(tasks, name, stores, localkv, watch, periodic, is_async=awaited, has_around=has_around)
+        own = {"concurrency": concurrency.get(name, 1), "periodic": schedules.periodic(name)}
+        handler = TaskHandler(
+            schedules, name, stores, localkv, waker, periodic, is_async=awaited, has_around=has_around
+        )
         workers.append(kind(repositories[name], handler, session=sessions, **shared | own))
     return kind.combine(workers)

@@ -92,3 +92,4 @@ class AsyncTransportRepository(AsyncQueueRepository, Generic[EventT]):
     make_due = awaited(TransportRepository[EventT].make_due)
     rewrite = awaited(TransportRepository[EventT].rewrite)
     delete = awaited(TransportRepository[EventT].delete)
+    _give_back_strictly = awaited(TransportRepository[EventT]._give_back_strictly)

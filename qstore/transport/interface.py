@@ -50,8 +50,8 @@ class TransportOperations(Protocol):
     ) -> list[Lease[EventT]]:
         """Lease the first message of several groups, as that many claims would."""
 
-    def undo_claim(self, tx: Transaction, lease: Lease[EventT], delay: float = 0) -> None:
-        """Undo a claim whose lease has not reached its caller. The delivery does not count as an attempt."""
+    def undo_claim(self, tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
+        """Undo a claim. The delivery does not count as an attempt. `strict`: StaleLease as in `ack`."""
 
     def ack(self, tx: Transaction, lease: Lease[EventT]) -> None:
         """Remove a message, and its group if it was the last one."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -99,9 +99,9 @@ def claim_many(
     return []
 
 
-def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0) -> None:
-    """Undo a claim whose lease has not reached its caller. The delivery does not count as an attempt."""
-    with suppress(StaleLease):
+def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
+    """Undo a claim. The delivery does not count as an attempt. `strict`: StaleLease as in `ack`."""
+    with nullcontext() if strict else suppress(StaleLease):
         if delay > 0:
             _update_lease(tx, lease, "return", PARKED, delay)
         elif lease.previous_lease_expired:  # an expired lease, as before the claim

@@ -251,6 +251,10 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         """Remove a message, whichever worker has it. Returns False if it does not exist."""
         return self._database.write(self._operations.delete, check_id("seq", seq))
 
+    def _give_back_strictly(self, lease: Lease[EventT], delay: Seconds) -> None:
+        """For workers: as `give_back`, but StaleLease as in `ack`."""
+        return self._database.write(self._operations.undo_claim, _check_lease(lease), seconds("delay", delay), True)
+
     def _ack_and_record(self, lease: Lease[EventT], attempt: Attempt) -> None:
         """For workers on PostgreSQL: a strict ack, whose statement also adds a row to the activity store."""
         return self._database.write_at_once(lambda tx: postgresql.ack_strictly(tx, lease, self._history(tx, attempt)))

@@ -93,14 +93,16 @@ def claim_many(
     return leases
 
 
-def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0) -> None:
-    """Undo a claim whose lease has not reached its caller. The delivery does not count as an attempt."""
+def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
+    """Undo a claim. The delivery does not count as an attempt. `strict`: StaleLease as in `ack`."""
     if delay > 0:
-        _update_lease(tx, lease, PARKED, tx.now() + delay)
+        is_returned = _update_lease(tx, lease, PARKED, tx.now() + delay)
     elif not lease.previous_lease_expired:
-        _update_lease(tx, lease, None, None)
-    elif _update_lease(tx, lease, lease.worker_id, tx.now() - 1):  # an expired lease, as before the claim
+        is_returned = _update_lease(tx, lease, None, None)
+    elif is_returned := _update_lease(tx, lease, lease.worker_id, tx.now() - 1):  # expired, as before the claim
         _set_attempts(tx, lease, lease.attempt - 2)
+    if strict and not is_returned:
+        _raise_if_stale(tx, lease, "return")
 
 
 def count_available(tx: Transaction, at_most: int, min_priority: int) -> Available:

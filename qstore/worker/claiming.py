@@ -177,7 +177,7 @@ class Claiming:
         kept = [suspect] if suspect else claimed[: self._idle()] if self._expects_last_attempts else claimed
         for delivery in claimed if len(kept) < len(claimed) else ():
             if delivery not in kept:
-                consumer.give_back(consumer.queue, delivery.message)  # this does not count as an attempt
+                consumer.give_back(consumer.queue, delivery)  # this does not count as an attempt
         consumer.held.update(kept)
         self._settings.quota.left -= len(kept)
         self._claims.latest = object()  # last: a thread that sees it must also see the held messages
@@ -213,7 +213,7 @@ class Claiming:
             return
         if delivery.decide():
             consumer.give_back(
-                consumer.queue, delivery.message, 0 if consumer.is_stopped or self._is_draining else CLAIM_INTERVAL
+                consumer.queue, delivery, 0 if consumer.is_stopped or self._is_draining else CLAIM_INTERVAL
             )
         consumer.held.discard(delivery)
         while self._is_draining and suspect.locked() and not consumer.is_stopped:

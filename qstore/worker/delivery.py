@@ -15,6 +15,7 @@ from typing import Any, TypedDict
 
 from qstore.errors import InvalidType, UndecodablePayload
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository, ReceivedMessage
+from qstore.repository import Join
 from qstore.transport import AsyncTransportRepository, Lease, TransportRepository
 from qstore.validation import Seconds, check_int, seconds
 from qstore.worker.outcomes import storable
@@ -49,6 +50,8 @@ class Message:
     group: str | None
     kind: str | None
     """The field `kind` of its JSON, as the activity store keeps it."""
+    parsed: object = None
+    """What the handler has read from the payload in `rules_for`."""
     is_gone = False
     """Whether the worker has found that it was acked or deleted, and not cancelled."""
 
@@ -179,9 +182,6 @@ CHECKS: dict[str, Callable[[Any], object]] = {
 }
 
 
-Join = Callable[[Any], Any]
-"""Returns the sync repository of a store in a transaction that the worker has begun."""
-
 Write = Callable[[Join], None]
 
 
@@ -247,6 +247,8 @@ class Delivery:
     """Whether the worker shuts down."""
     progress: tuple[str, bytes] | None = None
     """The key and the value that the localkv should have while the handler runs."""
+    longest_delay = math.inf
+    """Seconds. A later retry could not start any more."""
     last_writes: tuple[Write, ...] = ()
     """They run in the transaction of the ack."""
 

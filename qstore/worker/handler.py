@@ -11,10 +11,14 @@ from typing import Any, NamedTuple
 from sqlalchemy import Engine
 
 from qstore.errors import QstoreError
+from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.validation import Seconds
-from qstore.worker.delivery import Delivery, Message, Rules
+from qstore.worker.delivery import Delivery, Message, Rules, Write
 
 PeriodicFunction = Callable[[Engine], Seconds]
+
+WriteWithLease = Callable[[Delivery, Write], None]
+"""Writes in a transaction that renews a lease. LeaseLost if the worker no longer has the message."""
 
 GetSession = Callable[[], Any]
 """Returns the session of an attempt. The first call creates it."""
@@ -36,10 +40,13 @@ class Handler:
     shared_periodic: Sequence[PeriodicFunction] = ()
     """Periodic functions of the whole worker. If several queues have the same list object, it counts once."""
 
+    waker: PeriodicFunction | None = None
+    """Makes parked messages due, in a thread or task of its own. The queues of a worker share it."""
+
     can_report_later = False
     """Whether the next handler of a thread may start before `on_event` has got the success of the previous one."""
 
-    localkv: Any = None
+    localkv: LocalKvRepository | AsyncLocalKvRepository | None = None
     """The repository for the `progress` of its deliveries."""
 
     def known(self) -> Known | None:
@@ -61,13 +68,13 @@ class Handler:
         """Return what advice calls the code for a message."""
         return f"the handler {self.label}"
 
-    def arguments_of(self, message: Message) -> str | None:  # noqa: ARG002  for subclasses
-        """Return the JSON that the history keeps of a message that has succeeded."""
-        return None
+    def history_of(self, message: Message, *, has_succeeded: bool) -> tuple[str | None, float | None]:  # noqa: ARG002  for subclasses
+        """Return the JSON of the arguments and the time of sending, as far as the history keeps them."""
+        return None, message.enqueued_at
 
-    def sent_at(self, message: Message) -> float | None:
-        """Return the epoch seconds at which a message was sent, if they are known."""
-        return message.enqueued_at
+    def dead_letter_writes(self, message: Message) -> Sequence[Write]:  # noqa: ARG002  for subclasses
+        """Return what the transaction that makes a dead letter also writes to the activity store."""
+        return ()
 
     def can_be_atomic(self, *, by_default: bool) -> bool:
         """Whether the session for some message can be atomic."""
@@ -77,7 +84,7 @@ class Handler:
         """Return the rules for a message. `rules`: those of the worker and its `options_for`."""
         return rules
 
-    def surround(self, delivery: Delivery, leases: Any) -> AbstractContextManager[object]:  # noqa: ARG002  for subclasses
+    def surround(self, delivery: Delivery, write_with_lease: WriteWithLease) -> AbstractContextManager[object]:  # noqa: ARG002  for subclasses
         """Surround an attempt, and the context manager of `around`."""
         return nullcontext()
 

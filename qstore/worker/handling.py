@@ -60,7 +60,7 @@ class Handling:
         self._settings, self._runtime, self._consumer, self._report = settings, runtime, consumer, report
         self.turns, self.history = turns, history
         self.cancellations = Cancellations(runtime, consumer, history.activity, turns)
-        report.is_cancelled = self.cancellations.check
+        report.is_cancelled = consumer.check_cancelled = self.cancellations.check
         self._retries = Retries(consumer, report, history)
         self.leases = Leases(settings, consumer, turns, self._retries, report)
         self.acks = Acks(runtime, consumer, turns, history, report)
@@ -111,7 +111,7 @@ class Handling:
         use_of_connections.set(Use.APPLICATION)
         if self.history.is_paused():
             if delivery.decide():
-                consumer.give_back(consumer.queue, message)
+                consumer.give_back(consumer.queue, delivery)
         elif message.previous_lease_expired and message.attempt > (rules.max_attempts or message.attempt):
             if delivery.decide():
                 self._retries.fail(consumer.queue, delivery, Reject(UNFINISHED))
@@ -208,7 +208,7 @@ class Handling:
         session = None if self._sessions is None else AttemptSession(self._sessions, delivery)
         session_of_attempt.set(None if session is None else session.get)
         try:
-            with self._settings.handler.surround(delivery, self.leases):
+            with self._settings.handler.surround(delivery, self.leases.write_with_lease):
                 if self._settings.around is None:
                     self._run_handler(delivery, session, None)
                     return

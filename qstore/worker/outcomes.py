@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import traceback
-from collections.abc import Callable, Iterator
-from typing import Any, Literal
+from collections.abc import Iterator
+from typing import Literal
 
 from qstore.backends.database.errors import ERRORS, is_busy, is_conflict_error
 from qstore.errors import InvalidType, QstoreError, StoreBusy
+from qstore.repository import Join
 from qstore.validation import Seconds, seconds
 
 LONGEST_REASON = 2000
@@ -51,7 +52,7 @@ class Interrupted(BaseException):
     delay: float | None = 0.0
     count = False
 
-    def write(self, join: Callable[[Any], Any]) -> None:
+    def write(self, join: Join) -> None:
         """Runs in the transaction that gives the message back."""
 
 

@@ -1,8 +1,8 @@
 """One run of a worker.
 
-Each queue has a lane, for which several threads or tasks run `handle_messages`. Another one keeps the leases of all
-lanes, one calls their periodic functions, and one keeps the activity store. The thread or task that has started
-the run calls `supervise`. It never waits for the store, so the run ends in time whatever the server does.
+Each queue has a lane, for which several threads or tasks run `handle_messages`. The services in `background` have
+one each. The thread or task that has started the run calls `supervise`. It never waits for the store, so the
+run ends in time whatever the server does.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Literal
 
 from qstore.worker.background.failover import Failover
 from qstore.worker.background.heartbeat import Heartbeat
-from qstore.worker.background.periodic import Periodic
+from qstore.worker.background.periodic import Periodic, periodic_services
 from qstore.worker.background.renewal import Renewal
 from qstore.worker.claiming import Claims
 from qstore.worker.events import log
@@ -53,8 +53,8 @@ class Run:
             "activity": Heartbeat(runtime, self.lanes),
         }
         """What runs beside the handlers, each in a thread or task of its own."""
-        if mode != "drain" and any(each.periodic or each.handler.shared_periodic for each in all_settings):
-            self.services["periodic"] = Periodic(runtime, self.lanes)
+        if mode != "drain":
+            self.services |= periodic_services(runtime, self.lanes)
         if self._watch.servers:
             self.services["silence"] = self._watch
         self._error: BaseException | None = None
@@ -69,8 +69,7 @@ class Run:
     def is_healthy(self) -> bool:
         """Whether the claims, the acks, the schedules and the activity store have all made progress recently."""
         times = [it for lane in self.lanes for it in (lane.consumer.progress_at, lane.history.activity.progress_at)]
-        if isinstance(periodic := self.services.get("periodic"), Periodic):
-            times.append(periodic.progress_at)
+        times += [each.progress_at for each in self.services.values() if isinstance(each, Periodic)]
         return time.monotonic() - min(times) <= HEALTHY_FOR
 
     @property

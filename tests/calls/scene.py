@@ -18,7 +18,7 @@ class Scene:
     def __init__(self, app: Application, name: str) -> None:
         self.app, self.name, self.tasks = app, name, app.tasks
         self.queue, self.is_ordered = app.queue(name), name == "orders"
-        self.calls: Calls = app.tasks._calls(app.engine)
+        self.calls: Calls = app.tasks.calls_on(app.engine)
         self._groups = 0
         with app.engine.begin() as connection:
             for table in ("attempts", "calls"):

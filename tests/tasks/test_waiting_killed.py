@@ -84,7 +84,7 @@ def application(early):
 
 
 def work(ready, url, early):
-    waking.TIDYING_INTERVAL = 1.0
+    waking.SWEEP_INTERVAL = 1.0
     options = {"visibility": LEASE, "max_attempts": None, "retry_delay": lambda _: 0.01, "grace": 0.5}
     worker = application(early)[0].worker(sessionmaker(create_engine(url)), concurrency=3, **options)
     signal.signal(signal.SIGTERM, lambda *_: worker.stop())

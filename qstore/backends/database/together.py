@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Never, TypeVar, TypeVarTuple
+from collections.abc import Awaitable, Callable
+from typing import Any, Never, TypeVar, TypeVarTuple, cast
 
 from sqlalchemy import Engine
+from sqlalchemy.util import await_only
 from typing_extensions import override
 
 from qstore.backends.database.database import Database, waiting_in_transaction_error
@@ -63,6 +64,18 @@ class FollowedDatabase(_OnDatabase):
             result = operation(tx, *args)
             self._then(tx)
         return result
+
+
+class AwaitingDatabase(_OnDatabase):
+    """Awaits the operations of an async store, so that sync code in a greenlet can call them."""
+
+    @override
+    def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        return await_only(cast("Awaitable[R]", self._database.read(operation, *args)))
+
+    @override
+    def write(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: Any = None) -> R:
+        return await_only(cast("Awaitable[R]", self._database.write(operation, *args, undo=undo)))
 
 
 class GuestDatabase(_OnDatabase):

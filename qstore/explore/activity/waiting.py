@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from qstore.calls.steps import BEGUN
 from qstore.explore.activity.situation import Situation
 from qstore.explore.activity.tables import sources_of
 from qstore.explore.rows.filters import start_of
@@ -46,7 +47,7 @@ def steps_of(queue: Reader, id: int) -> list[tuple[str, str, str | None]]:
     query = (
         f"SELECT name, kind, result FROM {{steps}} WHERE queue = :queue AND message_id = {id:d} ORDER BY kept_at, name"
     )
-    return [(name, kind, result) for name, kind, result in _rows(queue, query)]
+    return [(name, kind, result) for name, kind, result in _rows(queue, query) if name != BEGUN.name]
 
 
 def _rows(queue: Reader, query: str) -> list[Any]:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import json
-from contextlib import suppress
 from dataclasses import replace
 
+from qstore.calls.stored import StoredCall
 from qstore.errors import short_repr
 from qstore.explore.browse import listing
 from qstore.explore.durations import format_duration, format_time
@@ -54,8 +53,5 @@ def _with_end(reader: Reader, found: Explanation, id: int) -> Explanation:
 
 def _deadline(reader: Reader, id: int) -> float | None:
     message = listing.message(reader, id)
-    with suppress(ValueError, RecursionError, OverflowError):
-        fields = json.loads(message["payload"]) if message else None
-        if isinstance(fields, dict) and "kind" in fields and type(fields.get("expires_at")) in (int, float):
-            return float(fields["expires_at"])
-    return None
+    call = StoredCall.parse(reader.place.name, id, message["payload"]) if message else None
+    return None if call is None else call.deadline

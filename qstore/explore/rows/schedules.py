@@ -17,7 +17,7 @@ from qstore.explore.rows.filters import start_of
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.statements import PAGE, pages_of
 from qstore.stores import LOCALKV
-from qstore.tasks.schedules import KEY_PREFIX, MESSAGE_PREFIX, Schedule, SentTick, State, StoredMessage
+from qstore.tasks.schedules import KEY_PREFIX, MESSAGE_PREFIX, SentTick, State, StoredMessage
 from qstore.tasks.timetable import Cron, Interval, from_definition
 
 
@@ -51,7 +51,7 @@ class StoredSchedule:
         """Return the tick that a worker takes next. It is in the past if it is overdue."""
         if self.timetable is None:
             return None
-        due = Schedule(self.name, None, self.timetable, {}).due(self.state, now)
+        due = self.state.due(self.timetable, now)
         return due or self.timetable.around(max(now, self.state.last_tick or now))[1]
 
 

@@ -225,8 +225,8 @@ def presence_of(lanes: Sequence[Lane], started: float) -> Presence:
         messages=[
             RunningMessage(lane.history.queue, each.message.id, each.message.kind, each.duration)
             for lane in lanes
-            for each in sorted(lane.consumer.held.copy(), key=lambda each: each.message.id)
-            if each.state is State.RUNNING
+            for each in sorted(lane.consumer.held | lane.consumer.abandoned, key=lambda each: each.message.id)
+            if each.state is State.RUNNING or each in lane.consumer.abandoned
         ],
     )
 
@@ -253,8 +253,8 @@ class ProgressWriter:
     def write(self, call: Callable[..., Any]) -> None:
         """Write the values that have changed. `call`: calls a method of a repository."""
         lane, reported = self._lane, self._reported()
-        if self._localkv is None:
-            self._localkv = with_own_pool(lane.settings.handler.localkv, shared_with=lane.side.repository)
+        if self._localkv is None and (localkv := lane.settings.handler.localkv) is not None:
+            self._localkv = with_own_pool(localkv, shared_with=lane.side.repository)
         for delivery in self._written.keys() - reported.keys():
             key, value = self._written.pop(delivery)
             call(lambda: self._localkv.delete(key, if_value=value))  # noqa: B023  it is called at once

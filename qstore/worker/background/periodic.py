@@ -1,4 +1,7 @@
-"""Calls the functions of the option `periodic`. It has its own thread or task and connections, so no lease waits."""
+"""Calls periodic functions: those of the application, the schedules, and the waking of parked calls.
+
+Each of the three has its own thread or task and connections, so none of them delays another, or a lease.
+"""
 
 from __future__ import annotations
 
@@ -46,17 +49,14 @@ class _Call:
 class Periodic:
     """Calls one function at a time, each when it is due."""
 
-    def __init__(self, runtime: Runtime, lanes: Sequence[Lane]) -> None:
-        self._runtime = runtime
-        self._calls = [_Call(function, lane) for lane in lanes for function in lane.settings.periodic]
-        sharing = {id(lane.settings.handler.shared_periodic): lane for lane in lanes}.values()
-        self._calls += [_Call(function, lane) for lane in sharing for function in lane.settings.handler.shared_periodic]
+    def __init__(self, runtime: Runtime, calls: Sequence[_Call]) -> None:
+        self._runtime, self._calls = runtime, calls
         self._engines = {each: with_new_pool(each) for each in {it.lane.engine for it in self._calls}}
         self._ended = runtime.new_event()
 
     @property
     def progress_at(self) -> float:
-        """Since when the schedules have not reached the store."""
+        """Since when qstore's own functions have not reached the store."""
         return min((each.stuck_since for each in self._calls if each.is_own), default=math.inf)
 
     def run(self) -> None:
@@ -98,6 +98,20 @@ class Periodic:
         if engine.name == "sqlite":  # a process that a handler forks must not inherit an open connection
             engine.pool.dispose()
         return wait
+
+
+def periodic_services(runtime: Runtime, lanes: Sequence[Lane]) -> dict[str, Periodic]:
+    """Return the services that have anything to call, by name."""
+    calls = [_Call(function, lane) for lane in lanes for function in lane.settings.periodic]
+    for lane in {id(lane.settings.handler.shared_periodic): lane for lane in lanes}.values():
+        calls += [_Call(function, lane) for function in lane.settings.handler.shared_periodic]
+    wakers = {lane.settings.handler.waker: lane for lane in lanes}
+    groups = {
+        "periodic": [each for each in calls if not each.is_own],
+        "schedules": [each for each in calls if each.is_own],
+        "waking": [_Call(waker, lane) for waker, lane in wakers.items() if waker is not None],
+    }
+    return {name: Periodic(runtime, group) for name, group in groups.items() if group}
 
 
 def _seconds_until(result: object) -> float:

@@ -6,7 +6,6 @@ import logging
 import math
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TypeVar, TypeVarTuple
 
 from qstore.backends.database.errors import ERRORS, in_one_line
@@ -56,6 +55,8 @@ class Consumer:
         """Whether handlers should stop early. Not if the process is only replaced."""
         self.reached_at = -math.inf
         """When the last call has succeeded."""
+        self.check_cancelled: Callable[[Delivery], bool] = lambda _: False
+        """Finds out whether a message was lost because it was cancelled."""
         self._wait = EndableWait()
         """The wait of the latest claim."""
         self._unavailable: Exception | None = None
@@ -158,11 +159,12 @@ class Consumer:
                     return False
                 self._runtime.pause(RETRY_PAUSE)
 
-    def give_back(self, queue: Queue, message: Message, delay: float = 0) -> bool:
+    def give_back(self, queue: Queue, delivery: Delivery, delay: float = 0) -> bool:
         """Return a message whose handler has not started. Returns False if the store is not available."""
         try:
-            with suppress(*STALE):
-                self.call(queue.give_back, message, delay)
+            self.call(queue.give_back, delivery.message, delay)
+        except STALE:
+            self.check_cancelled(delivery)  # its stub would hold up its group
         except TRANSIENT:
             return False
         return True

@@ -18,7 +18,7 @@ from qstore.activity.records import Attempt
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sqlite.host_transaction import is_in_transaction
 from qstore.repository import as_guest, on_connection
-from qstore.worker.delivery import Delivery, Message
+from qstore.worker.delivery import Delivery, Message, Write
 from qstore.worker.outcomes import is_conflict, storable
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
@@ -78,7 +78,8 @@ class History:
         queue = queue.with_writes([write for each in deliveries for write in each.last_writes])
         if not (self._settings.history and self.activity.exists):
             return partial(ack, queue)
-        return partial(self._call_and_record, queue, ack, [self._attempt(each, "succeeded") for each in deliveries])
+        attempts = [self._attempt(each, "succeeded") for each in deliveries]
+        return partial(self._call_and_record, queue, ack, attempts, ())
 
     def failing(
         self,
@@ -93,7 +94,8 @@ class History:
         if not self.activity.exists:
             return partial(method, queue)
         attempt = self._attempt(delivery, outcome, error_line(reason), traceback_of(error))
-        return partial(self._call_and_record, queue, method, [attempt])
+        writes = self._settings.handler.dead_letter_writes(delivery.message) if outcome == "dead-lettered" else ()
+        return partial(self._call_and_record, queue, method, [attempt], writes)
 
     def ack_in_session(self, consumer: Consumer, delivery: Delivery, connection: Connection) -> None:
         """Ack and record a success in the handler's transaction. NotRecorded if the row has ended this transaction."""
@@ -179,7 +181,7 @@ class History:
     def _attempt(self, delivery: Delivery, outcome: str, error: str | None = None, trace: str | None = None) -> Attempt:
         """A delivery whose handler has not started stands for the previous one, whose worker is not known."""
         message, is_own = delivery.message, delivery.started is not None
-        handler = self._settings.handler
+        data, sent_at = self._settings.handler.history_of(message, has_succeeded=outcome == "succeeded")
         return Attempt(
             queue=self.queue,
             message_id=message.id,
@@ -191,11 +193,13 @@ class History:
             duration=delivery.duration,
             error=error,
             traceback=trace,
-            data=handler.arguments_of(message) if outcome == "succeeded" else None,
-            sent_at=handler.sent_at(message),
+            data=data,
+            sent_at=sent_at,
         )
 
-    def _call_and_record(self, queue: Queue, method: Callable[..., None], attempts: list[Attempt], *args: Any) -> None:
+    def _call_and_record(
+        self, queue: Queue, method: Callable[..., None], attempts: list[Attempt], writes: Sequence[Write], *args: Any
+    ) -> None:
         """Call a method of the queue, and add rows in its transaction. If that fails, call it without them."""
         is_to_blame = False
 
@@ -203,6 +207,8 @@ class History:
             nonlocal is_to_blame
             try:
                 as_guest(self.repository, tx).record_many(attempts)
+                for write in writes:
+                    write(lambda repository: as_guest(repository, tx))
             except Exception:
                 is_to_blame = not tx.is_lost
                 raise

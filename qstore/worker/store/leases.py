@@ -113,7 +113,7 @@ class Leases:
         """Give a message back, unless its handler has just started. Returns False if the store is not available."""
         if not delivery.abandon(State.WAITING):
             return True
-        is_available = self._consumer.give_back(self._consumer.own, delivery.message)
+        is_available = self._consumer.give_back(self._consumer.own, delivery)
         self._consumer.held.discard(delivery)
         return is_available
 

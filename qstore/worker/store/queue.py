@@ -90,7 +90,8 @@ class Queue:
 
     def give_back(self, message: Message, delay: float) -> None:
         """Return a message without an attempt."""
-        self._call(self._methods.give_back, message.received, delay)
+        give_back = self._methods.give_back if message.is_gone else self._methods._give_back_strictly
+        self._call(give_back, message.received, delay)
 
     def dead_letter(self, message: Message, reason: str) -> None:
         """Make a message a dead letter."""

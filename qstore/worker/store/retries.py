@@ -42,6 +42,7 @@ class Retries:
         else:
             name = "postponed" if is_postponed else "failed"
             delay = self._delay(delivery) if wish is None or wish.delay is None else wish.delay
+            delay = min(delay, delivery.longest_delay)
             writes = [wish.write] if isinstance(wish, Interrupted) else []
             call: Callable[[Message, float], None] = queue.with_writes(writes).give_back
             if not is_postponed:

@@ -1,0 +1,83 @@
+"""Ends calls. In the transaction that removes their messages, this settles all other rows that they have."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal
+
+from qstore.activity.records import EndedCall
+from qstore.calls.limits import Starts
+from qstore.calls.parking import Parked
+from qstore.calls.steps import Steps
+from qstore.calls.stored import StoredCall, postponement_key, result_key
+from qstore.calls.stores import CallStores
+
+Ending = Literal["succeeded", "expired", "cancelled", "dead", "replaced"]
+
+KEPT_FOR = 86400
+"""Seconds for which a cancelled or expired call is known."""
+
+
+def end_calls(
+    stores: CallStores,
+    calls: Sequence[StoredCall],
+    ending: Ending,
+    *,
+    kept_for: float | None = KEPT_FOR,
+    result: bytes | None = None,
+    has_rows: bool = True,
+) -> None:
+    """End calls of one queue. The caller acks, deletes or replaces their messages, or makes them dead letters.
+
+    `kept_for`: seconds for which the end and the `result` are known. With None, only the history has the end.
+    `has_rows`: False if the caller knows that the calls have no steps and are not parked.
+
+    A call frees its unique key when it starts, and its place after each run, so a success finds neither. A dead letter
+    keeps its steps and its list of dependencies for a redrive. A replaced call passes its key on to the new one.
+    """
+    if not calls:
+        return
+    queue, ids = calls[0].queue, [call.id for call in calls]
+    if result is not None:
+        stores.localkv.put(result_key(calls[0].ref), result, ttl=kept_for)
+    if ending != "succeeded":
+        forget_postponements(stores, calls)
+        if ending != "replaced":
+            free_unique_keys(stores, calls)
+    if not stores.activity.has_calls():
+        return
+    if ending in ("expired", "cancelled", "dead"):
+        # In an ordered queue, the stub of a running call keeps its place until the task has ended.
+        Starts(stores).free_calls(queue, [call.id for call in calls if not (call.is_running and call.group)])
+    if ending == "dead":
+        Parked(stores).delete_unless_listing(queue, ids)
+    elif has_rows:
+        Parked(stores).delete(queue, ids)
+        Steps(stores).delete(queue, ids)
+    if kept_for is not None and ending not in ("dead", "replaced"):
+        stores.activity.note_ended(_record(call, ending, kept_for) for call in calls)
+
+
+def free_unique_keys(stores: CallStores, calls: Sequence[StoredCall]) -> None:
+    """Let the next send with the key of each call be a new call. This waits for a sender that has locked the key.
+
+    A sender locks a key before its message. So call this before you lock the message, if you can.
+    """
+    if stores.has_localkv:
+        for key, id in sorted((call.unique_key, call.id) for call in calls if call.unique_key):
+            stores.localkv.delete(key, if_value=b"%d" % id)
+
+
+def forget_postponements(stores: CallStores, calls: Sequence[StoredCall]) -> None:
+    """Note that a worker could read these calls. If a later worker cannot, the hour of postponements begins again."""
+    if stores.has_localkv:
+        for key in stores.localkv.get_many(postponement_key(call.ref) for call in calls):
+            stores.localkv.delete(key)
+
+
+def _record(call: StoredCall, state: str, keep: float) -> EndedCall:
+    was_running = call.is_running and state == "cancelled"
+    arguments = call.kept_arguments
+    return EndedCall(
+        call.queue, call.id, call.task, call.group, state, arguments, call.attempts, call.sent_at, keep, was_running
+    )

@@ -1,0 +1,54 @@
+"""Whether a call can still start, and what it waits for. Workers, `tasks.drain`, senders and schedules all ask here."""
+
+from __future__ import annotations
+
+import math
+from typing import Literal, NamedTuple
+
+from qstore.calls.deadlines import time_left
+from qstore.calls.dependencies import Dependencies, is_lost
+from qstore.calls.parking import ParkedCall
+from qstore.calls.stored import StoredCall
+from qstore.calls.stores import CallStores
+
+
+class Readiness(NamedTuple):
+    """What would happen to a call if a worker got it now, apart from its limit.
+
+    `delayed`: its dependencies have ended, but its own delay has not. `lost`: the list of its dependencies is gone.
+    """
+
+    state: Literal["ready", "waiting", "delayed", "lost", "expired"]
+    time_left: float = math.inf
+    """Seconds until its deadline."""
+    waits_for: ParkedCall | None = None
+    """With `waiting`: its pending dependencies."""
+    delay: float = 0
+    """With `delayed`: the seconds that are left."""
+
+
+READY = Readiness("ready")
+
+
+def readiness(stores: CallStores, call: StoredCall, now: float | None = None) -> Readiness:
+    """Judge a call. This only reads. `now`: the time of the stores, if the caller has read it."""
+    if call.deadline is None and not call.has_dependencies:
+        return READY
+    now = stores.now() if now is None else now
+    if (left := time_left(stores, call, now)) < 0:
+        return Readiness("expired", left)
+    if call.has_dependencies:
+        dependencies = Dependencies(stores)
+        if (row := dependencies.get(call.queue, call.id)) is not None:
+            if is_lost(row):
+                return Readiness("lost", left)
+            if (pending := dependencies.pending(row)) is not None:
+                return Readiness("waiting", left, waits_for=pending)
+        if call.earliest_start > now:
+            return Readiness("delayed", left, delay=call.earliest_start - now)
+    return Readiness("ready", left)
+
+
+def is_alive(stores: CallStores, call: StoredCall) -> bool:
+    """Whether a message runs, or can still start."""
+    return call.is_running or readiness(stores, call).state not in ("expired", "lost")

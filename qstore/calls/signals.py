@@ -1,0 +1,73 @@
+"""Signals: values that are kept under a name for some time, and that wake the calls which wait for this name."""
+
+from __future__ import annotations
+
+from qstore.calls.parking import IS_ASLEEP, Parked
+from qstore.calls.steps import Steps
+from qstore.calls.stored import CallId
+from qstore.calls.stores import CallStores, Table, by_queue
+
+LONGEST_NAME = 500
+
+_ADD = """
+    INSERT INTO {signals} (name, value, kept_until)
+    SELECT CAST(:name AS text), CAST(:value AS text), <now> + CAST(:keep AS double precision) WHERE <bounded>
+    ON CONFLICT (name) DO UPDATE SET value = excluded.value, kept_until = excluded.kept_until
+     WHERE {signals}.kept_until <= <now>"""
+
+_GET = "SELECT value FROM {signals} WHERE name = CAST(:name AS text) AND kept_until > <now>"
+
+_TAKE_WAITING = f"""
+    UPDATE {{parked}} SET key = '' WHERE <row id> <in> (
+      SELECT <row id> FROM {{parked}}
+       WHERE reason = 'signal' AND key = CAST(:name AS text) AND {IS_ASLEEP} <skip locked>)
+    RETURNING queue, message_id"""
+
+_DELETE_OLD = """
+    DELETE FROM {signals} WHERE <row id> <in> (
+      SELECT <row id> FROM {signals} WHERE kept_until <= <now> LIMIT 10000 <skip locked>)"""
+
+
+class Signals(Table):
+    """The table `signals`. Values are JSON."""
+
+    name = "signals"
+
+    def add(self, name: str, value: str, keep: float) -> bool:
+        """Store a signal for some seconds, unless one of this name is kept."""
+        return self._change(_ADD, name=name, value=value, keep=keep) > 0
+
+    def get(self, name: str) -> str | None:
+        """Return the value of a signal that is kept."""
+        rows = self._read(_GET, name=name)
+        return str(rows[0][0]) if rows else None
+
+    def deliver(self, name: str, value: str) -> set[str]:
+        """Store the value in each call that waits for it, and wake the calls. Returns their queues.
+
+        So a call has the value however late it runs. A call of another `Tasks` is woken by its own worker.
+        """
+        waiting = [CallId(*row) for row in self._returning(_TAKE_WAITING, name=name)]
+        for queue, ids in by_queue(waiting).items():
+            Steps(self._stores).end_waits(queue, ids, value)
+        return Parked(self._stores).wake(waiting)
+
+    def delete_old(self) -> None:
+        """Delete a batch of the signals whose time is over."""
+        self._change(_DELETE_OLD)
+
+
+def send_signal(stores: CallStores, name: str, value: str, keep: float) -> bool:
+    """Store and deliver a signal, in the caller's transaction. Returns False if one of this name is kept."""
+    stores.begin_writing()
+    stores.activity.require_calls()
+    signals = Signals(stores)
+    if is_new := signals.add(name, value, keep):
+        signals.deliver(name, value)
+    return is_new
+
+
+def deliver_kept(stores: CallStores, name: str) -> set[str]:
+    """Deliver a signal that has come while a call was being parked, if there is one."""
+    signals = Signals(stores)
+    return set() if (value := signals.get(name)) is None else signals.deliver(name, value)

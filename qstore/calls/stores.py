@@ -1,0 +1,165 @@
+"""The stores in which the calls of some queues live, and the base class of the tables of waiting calls."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import cached_property
+from typing import Any, ClassVar, TypeVar
+
+from qstore.activity import ActivityRepository
+from qstore.backends.database.transaction import Row, Transaction
+from qstore.calls.stored import CallId, StoredCall
+from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
+from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
+from qstore.repository import Join, awaiting, in_one_transaction, joins_transaction
+from qstore.transport import AsyncTransportRepository, TransportRepository
+
+R = TypeVar("R")
+
+SyncQueue = TransportRepository[Any] | LocalQueueRepository
+AsyncQueue = AsyncTransportRepository[Any] | AsyncLocalQueueRepository
+
+OF_CALL = "queue = CAST(:queue AS text) AND message_id = CAST(:id AS bigint)"
+OF_CALLS = "queue = CAST(:queue AS text) AND message_id <among :ids>"
+
+
+class CallStores:
+    """The queues, the localkv and the activity store of one mount, on an engine or in one transaction.
+
+    All methods are sync. With async repositories, call them in a greenlet.
+    """
+
+    def __init__(
+        self,
+        names: Sequence[str],
+        open_queue: Callable[[str], SyncQueue | AsyncQueue],
+        open_localkv: Callable[[], LocalKvRepository | AsyncLocalKvRepository] | None,
+        join: Join = awaiting,
+    ) -> None:
+        self.names = names
+        """The queues that this process knows. The database can have more."""
+        self._open_queue, self._open_localkv, self._join = open_queue, open_localkv, join
+        self._queues: dict[str, SyncQueue] = {}
+
+    def joined(self, join: Join) -> CallStores:
+        """Return the stores in a transaction that the worker has begun."""
+        return CallStores(self.names, self._open_queue, self._open_localkv, join)
+
+    def transaction(self, work: Callable[[CallStores], R]) -> R:
+        """Call a function with the stores in a new transaction, or in that of the caller if they are in one."""
+        if joins_transaction(first := self.queue(self.names[0])):
+            return work(self)
+        result: R = in_one_transaction(first, lambda join: work(self.joined(join)))
+        return result
+
+    def begin_writing(self) -> None:
+        """On SQLite, take the write lock for the caller's transaction, before it reads what it will change."""
+        self.queue(self.names[0])._begin_writing()
+
+    def queue(self, name: str) -> SyncQueue:
+        """Return the repository of a queue."""
+        if name not in self._queues:
+            self._queues[name] = self._join(self._open_queue(name))
+        return self._queues[name]
+
+    @cached_property
+    def activity(self) -> ActivityRepository:
+        """The activity store."""
+        activity: ActivityRepository = self._join(self._open_queue(self.names[0]).activity)
+        return activity
+
+    @property
+    def has_localkv(self) -> bool:
+        """False for the file of a queue, and for a view of some stores."""
+        return self._open_localkv is not None
+
+    @cached_property
+    def localkv(self) -> LocalKvRepository:
+        """The store of unique keys and results."""
+        if self._open_localkv is None:
+            raise LookupError("these stores have no localkv")
+        localkv: LocalKvRepository = self._join(self._open_localkv())
+        return localkv
+
+    def now(self) -> float:
+        """Return the time of the stores in epoch seconds."""
+        return self.queue(self.names[0]).now()
+
+    def calls(self, queue: str, ids: Sequence[int]) -> list[StoredCall]:
+        """Return the calls with these ids that are queued or running."""
+        messages = self.queue(queue).peek(ids, limit=len(ids))
+        return [call for message in messages if (call := StoredCall.peeked(queue, message)) is not None]
+
+    def tables_of(self, queue: str, *tables: str) -> tuple[str, list[str]]:
+        """Return the column with a queue's ids, and the names of some of its tables in SQL."""
+        _, names, key = self._open_queue(queue)._to_prune()
+        names = replace(names.naming, schema=self.activity._context.names.naming.schema).of(names.store)
+        return key, [names[table] for table in tables]
+
+
+class Table:
+    """A table of the revision `activity.v1.1`. `activity.dialects` explains the words in angle brackets in its SQL.
+
+    Its times are epoch seconds.
+    """
+
+    name: ClassVar[str]
+
+    def __init__(self, stores: CallStores) -> None:
+        self._stores, self._activity = stores, stores.activity
+
+    def delete(self, queue: str, ids: Sequence[int]) -> None:
+        """Delete the rows of some calls."""
+        self._delete_where(OF_CALLS, queue=queue, ids=ids)
+
+    def orphans(self) -> list[CallId]:
+        """Return the calls that have rows, but are neither a message nor a dead letter."""
+        is_gone = self._is_absent("t.queue", "t.message_id", "messages", "dead_letters")
+        rows = self._read(f"SELECT DISTINCT queue, message_id FROM {{{self.name}}} AS t WHERE {is_gone}")
+        return [CallId(*row) for row in rows]
+
+    def _delete_where(self, condition: str, **binds: Any) -> int:
+        """A row that another transaction has locked is left to the sweep."""
+        rows = f"SELECT <row id> FROM {{{self.name}}} WHERE {condition} <skip locked>"
+        return self._change(f"DELETE FROM {{{self.name}}} WHERE <row id> <in> ({rows})", **binds)
+
+    def _is_absent(self, queue: str, id: str, *tables: str) -> str:
+        """Return the condition that these tables lack a call. It is false for a queue that this process does not know.
+
+        `queue` and `id` are SQL. For NOT EXISTS, PostgreSQL could read all messages.
+        """
+        cases = []
+        for name in self._stores.names:
+            key, names = self._stores.tables_of(name, *tables)
+            lacking = " AND ".join(f"(SELECT 1 FROM {each} AS m WHERE m.{key} = {id}) IS NULL" for each in names)
+            cases.append(f"WHEN '{name}' THEN {lacking}")
+        return f"CASE {queue} {' '.join(cases)} ELSE 1 = 0 END"
+
+    def _read(self, text: str, **binds: Any) -> Sequence[Row]:
+        return self._activity._database.read(lambda tx: tx.rows(self._activity._sql[text], **self._bound(tx, binds)))
+
+    def _change(self, text: str, **binds: Any) -> int:
+        return self._activity._database.write(lambda tx: tx.change(self._activity._sql[text], **self._bound(tx, binds)))
+
+    def _returning(self, text: str, **binds: Any) -> Sequence[Row]:
+        return self._activity._database.write(lambda tx: tx.rows(self._activity._sql[text], **self._bound(tx, binds)))
+
+    def _bound(self, tx: Transaction, binds: dict[str, Any]) -> dict[str, Any]:
+        if self._activity._sql.is_server:
+            return binds | ({"ids": list(binds["ids"])} if "ids" in binds else {})
+        return binds | {"now": tx.now()} | ({"ids": json.dumps(list(binds["ids"]))} if "ids" in binds else {})
+
+
+def by_queue(calls: Iterable[tuple[str, int]]) -> dict[str, list[int]]:
+    """Return the ids of calls by queue, in the order in which all transactions lock them."""
+    ids: dict[str, list[int]] = {}
+    for queue, id in sorted(calls):
+        ids.setdefault(queue, []).append(id)
+    return ids
+
+
+def in_batches(items: Sequence[R], size: int) -> list[Sequence[R]]:
+    """Split a list."""
+    return [items[start : start + size] for start in range(0, len(items), size)]

@@ -1,0 +1,105 @@
+"""Before a task with a limit starts: takes a place for its call, or parks the call and the backlog behind it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from uuid import uuid4
+
+from qstore.calls.deadlines import until_deadline
+from qstore.calls.ending import forget_postponements
+from qstore.calls.limits import LimitQueue, Place
+from qstore.calls.parking import Parked
+from qstore.calls.readiness import readiness
+from qstore.calls.stored import StoredCall
+from qstore.calls.stores import CallStores
+from qstore.errors import InvalidInput
+from qstore.repository import Join
+from qstore.tasks.steps import Park
+from qstore.tasks.task import Catalog
+from qstore.transport import TransportRepository
+from qstore.worker.delivery import Message, Write
+
+PARKED_FOR = 3600.0
+"""Seconds after which a call checks its limit by itself, in case its row was lost."""
+
+FIRST_BATCH, LAST_BATCH = 4, 512
+"""Messages that are claimed at a time to park a backlog. The number doubles from one batch to the next."""
+
+
+class Admission:
+    """For one worker. `on_woken` gets the queues in which calls were made due."""
+
+    def __init__(self, tasks: Catalog, stores: CallStores, on_woken: Callable[[set[str]], None]) -> None:
+        self._tasks, self._stores, self._on_woken = tasks, stores, on_woken
+
+    def enter(
+        self, call: StoredCall, line: LimitQueue, time_left: float, write_with_lease: Callable[[Write], None]
+    ) -> Callable[[], None] | None:
+        """Let a call start, or raise Park. Returns the function that gives up its place, if it has one."""
+        place, is_admitted = Place(line.key, uuid4().hex, call.queue, call.id), False
+
+        def admit(join: Join) -> None:
+            nonlocal is_admitted
+            stores = self._stores.joined(join)
+            stores.activity.require_calls()
+            is_admitted = line.admit(stores, place)
+
+        def after_parking(stores: CallStores) -> None:
+            self._park_backlog(stores, call, line)
+            line.wake(stores)  # a place can have become free since
+
+        write_with_lease(admit)
+        if not is_admitted:
+            seconds = until_deadline(PARKED_FOR, time_left)
+            raise Park(self._stores, call, line.reason(call.task), seconds, after_parking)
+        return None if line.rule.at_once is None else partial(self._leave, line, place)
+
+    def _leave(self, line: LimitQueue, place: Place) -> None:
+        self._on_woken(self._stores.transaction(partial(line.wake, freed=place)))
+
+    def _park_backlog(self, stores: CallStores, first: StoredCall, line: LimitQueue) -> None:
+        """Park the next messages of the queue too, as long as half of them wait for the same key.
+
+        One by one, thousands of calls would hold up the others for a long time. This takes no lock of the key: on
+        PostgreSQL, a claim can wait for a worker that has its message and wants this lock.
+        """
+        count, others, now = FIRST_BATCH, list[Message](), None
+        while count <= LAST_BATCH and (messages := _claim(stores, first.queue, count)):
+            now, parked = now or stores.now(), []
+            for message in messages:
+                call = StoredCall.of(first.queue, message.id, message.payload)
+                if call is None or message.previous_lease_expired or not self._shares(call, line):
+                    others.append(message)
+                elif (found := readiness(stores, call, now)).state == "ready":
+                    _give_back(stores, first.queue, message, until_deadline(PARKED_FOR, found.time_left))
+                    parked.append(call)
+                else:
+                    others.append(message)
+            for task in {call.task for call in parked}:
+                ids = [call.id for call in parked if call.task == task]
+                Parked(stores).park(first.queue, ids, line.reason(task), PARKED_FOR)
+            forget_postponements(stores, parked)
+            if 2 * len(parked) < count:
+                break
+            count *= 2
+        for message in others:
+            _give_back(stores, first.queue, message, 0)
+
+    def _shares(self, call: StoredCall, line: LimitQueue) -> bool:
+        if (task := self._tasks.lookup(call.task)) is None or task.task_limit is None:
+            return False
+        try:
+            return task.task_limit.queue_of(call).key == line.key
+        except InvalidInput:
+            return False
+
+
+def _claim(stores: CallStores, name: str, count: int) -> list[Message]:
+    queue = stores.queue(name)
+    claimed = queue.claim_many("qstore", count) if isinstance(queue, TransportRepository) else queue.receive(count)
+    return [Message(each) for each in claimed]
+
+
+def _give_back(stores: CallStores, name: str, message: Message, delay: float) -> None:
+    stores.queue(name).give_back(message.received, delay)  # type: ignore[arg-type]  # each queue gets its own type back

@@ -1,0 +1,90 @@
+"""The part of `Tasks` that knows its queues and stores, but no task."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache, cached_property, partial
+from typing import Any, overload
+
+from pydantic import TypeAdapter
+
+from qstore.backends.aio.binds import AsyncBind
+from qstore.backends.binds import Bind
+from qstore.calls.operations import Calls
+from qstore.calls.places import MountedPlace, MountedTables
+from qstore.calls.stores import AsyncQueue, CallStores, SyncQueue
+from qstore.clock import Clock
+from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
+from qstore.mounting import MountedStores
+from qstore.stores import LOCALKV
+from qstore.tasks.current import CurrentMessage
+from qstore.validation import check_choice
+
+_ANY_JSON: TypeAdapter[Any] = TypeAdapter(Any)
+
+
+class Tracer:
+    """Surrounds each send and each delivery. This class does nothing; `qstore.tracing` adds its spans here."""
+
+    def sending(
+        self,
+        queue: str,  # noqa: ARG002  for subclasses
+        kind: str,  # noqa: ARG002  for subclasses
+        headers: dict[str, Any],  # noqa: ARG002  for subclasses
+        *,
+        is_delayed: bool,  # noqa: ARG002  for subclasses
+    ) -> AbstractContextManager[list[Any]]:
+        """Surround a send. This can add headers. The sender adds each `Sent` to the list."""
+        return nullcontext([])
+
+    def processing(self, message: CurrentMessage) -> AbstractContextManager[object]:  # noqa: ARG002  the same
+        """Surround the call and the commit."""
+        return nullcontext()
+
+
+class TaskQueues:
+    """The queues of a `Tasks`, which sets these attributes."""
+
+    queues: tuple[str, ...]
+    ordered_queues: tuple[str, ...]
+    all_queues: tuple[str, ...]
+    stores: MountedStores
+    clock: Clock | None
+    tracer: Tracer
+
+    def check_queue(self, name: str | None, field: str = "queue") -> str:
+        """Return the name of a queue, or that of the default one for None. InvalidInput if it is unknown."""
+        return self.all_queues[0] if name is None else check_choice(field, name, self.all_queues)
+
+    @overload
+    def repository(self, bind: Bind, name: str) -> SyncQueue: ...
+    @overload
+    def repository(self, bind: AsyncBind, name: str) -> AsyncQueue: ...
+    def repository(self, bind: Bind | AsyncBind, name: str) -> SyncQueue | AsyncQueue:
+        """Return the repository of a queue. In an ordered one, the events are plain JSON values."""
+        if name in self.ordered_queues:
+            return self.stores.transport(bind, name=name, event_type=_ANY_JSON, clock=self.clock)
+        return self.stores.localqueue(bind, name=name, clock=self.clock)
+
+    @overload
+    def localkv(self, bind: Bind) -> LocalKvRepository: ...
+    @overload
+    def localkv(self, bind: AsyncBind) -> AsyncLocalKvRepository: ...
+    def localkv(self, bind: Bind | AsyncBind) -> LocalKvRepository | AsyncLocalKvRepository:
+        """Return the localkv, which has unique keys, results and the ticks of schedules."""
+        return self.stores.localkv(bind, clock=self.clock)
+
+    def call_stores(self, bind: Bind) -> CallStores:
+        """Return all stores of calls on a bind. Each repository is created at its first use."""
+        return CallStores(self.all_queues, cache(partial(self.repository, bind)), partial(self.localkv, bind))
+
+    def calls_on(self, bind: Bind) -> Calls:
+        """Return what finds and changes the calls of these queues."""
+        mount = self.stores.naming
+        queues = [MountedPlace(each.name, each.store, each.naming, mount, bind) for each in self._tables]
+        return Calls([*queues, MountedPlace(LOCALKV.name, LOCALKV.name, mount, mount, bind)], self.clock)
+
+    @cached_property
+    def _tables(self) -> list[MountedTables]:
+        queues = map(self.stores.queue, self.all_queues)
+        return [MountedTables(queue.name, queue.store, queue.naming, self.stores.naming) for queue in queues]

@@ -1,0 +1,154 @@
+"""One run of a call, from the check of its conditions to its success. Workers and `tasks.drain` share this."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+from sqlalchemy.orm import Session
+
+from qstore.calls.deadlines import until_deadline
+from qstore.calls.dependencies import PARKED_FOR, Dependencies
+from qstore.calls.ending import end_calls
+from qstore.calls.readiness import readiness
+from qstore.calls.stored import StoredCall
+from qstore.calls.stores import CallStores
+from qstore.errors import InvalidInput, short_repr
+from qstore.repository import Join
+from qstore.tasks.current import CurrentMessage
+from qstore.tasks.steps import Park, StepLog
+from qstore.tasks.task import Catalog, Task
+from qstore.worker.delivery import Delivery
+from qstore.worker.outcomes import Dropped, Reject, Retry
+
+LOST_LIST = (
+    "the call was sent with after=, but its list of calls is lost. A downgrade has dropped it, or an export of qstore"
+    " 0.2.0 has left it out. When these calls have ended, redrive it: it then starts at once"
+)
+
+
+def check_ready(stores: CallStores, call: StoredCall, *, ignores_delay: bool = False) -> float:
+    """Raise Dropped, Reject, Park or Retry unless a call may start now. Returns the seconds until its deadline."""
+    found = readiness(stores, call)
+    if found.state == "expired":
+        raise Dropped("expired")
+    if found.state == "lost":
+        raise Reject(LOST_LIST)
+    if found.waits_for is not None:
+        raise Park(stores, call, found.waits_for, until_deadline(PARKED_FOR, found.time_left))
+    if call.has_dependencies:
+        Dependencies(stores).remove(call.queue, call.id)
+    if found.state == "delayed" and not ignores_delay:
+        raise Retry(until_deadline(found.delay, found.time_left), count=False)
+    return found.time_left
+
+
+@dataclass(slots=True)
+class RunningCall:
+    """A task with its arguments, in one run."""
+
+    task: Task[..., Any]
+    stored: StoredCall
+    arguments: dict[str, Any]
+    message: CurrentMessage
+    stores: CallStores
+    """Those of the worker, or of the session of `tasks.drain`."""
+    has_session: bool
+    """False for a sync task of an async worker."""
+    is_atomic: bool = True
+    delivery: Delivery | None = None
+    """None in `tasks.drain`."""
+    _steps: StepLog | None = None
+    _result: bytes | None = None
+
+    @classmethod
+    def read(
+        cls,
+        tasks: Catalog,
+        stores: CallStores,
+        call: StoredCall,
+        max_attempts: int | None,
+        *,
+        is_async: bool,
+        has_around: bool,
+    ) -> RunningCall:
+        """Decode a call. InvalidInput if this process cannot run it, but a later version perhaps can."""
+        if (task := tasks.lookup(call.task)) is None:
+            raise InvalidInput("kind", f"this process knows no task {short_repr(call.task)}. Import its module")
+        if reason := task.session_mismatch(is_async=is_async):
+            raise InvalidInput("kind", reason)
+        most, sent_at = task.message_options.get("max_attempts", max_attempts), call.sent_at
+        message = CurrentMessage(
+            id=call.id,
+            queue=call.queue,
+            kind=task.name,
+            group=call.group,
+            attempt=call.attempts,
+            is_last_attempt=most is not None and call.attempts >= most,
+            scheduled_for=call.scheduled_for,
+            headers=call.headers,
+            sent_at=None if sent_at is None else datetime.fromtimestamp(sent_at, UTC),
+        )
+        arguments = task.parameters.decode(call.arguments, call.argument_types)
+        if task.parameters.takes_context and not has_around:
+            raise task.missing_around()
+        return cls(task, call, arguments, message, stores, has_session=task.is_async or not is_async)
+
+    def run(self, first: object) -> Any:
+        """Call the function. `first`: its session or its context, if it takes one."""
+        args, kwargs = self.task.parameters.for_call(first, self.arguments)
+        return self.task.function(*args, **kwargs)
+
+    @contextmanager
+    def as_current(self) -> Iterator[None]:
+        """Let `current_message` return the message."""
+        token = current_call.set(self)
+        try:
+            with self.task.tasks.tracer.processing(self.message):
+                yield
+        finally:
+            current_call.reset(token)
+
+    def steps(self, session: Session) -> StepLog:
+        """Return the steps of this run."""
+        if self._steps is None:
+            in_session = self.task.tasks.call_stores(session)
+            self._steps = StepLog(self.stored, self.message, session, in_session, self.stores, self.delivery)
+            self._end_with_ack()
+        return self._steps
+
+    def keep_result(self, value: object) -> None:
+        """Let the end of the call store its return value. Reject if that is impossible."""
+        try:
+            self._result = self.stores.localkv._value(self.task.parameters.encode_result(value), "return")
+        except InvalidInput as error:
+            raise Reject(f"the result of {self.task.name} cannot be stored: {error}") from error
+        self._end_with_ack()
+
+    def succeed(self, stores: CallStores, *, kept_for: float | None = None) -> None:
+        """End the call, in the transaction that removes its message. `kept_for`: for a task without `keep_result`."""
+        has_rows = self._steps is not None or self.delivery is None
+        kept_for = self.task.keep_result or kept_for
+        end_calls(stores, [self.stored], "succeeded", kept_for=kept_for, result=self._result, has_rows=has_rows)
+
+    def _end_with_ack(self) -> None:
+        """A call without steps and result has nothing to settle, so its ack is all."""
+
+        def write(join: Join) -> None:
+            self.succeed(self.stores.joined(join))
+
+        if self.delivery is not None:
+            self.delivery.last_writes = (write,)
+
+
+current_call: ContextVar[RunningCall] = ContextVar("qstore_call")
+
+
+def current_message() -> CurrentMessage | None:
+    """In a task, return its message. None outside of a delivery."""
+    call = current_call.get(None)
+    return None if call is None else call.message
