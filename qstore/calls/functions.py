@@ -13,6 +13,7 @@ from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import NullType, TypeEngine
 
 from qstore.backends.sql import SERVER_NOW
+from qstore.queues import states
 
 Function = Callable[..., ColumnElement[Any]]
 
@@ -45,6 +46,14 @@ now = _function(Double(), "(julianday('now') - 2440587.5) * 86400", f"SELECT {SE
 contains = _function(Boolean(), "instr(<0>, <1>) > 0", "strpos(<0>, <1>) > 0")
 undecoded = _function(NullType(), "CAST(<0> AS BLOB)", "<0>")
 """A text that is safe to fetch. On SQLite, another program can store one that is not UTF-8."""
+
+_IN_TRANSPORT = states.in_transport("<0>", "<1>", "<2>")
+_IN_LOCALQUEUE = states.in_localqueue("<0>", "<1>", "<2>", "<3>", "<4>")
+_ATTEMPTS = states.attempts("<0>", "<1>")
+state_in_transport = _function(Text(), _IN_TRANSPORT, _IN_TRANSPORT)
+state_in_localqueue = _function(Text(), _IN_LOCALQUEUE, _IN_LOCALQUEUE)
+attempts_in_transport = _function(BigInteger(), _ATTEMPTS, _ATTEMPTS)
+"""These three take the arguments of their functions in `queues/states.py`."""
 
 epoch = _function(
     Double(),

@@ -115,19 +115,21 @@ class Rows:
     def _in_localqueue(self) -> tuple[Part, Part]:
         rows, dead = self._payloads("messages"), self._payloads("dead_letters")
         marks = table(self._naming, self._store, "given_back", "id", "attempt")
-        mark = functions.by_dialect(_lookup(marks, marks.c.attempt, marks.c.id == rows.c.id), rows.c.given_back)
-        is_hidden = rows.c.visible_at > self.now * _THOUSAND
-        is_held = rows.c.receipt_handle.is_not(None) & (func.abs(func.coalesce(mark, _ZERO)) != rows.c.attempt)
+        in_file = _lookup(marks, marks.c.attempt, marks.c.id == rows.c.id)
+        given_back = functions.by_dialect(in_file, func.nullif(rows.c.given_back, _ZERO))
+        state = functions.state_in_localqueue(
+            self.now * _THOUSAND, given_back, rows.c.visible_at, rows.c.receipt_handle, rows.c.attempt
+        )
         waiting = Part(
             id=rows.c.id,
             is_shown=(rows.c.payload_type == constant("json"),),
             states=("queued", "running"),
-            state=case((is_hidden & is_held, constant("running")), else_=constant("queued")),
+            state=_state_of_call(state),
             json=rows.c.payload_data,
             group=NO_TEXT,
             attempts=rows.c.attempt,
             sent_at=_seconds(rows.c.enqueued_at),
-            can_retry=is_hidden & ~is_held & self.waits_for(rows.c.id).is_(None),
+            can_retry=(state == constant("delayed")) & self.waits_for(rows.c.id).is_(None),
         )
         return waiting, _dead(
             dead,
@@ -147,17 +149,17 @@ class Rows:
             of_message = groups.c.group_id == rows.c.group_id, groups.c.tried_seq == rows.c.seq
             return func.coalesce(_lookup(groups, groups.c.attempts, *of_message), _ZERO)
 
-        has_worker, is_locked = rows.c.locked_by != constant("__parked__"), rows.c.lock_expiry >= self.now
+        state = functions.state_in_transport(self.now, rows.c.locked_by, rows.c.lock_expiry)
         ended = functions.by_dialect(ended_attempts("group_schedule"), ended_attempts("groups"))
         waiting = Part(
             id=rows.c.seq,
             states=("queued", "running"),
-            state=case((has_worker & is_locked, constant("running")), else_=constant("queued")),
+            state=_state_of_call(state),
             json=rows.c.event,
             group=rows.c.group_id,
-            attempts=case((has_worker, _ONE), else_=_ZERO) + ended,
+            attempts=functions.attempts_in_transport(ended, rows.c.locked_by),
             sent_at=None,
-            can_retry=~has_worker & is_locked & self.waits_for(rows.c.seq).is_(None),
+            can_retry=(state == constant("delayed")) & self.waits_for(rows.c.seq).is_(None),
         )
         return waiting, _dead(
             dead, id=dead.c.seq, json=dead.c.event, group=dead.c.group_id, sent_at=None, finished_at=dead.c.dead_at
@@ -235,6 +237,10 @@ class Rows:
 
 
 rows_of = lru_cache(256)(Rows)
+
+
+def _state_of_call(of_message: Sql) -> Sql:
+    return case((of_message == constant("in flight"), constant("running")), else_=constant("queued"))
 
 
 def _dead(rows: FromClause, **columns: Any) -> Part:

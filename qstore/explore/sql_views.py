@@ -29,6 +29,7 @@ from qstore.explore.rows.columns import Column
 from qstore.explore.rows.reading import VERSIONS, Reader
 from qstore.explore.rows.row_types import KINDS, NO_VERSION, VERSION, name_column
 from qstore.naming import Naming
+from qstore.queues.states import GIVEN_BACK
 from qstore.stores import ACTIVITY, LOCALKV
 
 _NAME = re.compile(r"\bqstore_[a-z_]+_view\b", re.IGNORECASE)
@@ -143,7 +144,7 @@ def _of_rows(kind: str, places: Sequence[StoreLocation]) -> Iterator[_Part]:
             exact, empty = (render(_select(kind, place, label, each)) for each in (VERSION, NO_VERSION))
             yield _Part(place.naming, place.store, exact, VERSIONS, render(text), empty)
         else:
-            given_back = states.GIVEN_BACK[place.engine.name]
+            given_back = GIVEN_BACK[place.engine.name]
             exact, plain = (render(states.knowing(text, it)) for it in (given_back, None))
             yield _Part(place.naming, place.store, exact, given_back.stored_in if exact != plain else "", plain)
 

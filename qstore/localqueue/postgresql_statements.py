@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from qstore.backends.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, NO_LIMIT, SERVER_MILLISECONDS, Statement
+from qstore.queues import states
 from qstore.queues.ids import is_chosen
 from qstore.queues.peeking import messages_in_ranges
 
@@ -164,9 +165,10 @@ ACK_MANY_HELD = _ack_many(
 
 EXISTS = Statement("SELECT 1 FROM {messages} WHERE id = :id")
 
+_STATE = states.in_localqueue(SERVER_MILLISECONDS, states.GIVEN_BACK["postgresql"].attempt)
+
 PEEK = Statement(f"""
-    SELECT id, attempt, receipt_handle IS NOT NULL AND visible_at > {SERVER_MILLISECONDS} AND {_IS_HELD},
-           payload_type, payload_data
+    SELECT id, attempt, {_STATE} = 'in flight', payload_type, payload_data
       FROM ({messages_in_ranges("id")}) AS m ORDER BY id
 """)
 
@@ -190,9 +192,8 @@ RELEASE = Statement(f"""
 
 MAKE_DUE = Statement(f"""
     UPDATE {{messages}} SET visible_at = {SERVER_MILLISECONDS}, ready = true WHERE id = ANY (ARRAY(
-      SELECT id FROM {{messages}}
-       WHERE {is_chosen("id")} AND visible_at > {SERVER_MILLISECONDS}
-         AND (receipt_handle IS NULL OR NOT {_IS_HELD}) AND {LIMIT_LOCK_WAIT} ORDER BY id FOR UPDATE))
+      SELECT id FROM {{messages}} AS m
+       WHERE {is_chosen("id")} AND {_STATE} = 'delayed' AND {LIMIT_LOCK_WAIT} ORDER BY id FOR UPDATE))
 """)
 
 DELETE = Statement(f"DELETE FROM {{messages}} WHERE id = CAST(:id AS bigint) AND {LIMIT_LOCK_WAIT}")

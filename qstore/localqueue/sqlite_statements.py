@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from qstore.backends.sql import SCHEMA_VERSION, BatchStatement, Statement
+from qstore.queues import states
 
 SEND = Statement("""
     INSERT INTO {messages} (payload_type, payload_data, enqueued_at, visible_at, attempt)
@@ -145,9 +146,11 @@ FORGET_OUTDATED = Statement("""
 
 RELEASE = Statement("UPDATE {messages} SET visible_at = :now WHERE id = :id AND visible_at > :now")
 
+_STATE = states.in_localqueue(":now", states.GIVEN_BACK["sqlite"].attempt)
+
 MAKE_DUE = Statement(f"""
-    UPDATE {{messages}} SET visible_at = :now WHERE id BETWEEN :first AND :last AND visible_at > :now
-      AND (receipt_handle IS NULL OR NOT {_IS_HELD.replace(":id", "{messages}.id")})
+    UPDATE {{messages}} SET visible_at = :now
+      WHERE id BETWEEN :first AND :last AND {_STATE.replace("m.id", "{messages}.id")} = 'delayed'
 """)
 
 DELETE = Statement("DELETE FROM {messages} WHERE id = :id")
@@ -179,11 +182,9 @@ UNDO_RECEIVE = Statement("""
 
 EXISTS = Statement("SELECT 1 FROM {messages} WHERE id = :id")
 
-PEEK = Statement("""
-    SELECT id, attempt, receipt_handle IS NOT NULL AND visible_at > :now
-        AND NOT EXISTS (SELECT 1 FROM {given_back} AS g WHERE g.id = m.id AND abs(g.attempt) = m.attempt),
-        CAST(payload_type AS BLOB), CAST(payload_data AS BLOB)
-      FROM {messages} AS m WHERE id BETWEEN :first AND :last ORDER BY id LIMIT :limit
+PEEK = Statement(f"""
+    SELECT id, attempt, {_STATE} = 'in flight', CAST(payload_type AS BLOB), CAST(payload_data AS BLOB)
+      FROM {{messages}} AS m WHERE id BETWEEN :first AND :last ORDER BY id LIMIT :limit
 """)
 
 PURGE = Statement("DELETE FROM {messages}")

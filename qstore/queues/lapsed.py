@@ -5,14 +5,15 @@ from __future__ import annotations
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import SERVER_MILLISECONDS, SERVER_NOW, Statement
 from qstore.clock import milliseconds
+from qstore.queues import states
 
 _IN_LOCALQUEUE = """UPDATE {{messages}} SET receipt_handle = 'lapsed'
      WHERE id = CAST(:id AS bigint) AND receipt_handle IS NOT NULL AND visible_at <= {}"""
 
 _IN_FILE = {
     "id": Statement(_IN_LOCALQUEUE.format(":now")),
-    "seq": Statement("""
-        UPDATE {messages} SET locked_by = 'lapsed' WHERE seq = :id AND locked_by <> '__parked__' AND lock_expiry < :now
+    "seq": Statement(f"""
+        UPDATE {{messages}} SET locked_by = 'lapsed' WHERE seq = :id AND {states.has_worker()} AND lock_expiry < :now
     """),
 }
 
@@ -22,7 +23,7 @@ _ON_SERVER = {
         WITH g AS (
           UPDATE {{groups}} SET holder = 'lapsed'
            WHERE group_id = (SELECT group_id FROM {{messages}} WHERE seq = CAST(:id AS bigint))
-             AND head = CAST(:id AS bigint) AND holder <> '__parked__' AND until < {SERVER_NOW}
+             AND head = CAST(:id AS bigint) AND {states.has_worker("holder")} AND until < {SERVER_NOW}
           RETURNING head)
         UPDATE {{messages}} SET locked_by = 'lapsed' WHERE seq = (SELECT head FROM g)
     """),

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, SERVER_NOW, Statement
 from qstore.clock import milliseconds
+from qstore.queues import states
 from qstore.queues.ids import chosen, is_chosen, ranges
 
 
@@ -19,35 +20,20 @@ class MessageState(NamedTuple):
     attempt: int
 
 
-def _in_transport(now: str, attempts_table: str) -> Statement:
-    return Statement(f"""
-    SELECT CASE WHEN locked_by IS NULL OR lock_expiry < {now} THEN 'ready' WHEN lock_expiry IS NULL THEN 'stuck'
-             WHEN locked_by = '__parked__' THEN 'delayed' ELSE 'in flight' END,
-           CASE WHEN locked_by <> '__parked__' THEN 1 ELSE 0 END + coalesce(
-             (SELECT attempts FROM {attempts_table} AS g WHERE g.group_id = m.group_id AND tried_seq = m.seq), 0)
-      FROM {{messages}} AS m WHERE seq = CAST(:id AS bigint)
-""")
+def _select_state(dialect: str, seconds: str, milliseconds: str) -> dict[str, Statement]:
+    """Return a statement for each queue, by the column with its ids."""
+    columns = {
+        "seq": f"{states.in_transport(seconds)}, {states.attempts(states.ENDED_ATTEMPTS[dialect])}",
+        "id": f"{states.in_localqueue(milliseconds, states.GIVEN_BACK[dialect].attempt)}, attempt",
+    }
+    return {
+        key: Statement(f"SELECT {selected} FROM {{messages}} AS m WHERE {key} = CAST(:id AS bigint)")
+        for key, selected in columns.items()
+    }
 
 
-def _in_localqueue(now: str, is_given_back: str) -> Statement:
-    return Statement(f"""
-    SELECT CASE WHEN visible_at <= {now} THEN 'ready'
-             WHEN receipt_handle IS NULL OR {is_given_back} THEN 'delayed' ELSE 'in flight' END, attempt
-      FROM {{messages}} AS m WHERE id = CAST(:id AS bigint)
-""")
-
-
-# The keys of these dicts are the column with the ids.
-_STATE_ON_SQLITE = {
-    "seq": _in_transport(":now", "{group_schedule}"),
-    "id": _in_localqueue(
-        ":now", "EXISTS (SELECT 1 FROM {given_back} AS g WHERE g.id = m.id AND abs(g.attempt) = m.attempt)"
-    ),
-}
-_STATE_ON_SERVER = {
-    "seq": _in_transport(SERVER_NOW, "{groups}"),
-    "id": _in_localqueue(SERVER_MILLISECONDS, "given_back <> 0 AND abs(given_back) = attempt"),
-}
+_STATE_ON_SQLITE = _select_state("sqlite", ":now", ":now")
+_STATE_ON_SERVER = _select_state("postgresql", SERVER_NOW, SERVER_MILLISECONDS)
 _LOCK = {
     "seq": Statement(f"""
         SELECT 1 FROM {{groups}} WHERE group_id = (SELECT group_id FROM {{messages}} WHERE seq = CAST(:id AS bigint))

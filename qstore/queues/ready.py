@@ -5,11 +5,11 @@ from __future__ import annotations
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import SERVER_MILLISECONDS, SERVER_NOW, Statement
 from qstore.clock import milliseconds
+from qstore.queues import states
 
 _LIMIT = "LIMIT CAST(:at_most AS bigint)"
 
-_UNLOCKED = f"""
-    SELECT count(*) FROM (SELECT 1 FROM {{messages}} WHERE locked_by IS NULL OR lock_expiry < :now {_LIMIT}) AS m"""
+_UNLOCKED = f"SELECT count(*) FROM (SELECT 1 FROM {{messages}} WHERE {states.is_backlog(':now')} {_LIMIT}) AS m"
 
 _UNLOCKED_IN_FILE = Statement(_UNLOCKED)
 _UNLOCKED_ON_SERVER = Statement(_UNLOCKED.replace(":now", f"(SELECT {SERVER_NOW})"))

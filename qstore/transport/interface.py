@@ -12,12 +12,12 @@ from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import Available
 from qstore.errors import StaleLease, short_repr
+from qstore.queues import states
 from qstore.queues.peeking import Ranges
 from qstore.queues.records import QueuedMessage
 from qstore.transport.records import EventT, Lease
 
-PARKED = "__parked__"
-"""What `locked_by` holds, in place of a worker id, while a message is delayed."""
+PARKED = states.PARKED
 
 
 class TransportOperations(Protocol):

@@ -19,6 +19,7 @@ from qstore.backends.sql import (
     SERVER_NOW,
     Statement,
 )
+from qstore.queues import states
 from qstore.queues.ids import is_chosen
 from qstore.queues.peeking import messages_in_ranges
 from qstore.transport.postgresql_leases import HAS_LEASE, HAVE_LEASES, HAVE_SAME_LEASE
@@ -345,11 +346,9 @@ DELETE = Statement(f"""
     DELETE FROM {{messages}} WHERE seq = CAST(:seq AS bigint) AND (SELECT count(*) FROM g) >= 0
 """)
 
-# The group counts the deliveries that have ended. A message that still has a worker has had one more.
 PEEK = Statement(f"""
-    SELECT seq, group_id, CASE WHEN locked_by <> '__parked__' THEN 1 ELSE 0 END + coalesce(
-             (SELECT attempts FROM {{groups}} AS g WHERE g.group_id = m.group_id AND tried_seq = m.seq), 0),
-           locked_by <> '__parked__' AND lock_expiry >= {SERVER_NOW}, event
+    SELECT seq, group_id, {states.attempts(states.ENDED_ATTEMPTS["postgresql"])},
+           {states.in_transport(SERVER_NOW)} = 'in flight', event
       FROM ({messages_in_ranges("seq")}) AS m ORDER BY seq
 """)
 
@@ -364,6 +363,6 @@ REWRITE = Statement(f"""
          AND CAST(:seq AS bigint) = (SELECT seq FROM {{messages}} WHERE group_id = g.group_id ORDER BY seq LIMIT 1)
          FOR NO KEY UPDATE)
     UPDATE {{messages}} SET event = CAST(:event AS text)
-     WHERE seq = CAST(:seq AS bigint) AND coalesce(locked_by, '__parked__') = '__parked__' AND NOT EXISTS (
+     WHERE seq = CAST(:seq AS bigint) AND NOT {states.has_worker()} AND NOT EXISTS (
        SELECT FROM (TABLE l UNION ALL TABLE s) AS g WHERE tried_seq = CAST(:seq AS bigint) AND attempts > 0)
 """)

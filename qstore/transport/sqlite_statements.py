@@ -6,7 +6,8 @@
 from qstore.backends.sql import SCHEMA_VERSION, BatchStatement, Statement
 from qstore.formats import TRANSPORT
 from qstore.formats.group_schedule import DRAINED, REFRESHED, REMEMBERED, first_deliverable
-from qstore.transport.interface import PARKED
+from qstore.queues import states
+from qstore.queues.states import PARKED
 
 PUBLISH = Statement("INSERT INTO {messages} (group_id, event) VALUES (:group_id, :event)")
 
@@ -208,24 +209,21 @@ RELEASE = Statement(f"UPDATE {{messages}} SET locked_by = NULL, lock_expiry = NU
 
 MAKE_DUE = Statement(f"""
     UPDATE {{messages}} SET locked_by = NULL, lock_expiry = NULL
-      WHERE seq BETWEEN :first AND :last AND locked_by = '{PARKED}' AND lock_expiry >= :now
+      WHERE seq BETWEEN :first AND :last AND {states.in_transport(":now")} = 'delayed'
 """)
 
 GROUP = Statement("SELECT CAST(group_id AS BLOB) FROM {messages} WHERE seq = :seq")
 
 DELETE = Statement("DELETE FROM {messages} WHERE seq = :seq")
 
-# `group_schedule` counts the deliveries that have ended. A message that still has a worker has had one more.
-_HAS_WORKER = f"coalesce(locked_by <> '{PARKED}', 0)"
 PEEK = Statement(f"""
-    SELECT seq, CAST(group_id AS BLOB), {_HAS_WORKER} + coalesce(
-        (SELECT attempts FROM {{group_schedule}} AS s WHERE s.group_id = m.group_id AND tried_seq = m.seq), 0),
-        {_HAS_WORKER} AND coalesce(lock_expiry >= :now, 1), CAST(event AS BLOB)
+    SELECT seq, CAST(group_id AS BLOB), {states.attempts(states.ENDED_ATTEMPTS["sqlite"])},
+        {states.in_transport(":now")} = 'in flight', CAST(event AS BLOB)
       FROM {{messages}} AS m WHERE seq BETWEEN :first AND :last ORDER BY seq LIMIT :limit
 """)
 
 REWRITE = Statement(f"""
-    UPDATE {{messages}} SET event = :event WHERE seq = :seq AND NOT {_HAS_WORKER} AND NOT EXISTS (
+    UPDATE {{messages}} SET event = :event WHERE seq = :seq AND NOT {states.has_worker()} AND NOT EXISTS (
       SELECT 1 FROM {{group_schedule}}
        WHERE group_id = (SELECT group_id FROM {{messages}} WHERE seq = :seq) AND tried_seq = :seq AND attempts > 0)
 """)

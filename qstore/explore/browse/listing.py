@@ -16,6 +16,7 @@ from qstore.explore.rows.row_types import VERSION
 from qstore.explore.rows.statements import fetch, selected
 from qstore.explore.rows.states import microseconds
 from qstore.localkv.interface import first_after
+from qstore.queues.states import attempts
 from qstore.validation import HIGHEST_INTEGER
 
 IN_LIST = 200
@@ -127,12 +128,11 @@ def _of_messages(reader: Reader) -> tuple[Column, ...]:
             Column("locked_by", "text", _NO_TEXT),
         )
     lookup = lookups.of_transport(reader)
-    is_held = f"{states.STORED} IN ('in flight', 'delayed')"
     return (
         *_of_both(reader),
         Column("state", "word", lookup.state),
-        Column("attempt", "integer", f"{lookup.ended} + CASE WHEN locked_by <> '__parked__' THEN 1 ELSE 0 END"),
-        Column("due_at", "instant", f"CASE WHEN {is_held} THEN {microseconds('lock_expiry', 1)} END"),
+        Column("attempt", "integer", attempts(lookup.ended)),
+        Column("due_at", "instant", f"CASE WHEN {states.IS_HELD} THEN {microseconds('lock_expiry', 1)} END"),
         Column("locked_by", "text", f"CASE WHEN {states.STORED} IN ('in flight', 'stuck') THEN locked_by END"),
     )
 

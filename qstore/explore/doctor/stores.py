@@ -26,9 +26,10 @@ from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
 from qstore.formats.postgresql import ids_behind
 from qstore.naming import NATIVE, SERVER
+from qstore.queues.states import IS_STUCK
 from qstore.stores import ACTIVITY, QUEUES
 
-_STUCK = Statement("SELECT count(*), min(seq) FROM {messages} WHERE locked_by IS NOT NULL AND lock_expiry IS NULL")
+_STUCK = Statement(f"SELECT count(*), min(seq) FROM {{messages}} WHERE {IS_STUCK}")
 
 _IDS_BEHIND = {name: Statement(f"SELECT highest {ids_behind(queue.key)}") for name, queue in QUEUES.items()}
 

@@ -22,6 +22,7 @@ from qstore.explore.rows.filters import check_id
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.statements import fetch
 from qstore.queues.cancelling import STUB_HOLDER
+from qstore.queues.states import has_worker
 from qstore.validation import HIGHEST_INTEGER, check_int, check_text
 
 MANY_IDS = 20
@@ -38,8 +39,8 @@ _GROUP = f"""
         max(CASE WHEN state = 'in flight' THEN 1 WHEN state = 'delayed' THEN 0 END) AS leased,
         max(CASE WHEN state IN ('in flight', 'delayed') THEN locked_by END) AS holder,
         max(CASE WHEN state IN ('in flight', 'delayed') THEN lock_expiry END) AS until,
-        max(CASE WHEN state = 'ready' AND locked_by <> '__parked__' THEN lock_expiry END) AS expired,
-        max(CASE WHEN state = 'ready' AND locked_by <> '__parked__' THEN locked_by END) AS lost_by
+        max(CASE WHEN state = 'ready' AND {has_worker()} THEN lock_expiry END) AS expired,
+        max(CASE WHEN state = 'ready' AND {has_worker()} THEN locked_by END) AS lost_by
       FROM (SELECT seq, locked_by, lock_expiry, {states.STORED} AS state FROM <messages>) AS s) AS m
     LEFT JOIN {{groups}} AS g ON g.group_id = CAST(:group_id AS TEXT)
 """
@@ -50,7 +51,7 @@ _FIRST_AND_HELD = f"""(SELECT * FROM (SELECT seq, locked_by, lock_expiry FROM {_
 _FREE = f"""
     SELECT g.group_id, g.priority, g.last_claimed_at, m.seq AS head
     FROM {{messages}} AS m JOIN {{groups}} AS g ON g.group_id = m.group_id WHERE {states.STORED} = 'ready'
-      AND m.group_id NOT IN (SELECT group_id FROM {{messages}} WHERE locked_by IS NOT NULL AND lock_expiry >= :now)
+      AND m.group_id NOT IN (SELECT group_id FROM {{messages}} WHERE {states.IS_HELD})
 """
 
 _STAMP = "CASE WHEN last_claimed_at > :now THEN :now ELSE last_claimed_at END"

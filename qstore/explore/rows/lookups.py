@@ -11,9 +11,8 @@ from typing import NamedTuple
 from qstore.backends.database.dialects import has_one_writer
 from qstore.explore.rows import states
 from qstore.explore.rows.reading import Reader
+from qstore.queues.states import ENDED_ATTEMPTS, IS_STUCK, is_backlog
 
-_IS_HELD = "o.locked_by IS NOT NULL AND o.lock_expiry >= :now"
-_IS_DELIVERABLE = "(o.locked_by IS NULL OR o.lock_expiry IS NOT NULL)"
 _IS_STALE = "s.locked_until = -9e999"
 
 
@@ -38,7 +37,7 @@ class OfTransport(NamedTuple):
           WHEN (SELECT 1 FROM {{groups}} AS g WHERE g.group_id = m.group_id) = 1 THEN 'ready' ELSE 'orphaned' END"""
 
 
-_FIRST_HELD = f"FROM {{messages}} AS o WHERE o.group_id = s.group_id AND {_IS_HELD} ORDER BY o.seq LIMIT 1"
+_FIRST_HELD = f"FROM {{messages}} AS o WHERE o.group_id = s.group_id AND {states.IS_HELD} ORDER BY o.seq LIMIT 1"
 
 _IN_FILE = OfTransport(
     held=f"""SELECT m.seq AS id, {states.STORED} AS state FROM (
@@ -48,7 +47,7 @@ _IN_FILE = OfTransport(
       ) AS s CROSS JOIN {{messages}} AS m ON m.seq = (SELECT o.seq {_FIRST_HELD})""",
     waits=f"""(SELECT CASE WHEN {_IS_STALE} THEN {states.WAITS} ELSE s.head_seq < m.seq OR s.locked_until >= :now END
       FROM {{group_schedule}} AS s WHERE s.group_id = m.group_id)""",
-    ended="coalesce((SELECT attempts FROM {group_schedule} WHERE group_id = m.group_id AND tried_seq = m.seq), 0)",
+    ended=ENDED_ATTEMPTS["sqlite"],
     holder=f"""(SELECT (SELECT o.seq {_FIRST_HELD}) FROM {{group_schedule}} AS s
       WHERE s.group_id = CAST(:group_id AS TEXT) AND (s.locked_until >= :now OR {_IS_STALE}))""",
     free="""SELECT group_id, priority, last_claimed_at, head_seq AS head FROM {group_schedule}
@@ -57,23 +56,23 @@ _IN_FILE = OfTransport(
 
 # With `o.group_id = …`, the planner can expect to find the group soon in the order of seq, and read the whole table.
 _FIRST_OF_GROUP = f"""(SELECT CASE WHEN o.group_id = <group> THEN o.seq END FROM {{messages}} AS o
-      WHERE o.group_id >= <group> AND {_IS_DELIVERABLE} ORDER BY o.group_id, o.seq LIMIT 1)"""
+      WHERE o.group_id >= <group> AND NOT {IS_STUCK} ORDER BY o.group_id, o.seq LIMIT 1)"""
 
 _ON_SERVER = OfTransport(
     held="""SELECT head AS id, 'in flight' AS state FROM {groups} WHERE until >= :now AND holder <> '__parked__'
       UNION ALL SELECT head, 'delayed' FROM {groups} WHERE parked_until > 0 AND parked_until >= :now""",
     waits=f"""({_FIRST_OF_GROUP.replace("<group>", "m.group_id")} < m.seq
       OR (SELECT until >= :now FROM {{groups}} AS g WHERE g.group_id = m.group_id))""",
-    ended="coalesce((SELECT attempts FROM {groups} AS g WHERE g.group_id = m.group_id AND tried_seq = m.seq), 0)",
+    ended=ENDED_ATTEMPTS["postgresql"],
     holder="(SELECT head FROM {groups} WHERE group_id = CAST(:group_id AS TEXT))",
     free=f"""SELECT group_id, priority, last_claimed_at, head FROM {{groups}} AS g
       WHERE (until IS NULL OR until < :now) AND {_FIRST_OF_GROUP.replace("<group>", "g.group_id")} IS NOT NULL""",
 )
 
 OF_FORMAT = OfTransport(
-    held=f"SELECT seq AS id, {states.STORED} AS state FROM {{messages}} AS o WHERE {_IS_HELD}",
-    waits=f"""(m.group_id IN (SELECT group_id FROM {{messages}} AS o WHERE {_IS_HELD})
-      OR m.seq NOT IN (SELECT min(seq) FROM {{messages}} AS o WHERE seq <= :last AND {_IS_DELIVERABLE}
+    held=f"SELECT seq AS id, {states.STORED} AS state FROM {{messages}} AS o WHERE {states.IS_HELD}",
+    waits=f"""(m.group_id IN (SELECT group_id FROM {{messages}} AS o WHERE {states.IS_HELD})
+      OR m.seq NOT IN (SELECT min(seq) FROM {{messages}} AS o WHERE seq <= :last AND NOT {IS_STUCK}
         AND group_id IN (SELECT group_id FROM {{messages}} WHERE seq > :after AND seq <= :last) GROUP BY group_id))""",
 )
 
@@ -104,7 +103,7 @@ def held(reader: Reader) -> str:
 def backlog(reader: Reader) -> str:
     """Return a query for the other messages: their `id`, and `since` when they are ready. It can stop after `:cap`."""
     if reader.place.kind.has_groups:
-        free = "locked_by IS NULL OR lock_expiry IS NULL OR lock_expiry < :now"
+        free = is_backlog(":now")
         return f"SELECT seq AS id, CAST(NULL AS BIGINT) AS since FROM {{messages}} WHERE {free} LIMIT :cap"
     rows = "SELECT id, visible_at AS since FROM {messages} WHERE visible_at <= :now"
     if not _has_ready(reader):

@@ -15,6 +15,7 @@ from qstore.clock import Clock, milliseconds
 from qstore.discovery import StoreLocation
 from qstore.explore.rows import states
 from qstore.formats import later_columns
+from qstore.queues.states import GIVEN_BACK
 from qstore.stores import ACTIVITY, LOCALKV
 
 VERSIONS = "kv.version"
@@ -108,7 +109,7 @@ class Reader:
         """Adapt the state of the queue's messages in a statement to what this store records."""
         if states.knowing(sql, None) == sql:
             return sql
-        given_back = states.GIVEN_BACK[self.place.engine.name]
+        given_back = GIVEN_BACK[self.place.engine.name]
         return states.knowing(sql, given_back if self.has(given_back.stored_in) else None)
 
     def to_store_time(self, now: float) -> float:

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from qstore.queues.cancelling import STUB_HOLDER
+from qstore.queues.states import IS_STUCK, GivenBack, in_localqueue, in_transport, is_held
 
 OF_TRANSPORT = ("ready", "waiting", "in flight", "delayed", "stuck", "orphaned")
 OF_LOCALQUEUE = ("ready", "in flight", "delayed")
 
-STORED = """CASE WHEN locked_by IS NULL THEN 'ready' WHEN lock_expiry IS NULL THEN 'stuck'
-      WHEN lock_expiry < :now THEN 'ready' WHEN locked_by = '__parked__' THEN 'delayed' ELSE 'in flight' END"""
-"""The state of a message in the transport, without its group. stuck: locked without an expiry, so no worker can claim
-it."""
+STORED = in_transport(":now")
+"""The state of a message in the transport, without its group."""
 
-WAITS = """EXISTS (SELECT 1 FROM {messages} AS o WHERE o.group_id = m.group_id AND o.seq <> m.seq
-        AND (o.locked_by IS NULL OR o.lock_expiry IS NOT NULL)
-        AND (o.seq < m.seq OR o.locked_by IS NOT NULL AND o.lock_expiry >= :now))"""
+IS_HELD = is_held(":now")
+
+WAITS = f"""EXISTS (SELECT 1 FROM {{messages}} AS o WHERE o.group_id = m.group_id AND o.seq <> m.seq
+        AND NOT {IS_STUCK} AND (o.seq < m.seq OR {IS_HELD}))"""
 
 MESSAGE = f"""CASE WHEN {STORED} <> 'ready' THEN {STORED} WHEN {WAITS} THEN 'waiting'
       WHEN EXISTS (SELECT 1 FROM {{groups}} AS g WHERE g.group_id = m.group_id) THEN 'ready' ELSE 'orphaned' END"""
@@ -24,24 +22,8 @@ MESSAGE = f"""CASE WHEN {STORED} <> 'ready' THEN {STORED} WHEN {WAITS} THEN 'wai
 comes first, or is in flight or delayed. orphaned: its group has no row in the groups table, so no worker can claim
 it."""
 
-QUEUED = """CASE WHEN visible_at <= :now THEN 'ready' WHEN receipt_handle IS NULL THEN 'delayed'
-      WHEN <given back> THEN 'delayed' ELSE 'in flight' END"""
+QUEUED = in_localqueue(":now", "<given back>")
 """The state of a message of the queue in `{messages} AS m`. Complete a statement that contains it with `knowing`."""
-
-
-class GivenBack(NamedTuple):
-    """The table or column that records that a worker gave a message back, and the condition that reads it."""
-
-    stored_in: str
-    condition: str
-
-
-GIVEN_BACK = {
-    "sqlite": GivenBack(
-        "given_back", "EXISTS (SELECT 1 FROM {given_back} AS g WHERE g.id = m.id AND abs(g.attempt) = m.attempt)"
-    ),
-    "postgresql": GivenBack("messages.given_back", "m.given_back <> 0 AND abs(m.given_back) = m.attempt"),
-}
 
 KEY = "CASE WHEN expires_at <= :now THEN 'expired' ELSE 'live' END"
 """The state of a key."""
@@ -52,7 +34,7 @@ LAST = 253_402_300_799
 
 def knowing(sql: str, given_back: GivenBack | None) -> str:
     """Complete QUEUED in a statement. None: the store does not record whether a worker gave a message back."""
-    return sql.replace("<given back>", "1 = 0" if given_back is None else given_back.condition)
+    return sql.replace("<given back>", "CAST(NULL AS INTEGER)" if given_back is None else given_back.attempt)
 
 
 def microseconds(column: str, per_second: int) -> str:
