@@ -20,8 +20,7 @@ from qstore.localqueue.records import ReceivedMessage
 from qstore.naming import Naming, default_naming
 from qstore.open_store import open_store
 from qstore.queues.ids import LOWEST_ID, check_id, check_ids
-from qstore.queues.peeking import check_peek
-from qstore.queues.ready import count_visible
+from qstore.queues.peeking import check_peek, count_visible
 from qstore.queues.records import QueuedMessage
 from qstore.queues.repository import QueueRepository
 from qstore.repository import close_with

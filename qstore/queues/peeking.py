@@ -1,16 +1,35 @@
-"""Reads the messages of a queue by their ids, without a claim."""
+"""Reads the messages of a queue without a claim: `peek` by their ids, and `count_ready`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
 from qstore.backends.database.transaction import Row, Transaction
-from qstore.backends.sql import Statement
+from qstore.backends.sql import SERVER_MILLISECONDS, SERVER_NOW, Statement
+from qstore.clock import milliseconds
+from qstore.queues import states
 from qstore.queues.ids import LOWEST_ID, check_id, check_ids, ranges
 from qstore.validation import HIGHEST_INTEGER, check_int
 
 Ranges = Sequence[tuple[int, int]]
 """The first and the last id of each range, in ascending order."""
+
+_LIMIT = "LIMIT CAST(:at_most AS bigint)"
+
+_UNLOCKED = f"SELECT count(*) FROM (SELECT 1 FROM {{messages}} WHERE {states.is_backlog(':now')} {_LIMIT}) AS m"
+
+_UNLOCKED_IN_FILE = Statement(_UNLOCKED)
+_UNLOCKED_ON_SERVER = Statement(_UNLOCKED.replace(":now", f"(SELECT {SERVER_NOW})"))
+
+_VISIBLE_IN_FILE = Statement(f"SELECT count(*) FROM (SELECT 1 FROM {{messages}} WHERE visible_at <= :now {_LIMIT})")
+
+# Each part has an index.
+_VISIBLE_ON_SERVER = Statement(f"""
+    SELECT count(*) FROM (
+      SELECT 1 FROM {{messages}} WHERE ready AND visible_at <= (SELECT {SERVER_MILLISECONDS})
+      UNION ALL SELECT 1 FROM {{messages}} WHERE NOT ready AND visible_at <= (SELECT {SERVER_MILLISECONDS})
+      {_LIMIT}) AS m
+""")
 
 
 def check_peek(ids: Iterable[int] | None, after: int | None, limit: int) -> tuple[Ranges, int]:
@@ -45,3 +64,17 @@ def read_on_server(tx: Transaction, statement: Statement, ids: Ranges, limit: in
         return []
     rows = tx.rows(statement, firsts=[first for first, _ in ids], lasts=[last for _, last in ids], limit=limit)
     return [[value.encode() if isinstance(value, str) else value for value in row] for row in rows]
+
+
+def count_unlocked(tx: Transaction, dialect: str, at_most: int) -> int:
+    """Count in the transport."""
+    if dialect == "postgresql":
+        return int(tx.rows(_UNLOCKED_ON_SERVER, at_most=at_most)[0][0])
+    return int(tx.rows(_UNLOCKED_IN_FILE, at_most=at_most, now=tx.now())[0][0])
+
+
+def count_visible(tx: Transaction, dialect: str, at_most: int) -> int:
+    """Count in the localqueue."""
+    if dialect == "postgresql":
+        return int(tx.rows(_VISIBLE_ON_SERVER, at_most=at_most)[0][0])
+    return int(tx.rows(_VISIBLE_IN_FILE, at_most=at_most, now=milliseconds(tx.now()))[0][0])

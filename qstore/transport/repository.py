@@ -18,8 +18,7 @@ from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.naming import Naming, default_naming
 from qstore.open_store import open_store
 from qstore.queues.ids import LOWEST_ID, check_id, check_ids
-from qstore.queues.peeking import check_peek
-from qstore.queues.ready import count_unlocked
+from qstore.queues.peeking import check_peek, count_unlocked
 from qstore.queues.records import QueuedMessage
 from qstore.queues.repository import QueueRepository
 from qstore.repository import close_with
