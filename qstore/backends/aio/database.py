@@ -10,6 +10,7 @@ import asyncio
 import os
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from typing import Any, Never, Self, TypeVar, TypeVarTuple, cast
 from weakref import WeakKeyDictionary
@@ -20,7 +21,6 @@ from sqlalchemy.util import greenlet_spawn
 from typing_extensions import override
 
 from qstore.backends.aio.binds import AsyncBind, is_scoped_session, sync_bind
-from qstore.backends.aio.waiting import take_async
 from qstore.backends.binding import context_for, database_for, engine_database, join
 from qstore.backends.binds import Bind
 from qstore.backends.database.cancellation import finish_if_cancelled, run_cancellable, undo_if_cancelled
@@ -32,6 +32,7 @@ from qstore.backends.sqlite.database import SQLiteDatabase
 from qstore.backends.sqlite.engine import engine_on
 from qstore.backends.sqlite.pending_write import PendingWrite
 from qstore.clock import Clock
+from qstore.errors import StoreBusy
 from qstore.naming import Naming
 
 Ts = TypeVarTuple("Ts")
@@ -109,7 +110,7 @@ class AsyncDatabase(Database):
         *args: *Ts,
         undo: Callable[[Transaction, R], object],
     ) -> R:
-        return cast(R, take_async(self._database, wait, lambda: self.write(operation, *args, undo=undo)))
+        return cast(R, _take_async(self._database, wait, lambda: self.write(operation, *args, undo=undo)))
 
     @override
     def for_store(self, context: StoreContext) -> Self:
@@ -310,3 +311,33 @@ def _read_threads() -> ThreadPoolExecutor:
     return _executors.get(process) or _executors.setdefault(
         process, ThreadPoolExecutor(READ_THREADS, thread_name_prefix="qstore-read")
     )
+
+
+async def _take_async(database: EngineDatabase, wait: Wait, write: Callable[[], Any]) -> Any:
+    """Await a write that takes messages. If there are none, wait for them. See `EngineDatabase.take`."""
+    if result := await write():
+        return result
+    loop, woken = asyncio.get_running_loop(), asyncio.Event()
+    call = database.waiting_call(wait, lambda: _call_soon(loop, woken.set))
+    try:
+        while True:
+            database.watcher.add(call)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(call.seconds_left()):
+                    await woken.wait()
+            if not woken.is_set() or call.is_closed() or call.is_ended:
+                return result
+            woken.clear()
+            try:
+                if result := await write():
+                    return result
+            except StoreBusy:
+                continue  # for example, the server is restarting
+    finally:
+        call.is_finished = True
+
+
+def _call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
+    """Call a function in an event loop, if the loop is not closed."""
+    with suppress(RuntimeError):
+        loop.call_soon_threadsafe(callback)
