@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from qstore import LocalKvRepository
-from qstore.backends.sqlite.pending_write import PendingWrite
+from qstore.backends.sqlite.group_commit import PendingWrite
 from tests.concurrency.traced_store import Store
 
 

@@ -13,8 +13,7 @@ from typing import Any, TypeVar
 import pytest
 
 from qstore import QstoreError, StoreBusy
-from qstore.backends.sqlite.group_commit import GroupCommit
-from qstore.backends.sqlite.pending_write import PendingWrite
+from qstore.backends.sqlite.group_commit import GroupCommit, PendingWrite
 from tests.backends import STORES, Backend, ManualClock, backend_of
 from tests.contract.contents import contents, unchanged
 from tests.contract.events import drained, event

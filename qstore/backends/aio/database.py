@@ -30,7 +30,7 @@ from qstore.backends.database.transaction import StoreContext, Transaction
 from qstore.backends.database.watcher import Wait
 from qstore.backends.sqlite.database import SQLiteDatabase
 from qstore.backends.sqlite.engine import engine_on
-from qstore.backends.sqlite.pending_write import PendingWrite
+from qstore.backends.sqlite.group_commit import PendingWrite
 from qstore.clock import Clock
 from qstore.errors import StoreBusy
 from qstore.naming import Naming

@@ -17,8 +17,7 @@ from qstore.backends.database.transaction import StoreContext, Transaction
 from qstore.backends.database.watcher import Watcher
 from qstore.backends.sqlite.engine import engine_on
 from qstore.backends.sqlite.file import StoreFile
-from qstore.backends.sqlite.group_commit import GroupCommit, SQLiteTransaction
-from qstore.backends.sqlite.pending_write import PendingWrite
+from qstore.backends.sqlite.group_commit import GroupCommit, PendingWrite, SQLiteTransaction
 from qstore.backends.sqlite.probe import retry_while_busy
 from qstore.backends.sqlite.watcher import FileWatcher
 from qstore.errors import QstoreError

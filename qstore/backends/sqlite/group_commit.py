@@ -19,6 +19,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any
@@ -30,7 +31,6 @@ from qstore.backends.database.errors import nested_write_error
 from qstore.backends.database.transaction import Row, StoreContext, Transaction
 from qstore.backends.sql import Statement
 from qstore.backends.sqlite.file import StoreFile
-from qstore.backends.sqlite.pending_write import PendingWrite, finish_writes
 from qstore.backends.sqlite.write_lock import WriteLock
 
 MAX_IDLE = 8
@@ -45,6 +45,64 @@ THREAD_IDLE_SECONDS = 0.1
 
 START_INTERVAL = 1.0
 """Seconds after which a caller whose write is queued checks that the background thread runs."""
+
+
+@dataclass(slots=True, eq=False)
+class PendingWrite:
+    """An operation, and its result or error."""
+
+    context: StoreContext
+    operation: Callable[..., Any]
+    args: tuple[Any, ...]
+    undo: Callable[..., object] | None
+    result: Any = None
+    error: BaseException | None = None
+    is_abandoned: bool = False
+    notify: Callable[[], object] = lambda: None
+    """Tells the caller that the write has finished. Calling it twice is harmless."""
+    deadline: float = 0.0
+
+    def run(self, transaction: Transaction, cursor: sqlite3.Cursor, *, savepoint: bool) -> None:
+        """Run the operation. If it fails, undo it; without a savepoint, undo the whole transaction."""
+        self.error = None
+        if self.is_abandoned:
+            return
+        if savepoint:
+            cursor.execute("SAVEPOINT queued_write")
+        try:
+            self.result = self.operation(transaction, *self.args)
+        except BaseException as error:  # noqa: BLE001  the caller raises it
+            self.error = error
+        if self.error or self.is_abandoned:  # the caller has left while it ran
+            self.result = None
+            if cursor.connection.in_transaction:
+                cursor.execute("ROLLBACK TO queued_write" if savepoint else "ROLLBACK")
+        if savepoint and cursor.connection.in_transaction:
+            cursor.execute("RELEASE queued_write")
+
+    def undo_in(self, transaction: Transaction) -> None:
+        """Undo the operation, if it has succeeded."""
+        if self.undo and self.result is not None and self.error is None:
+            self.undo(transaction, self.result)
+
+
+def finish_writes(writes: list[PendingWrite], error: BaseException | None = None) -> None:
+    """Wake the callers. They must not wait forever, even if there is no memory at the moment.
+
+    `error`: the transaction has failed. It replaces the errors of the writes, which could come from undone changes.
+    """
+    while True:
+        try:
+            for write in writes:
+                if error is not None:
+                    write.error = error
+                try:
+                    write.notify()
+                except RuntimeError:  # the caller's event loop is closed, or the caller is already awake
+                    continue
+            return
+        except MemoryError:
+            time.sleep(0.01)
 
 
 class SQLiteTransaction(Transaction):
