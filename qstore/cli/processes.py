@@ -1,4 +1,4 @@
-"""The processes of `qstore work --processes`: a parent that keeps its children running.
+"""The processes of `qstore work --processes` and `--reload`: a parent that keeps its children running.
 
 Each child is a new Python in a session of its own. So the programs that it starts are in its process group, and end
 with it. A mere group would be in the background of the terminal, where a debugger cannot read.
@@ -13,9 +13,13 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 
+from typing_extensions import override
+
 from qstore.cli.child import STOP_TIME, Report
+from qstore.errors import QstoreError
 from qstore.worker.process import SIGNALS
 
 logger = logging.getLogger("qstore.worker")
@@ -231,3 +235,54 @@ def _program() -> list[str]:
 
 def _ending(code: int) -> str:
     return f"was ended by signal {-code}" if code < 0 else f"has exited with code {code}"
+
+
+class ReloadingParent(Parent):
+    """Keeps `count` children running with the newest code, until a signal comes."""
+
+    def __init__(self, arguments: list[str], count: int) -> None:
+        super().__init__(arguments, count)
+        self._changes = _changes(os.getcwd())
+        self._changed: list[str] = []
+
+    @override
+    def _keep_running(self) -> int:
+        while not self._signals:
+            self._pause()  # the first one starts the watching, so no change after a child's import is missed
+            self._changed.clear()
+            if super()._keep_running():
+                logger.error("the worker cannot start. Waiting for a change of a Python file")
+            while not self._is_interrupted():
+                self._pause()
+            if not self._signals:
+                logger.info("%s has changed. Starting the worker again", self._changed[0])
+                self._stop()
+        return 0
+
+    @override
+    def _is_interrupted(self) -> bool:
+        return bool(self._signals or self._changed)
+
+    @override
+    def _pause(self) -> None:
+        self._changed += next(self._changes)
+
+
+def _changes(directory: str) -> Iterator[list[str]]:
+    """Yield the Python files that have changed, about once in each interval."""
+    try:
+        from watchfiles import PythonFilter, watch  # noqa: PLC0415  all other commands work without it
+    except ModuleNotFoundError as error:
+        raise QstoreError("--reload needs watchfiles. Install it with: pip install 'qstore[cli]'") from error
+    logging.getLogger("watchfiles").setLevel(logging.WARNING)
+    is_source = PythonFilter()
+    # With a filter of its own, `watch` does not yield while only other files change, such as a busy SQLite file.
+    for changes in watch(
+        directory,
+        watch_filter=None,
+        rust_timeout=int(INTERVAL * 1000),
+        yield_on_timeout=True,
+        ignore_permission_denied=True,
+    ):
+        paths = ((change, os.path.relpath(path, directory)) for change, path in changes)
+        yield sorted(path for change, path in paths if is_source(change, path))

@@ -20,8 +20,7 @@ from typing import Annotated
 import typer
 
 from qstore.cli.child import Link
-from qstore.cli.processes import Parent
-from qstore.cli.reload import ReloadingParent
+from qstore.cli.processes import Parent, ReloadingParent
 from qstore.errors import FormatError, QstoreError
 from qstore.validation import check_int
 from qstore.worker import AsyncWorker, Worker
