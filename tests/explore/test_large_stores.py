@@ -12,7 +12,7 @@ import matplotlib.pyplot as plt
 import pytest
 
 from qstore import Event, LocalQueueRepository, View, doctor, open_view
-from qstore.explore.rows import spool
+from qstore.explore.rows import statements
 from tests.backends import backend_of, parameters
 from tests.explore.looking import view_of
 
@@ -29,8 +29,8 @@ def peak(call: Callable[[], object]) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", parameters(("opened", "postgres")))
 def test_no_call_loads_all_groups(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spool, "PORTION", 50)
-    monkeypatch.setattr(spool, "IN_MEMORY", 1000)
+    monkeypatch.setattr(statements, "PORTION", 50)
+    monkeypatch.setattr(statements, "IN_MEMORY", 1000)
     with backend_of(kind, tmp_path) as backend:
         transport = backend.transport()
         transport.publish("first", Event(kind="placed"))

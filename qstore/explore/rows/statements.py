@@ -5,16 +5,22 @@ So no transaction stays open between two pages.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import closing, suppress
 from itertools import chain, islice
+from tempfile import SpooledTemporaryFile
 from typing import Any
+
+from sqlalchemy import Connection, text
+from sqlalchemy.exc import SQLAlchemyError
 
 from qstore.backends.database.dialects import has_one_writer
 from qstore.backends.sql import Statement
-from qstore.explore.rows.columns import Column, Rows
+from qstore.explore.engine import UNBUFFERED, has_temporary_directory
+from qstore.explore.rows.columns import Column, Rows, as_text
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import KINDS, NO_VERSION, VERSION, Payload, columns_of
-from qstore.explore.rows.spool import spooled
 from qstore.localkv.interface import first_after
 from qstore.validation import check_text
 
@@ -23,6 +29,12 @@ PAGE = 10_000
 
 PAGE_OF_VALUES = 500
 """The number of rows in a page with the values of keys, because a value can have several megabytes."""
+
+PORTION = 1_000
+"""The number of rows that are fetched at once."""
+
+IN_MEMORY = 1_000_000
+"""Bytes: a larger result goes to a temporary file."""
 
 
 def pages_of(
@@ -37,7 +49,7 @@ def pages_of(
         return
     wanted, source = KINDS[kind], select(kind, reader, payload)
     if wanted.order:
-        yield from spooled(reader, f"{source} ORDER BY {wanted.order}", size)
+        yield from _spooled(reader, f"{source} ORDER BY {wanted.order}", size)
         return
     if kind == "keys" and payload is not None:
         size = min(size, PAGE_OF_VALUES)
@@ -94,3 +106,36 @@ def selected(column: Column, one_writer: bool) -> str:
     if one_writer and column.kind in ("text", "payload", "bytes"):
         sql = f"CAST({sql} AS BLOB)"  # as text, a single value that is not UTF-8 would make the query fail
     return f"{sql} AS {column.name}"
+
+
+def _spooled(reader: Reader, query: str, size: int) -> Iterator[Rows]:
+    """Copy the result of a query to a temporary file, and yield it in pages. Without rows, yield one empty page.
+
+    This is for an order that no index has. A query for each page would sort all rows each time, and would miss or
+    repeat the rows that change their place in between.
+    """
+    with SpooledTemporaryFile(IN_MEMORY if has_temporary_directory() else 0) as file:
+        with reader.place.reading() as connection:
+            sql = reader.place.naming.of(reader.place.store).render(query)
+            for rows in _portions(connection, sql, reader.times(reader.now(connection))):
+                file.write(json.dumps(list(map(tuple, rows)), default=as_text).encode() + b"\n")
+        file.seek(0)
+        stored = (row for line in file for row in json.loads(line))
+        yield list(islice(stored, size))
+        while page := list(islice(stored, size)):
+            yield page
+
+
+def _portions(connection: Connection, sql: str, binds: Mapping[str, object]) -> Iterator[Rows]:
+    if has_one_writer(connection.dialect):
+        with closing(connection.execute(text(UNBUFFERED + sql), binds)) as result:
+            yield from result.partitions(PORTION)
+        return
+    # Unlike SQLAlchemy's `stream_results`, a cursor WITH HOLD also works in autocommit mode.
+    connection.execute(text(f"DECLARE qstore_spool NO SCROLL CURSOR WITH HOLD FOR {sql}"), binds)
+    try:
+        while rows := connection.exec_driver_sql(f"FETCH {PORTION} FROM qstore_spool").all():
+            yield rows
+    finally:
+        with suppress(SQLAlchemyError):  # a failed transaction has closed the cursor
+            connection.exec_driver_sql("CLOSE qstore_spool")
