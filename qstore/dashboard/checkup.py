@@ -10,7 +10,7 @@ from qstore.backends.database.errors import hide_passwords, in_one_line
 from qstore.dashboard.source import Source
 from qstore.dashboard.visit import Checkup
 from qstore.explore.doctor import examine
-from qstore.explore.rules.problem import Problem
+from qstore.explore.rules.records import Problem
 
 INTERVAL = 60.0
 """The least number of seconds between the end of one run and the start of the next."""

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from qstore.dashboard.call_search import task_queues
 from qstore.explore import View
-from qstore.explore.rules.problem import Problem
+from qstore.explore.rules.records import Problem
 from qstore.naming import Naming
 
 

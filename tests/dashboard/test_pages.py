@@ -11,7 +11,7 @@ from qstore.dashboard.pages import PAGES
 from qstore.dashboard.pages.payloads import indented
 from qstore.explore.doctor import examine
 from qstore.explore.rows import limits
-from qstore.explore.rules.problem import Problem
+from qstore.explore.rules.records import Problem
 from tests.dashboard.reading import Shop, browsing, crawl
 
 pytestmark = pytest.mark.usefixtures("without_doctor")

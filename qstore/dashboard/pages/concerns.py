@@ -9,8 +9,7 @@ from qstore.dashboard.pages.status import Status
 from qstore.dashboard.rendering import url
 from qstore.dashboard.visit import Visit
 from qstore.explore.rules import quick_problems
-from qstore.explore.rules.facts import Facts
-from qstore.explore.rules.problem import Problem
+from qstore.explore.rules.records import Facts, Problem
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from qstore.explore.doctor import server, sqlite
 from qstore.explore.doctor.finding import Finding
 from qstore.explore.doctor.stores import check_store
 from qstore.explore.opening import open_view
-from qstore.explore.rules.problem import Problem
+from qstore.explore.rules.records import Problem
 from qstore.explore.view import View
 from qstore.naming import Naming
 

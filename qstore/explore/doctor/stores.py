@@ -17,9 +17,8 @@ from qstore.explore.activity.situation import read_situation
 from qstore.explore.rows.aggregates import blockage
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rules import all_problems
-from qstore.explore.rules.facts import Facts, Inquiry
 from qstore.explore.rules.messages import LONG
-from qstore.explore.rules.problem import Problem
+from qstore.explore.rules.records import Facts, Inquiry, Problem
 from qstore.explore.summary import Summary, summarise
 from qstore.explore.view import View
 from qstore.formats import FORMATS

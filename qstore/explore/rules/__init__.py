@@ -9,8 +9,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from qstore.explore.rules import messages, schedules, workers
-from qstore.explore.rules.facts import Facts, Inquiry
-from qstore.explore.rules.problem import Problem
+from qstore.explore.rules.records import Facts, Inquiry, Problem
 
 QUICK: tuple[Callable[[Facts], Iterator[Problem]], ...] = (
     messages.dead_letters,

@@ -14,8 +14,7 @@ from qstore.explore.rows.aggregates import blockage
 from qstore.explore.rows.columns import to_seconds
 from qstore.explore.rows.message_kinds import SAMPLE
 from qstore.explore.rows.statements import fetch
-from qstore.explore.rules.facts import Facts, Inquiry
-from qstore.explore.rules.problem import Problem
+from qstore.explore.rules.records import Facts, Inquiry, Problem
 
 RECENT, MANY_FAILURES, LARGE_SHARE = 600, 3, 0.05
 """Failures are a problem if the last one is recent, and they are many and a large share. Otherwise they are a hint."""

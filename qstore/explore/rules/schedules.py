@@ -9,8 +9,7 @@ from qstore.errors import short_repr
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.rows.schedules import StoredSchedule, schedules_of_queue
 from qstore.explore.rows.states import is_stub
-from qstore.explore.rules.facts import Facts, Inquiry
-from qstore.explore.rules.problem import Problem
+from qstore.explore.rules.records import Facts, Inquiry, Problem
 from qstore.explore.rules.workers import LONG, START, absence
 
 LATE = 300

@@ -13,8 +13,7 @@ from qstore.explore.rows import states
 from qstore.explore.rows.columns import to_seconds
 from qstore.explore.rows.message_kinds import SAMPLE, sample_of_kinds
 from qstore.explore.rows.statements import fetch
-from qstore.explore.rules.facts import Facts, Inquiry
-from qstore.explore.rules.problem import Problem
+from qstore.explore.rules.records import Facts, Inquiry, Problem
 
 RESTART = 60
 """Seconds for which messages can be ready after the last worker has ended, as during a deployment."""
