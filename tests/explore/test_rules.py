@@ -11,7 +11,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, sessionmaker
 
 import qstore
-from qstore.dashboard.pages.concerns import find_concerns
+from qstore.dashboard.pages.overview import find_concerns
 from qstore.dashboard.pages.status import read_statuses
 from qstore.dashboard.visit import Checkup, Visit
 from qstore.explore.doctor import examine

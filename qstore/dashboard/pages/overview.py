@@ -1,11 +1,15 @@
-"""The overview: whether all is well, and the state of each queue."""
+"""The overview: what needs attention, by the quick rules and the last results of `doctor`, and each queue's state."""
 
 from __future__ import annotations
 
-from qstore.dashboard.pages.concerns import find_concerns
-from qstore.dashboard.pages.status import read_statuses
-from qstore.dashboard.rendering import render
+from dataclasses import dataclass
+from datetime import datetime
+
+from qstore.dashboard.pages.status import Status, read_statuses
+from qstore.dashboard.rendering import render, url
 from qstore.dashboard.visit import Visit
+from qstore.explore.rules import quick_problems
+from qstore.explore.rules.records import Facts, Problem
 
 
 def overview(visit: Visit) -> str:
@@ -22,3 +26,81 @@ def overview(visit: Visit) -> str:
         problems=[each for each in concerns if not each.is_hint],
         hints=[each for each in concerns if each.is_hint],
     )
+
+
+@dataclass(frozen=True, slots=True)
+class Concern:
+    """A sentence about a queue or database, with the page and the command that help. `quote`: an error or a reason."""
+
+    subject: str
+    sentence: str
+    link: str = ""
+    label: str = ""
+    quote: str = ""
+    command: str = ""
+    is_hint: bool = False
+
+
+def find_concerns(visit: Visit, statuses: list[Status], now: datetime) -> list[Concern]:
+    """Return the problems and hints of all queues, and then those of other stores and of the databases."""
+    earlier = visit.checkup.findings if visit.checkup else []
+    concerns: list[Concern] = []
+    for status in statuses:
+        if status.counts.error:
+            concerns.append(Concern(status.name, "The queue cannot be read:", quote=status.counts.error))
+            continue
+        facts = _facts(status, now)
+        held = [each for each in earlier if each.queue == status.name and _holds(visit, each, facts)]
+        concerns += [_in_words(each, status.name) for each in quick_problems(facts) + held]
+    names = {str(place): place.name for place in visit.view.places}
+    return concerns + [_in_words(each, names.get(each.subject, each.subject)) for each in earlier if not each.queue]
+
+
+def _facts(status: Status, now: datetime) -> Facts:
+    return Facts(
+        place=status.place,
+        now=now,
+        counts=status.counts,
+        has_activity=status.has_activity,
+        pause=status.pause,
+        workers=status.workers,
+        succeeded=status.hour.succeeded,
+        failed=status.hour.failed,
+        errors=status.errors,
+        failing_minutes=[each.start for each in status.hour.minutes if each.failed],
+    )
+
+
+def _holds(visit: Visit, problem: Problem, facts: Facts) -> bool:
+    """Whether a problem, which can be a minute old, agrees with the facts of this moment."""
+    if not problem.holds(facts):
+        return False
+    if problem.is_hint or problem.message_id is None:
+        return True
+    # This costs a statement, but a problem must leave as soon as an operator has deleted its message.
+    return visit.view.browse.message(problem.queue, problem.message_id) is not None
+
+
+def _in_words(problem: Problem, subject: str) -> Concern:
+    sentence = problem.what if problem.quote else f"{problem.sentence}."
+    link, label = _link(problem)
+    return Concern(
+        subject, sentence[0].upper() + sentence[1:], link, label, problem.quote, problem.command, problem.is_hint
+    )
+
+
+def _link(problem: Problem) -> tuple[str, str]:
+    if not (queue := problem.queue):
+        return "", ""
+    if problem.message_id is not None:
+        return url("message", queue=queue, id=problem.message_id), "Open the message"
+    match problem.kind:
+        case "dead letters":
+            return url("dead-letters", queue=queue), "See why"
+        case "failures":
+            return url("failures", queue=queue), "See the failures"
+        case "no worker" | "killed worker" | "backlog" | "unknown kind":
+            return url("workers"), "See the workers"
+        case "missed schedule":
+            return url("schedules"), "See the schedules"
+    return url("queue", name=queue), "Open the queue"
