@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from qstore.dashboard.access import Access
 from qstore.dashboard.source import Place, Source
 from qstore.errors import BackendUnsupported, InvalidType
 from qstore.naming import Naming
@@ -14,7 +13,7 @@ try:
     from werkzeug import Request as WerkzeugRequest
 
     from qstore.dashboard.asgi_app import AsgiDashboard
-    from qstore.dashboard.site import Site
+    from qstore.dashboard.site import Access, Site
     from qstore.dashboard.wsgi_app import WsgiDashboard
 except ModuleNotFoundError as error:
     if (missing := (error.name or "").partition(".")[0]) not in ("jinja2", "markupsafe", "starlette", "werkzeug"):

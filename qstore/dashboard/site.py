@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
-from typing import TypeVar
+from typing import Literal, TypeVar
 from urllib.parse import parse_qsl, quote, urlencode
 
 from werkzeug import Response
@@ -27,7 +27,6 @@ from werkzeug.http import HTTP_STATUS_CODES, generate_etag, parse_etags
 
 from qstore.backends.database.errors import ERRORS, hide_passwords, in_one_line
 from qstore.dashboard import pages
-from qstore.dashboard.access import is_same_origin
 from qstore.dashboard.actions import Action, Outdated
 from qstore.dashboard.checkup import Checkups
 from qstore.dashboard.rendering import CAN_BE_EMPTY
@@ -55,6 +54,9 @@ HEADERS = {
 _TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 
 _log = logging.getLogger("qstore.dashboard")
+
+Access = Literal["read", "write"] | None
+"""What `authorize` returns. None refuses the request."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -123,7 +125,7 @@ class Site:
         return _html(200, self._with_view(render))
 
     def _act(self, call: Call) -> Response:
-        if not is_same_origin(call.headers):
+        if not _is_same_origin(call.headers):
             raise Forbidden(
                 "The request does not come from a page of this dashboard. Nothing was changed. If it does, let your"
                 " proxy pass on the header Host, with its port."
@@ -223,3 +225,13 @@ def _static(call: Call) -> Response:
 
 def _reason(error: Exception) -> str:
     return hide_passwords(str(error) if isinstance(error, QstoreError) else in_one_line(error))
+
+
+def _is_same_origin(headers: Mapping[str, str]) -> bool:
+    """Whether a browser says that a page of this host has sent the request. The names of `headers` are lower case."""
+    if "sec-fetch-site" in headers:
+        return headers["sec-fetch-site"] == "same-origin"
+    # Browsers send Sec-Fetch-Site only over HTTPS and to localhost. A proxy hides the scheme, so only the host counts.
+    scheme, _, rest = headers.get("origin", headers.get("referer", "")).lower().partition("://")
+    host = rest.partition("/")[0]
+    return scheme in ("http", "https") and host != "" and host == headers.get("host", "").lower()
