@@ -14,7 +14,7 @@ import typer
 
 from qstore.cli.output import echo
 from qstore.errors import InvalidInput
-from qstore.transfer.reading import binary_format
+from qstore.transfer.files import binary_format
 from qstore.validation import parse_duration
 
 _MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)

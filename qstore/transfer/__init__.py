@@ -16,12 +16,11 @@ from qstore.discovery import choose_queue, open_stores
 from qstore.naming import Naming
 from qstore.transfer.activity import has_signals
 from qstore.transfer.contents import Source, Track, chosen, prefixes_of
+from qstore.transfer.files import File, open_output, open_text
 from qstore.transfer.jsonl import read_file, write_file
 from qstore.transfer.one_queue import SIGNALS_STAY, alone
-from qstore.transfer.reading import File, open_text
 from qstore.transfer.rows import read_stores, write_stores
 from qstore.transfer.target import is_data_directory
-from qstore.transfer.writing import open_output
 
 __all__ = ["copy", "export", "import_"]
 

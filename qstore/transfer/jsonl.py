@@ -17,7 +17,7 @@ from qstore.stores import STORES
 from qstore.transfer import first_layout
 from qstore.transfer.activity_tables import ACTIVITY_TABLES
 from qstore.transfer.contents import Content, Contents, Line, Source, StoreName, Summary, Track, lines_in, prefixes_of
-from qstore.transfer.reading import TextFile
+from qstore.transfer.files import TextFile
 from qstore.transfer.tables import GIVEN_BACK, Table, tables_of
 from qstore.transfer.versions import check_version
 

@@ -235,7 +235,7 @@ def test_export_empties_the_cache_of_the_drive_on_macos(
         if not is_supported:
             raise OSError(errno.ENOTSUP, "Operation not supported")
 
-    monkeypatch.setattr("qstore.transfer.writing.fcntl", SimpleNamespace(fcntl=fcntl, F_FULLFSYNC="full"))
+    monkeypatch.setattr("qstore.transfer.files.fcntl", SimpleNamespace(fcntl=fcntl, F_FULLFSYNC="full"))
     monkeypatch.setattr(os, "fsync", lambda _: calls.append("plain"))
     export(data, tmp_path / "file")
     assert calls == (["full"] if is_supported else ["full", "plain"]) * 2  # the file and its directory
@@ -247,7 +247,7 @@ def test_export_syncs_the_directory_after_the_rename(
     overwrite: bool, data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[tuple[int, list[str]]] = []
-    monkeypatch.setattr("qstore.transfer.writing.fcntl", None)
+    monkeypatch.setattr("qstore.transfer.files.fcntl", None)
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append((os.fstat(descriptor).st_ino, names(tmp_path))))
     export(data, tmp_path / "file", overwrite=overwrite)
     assert synced[-1] == (tmp_path.stat().st_ino, ["data", "file"])

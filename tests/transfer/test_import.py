@@ -210,6 +210,6 @@ def test_database_in_use_is_refused_without_opening_it(
     (tmp_path / "link").symlink_to("localqueue.sqlite")
     with LocalQueueRepository.open(tmp_path) as queue, monkeypatch.context() as patch:
         queue.send("m")
-        patch.setattr("qstore.transfer.reading.open", lambda *_: pytest.fail("the file was opened"), raising=False)
+        patch.setattr("qstore.transfer.files.open", lambda *_: pytest.fail("the file was opened"), raising=False)
         with pytest.raises(InvalidInput, match="found a SQLite database"):
             import_(tmp_path / name, f"{tmp_path / 'target'}/")
