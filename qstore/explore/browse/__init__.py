@@ -14,7 +14,6 @@ from qstore.explore.activity.failures import frequent_errors, page_of_failures
 from qstore.explore.activity.tables import TOTALS, names_of
 from qstore.explore.activity.waiting import parked_among, steps_of
 from qstore.explore.browse import listing
-from qstore.explore.browse.counts import count_queue
 from qstore.explore.rows import states
 from qstore.explore.rows.calls import status_of
 from qstore.explore.rows.filters import check_id, narrowed, start_of
@@ -52,7 +51,7 @@ class Browse:
 
     def counts(self, queue: str | None = None) -> list[Counts]:
         """Count the messages of each queue, or of one, by their state."""
-        return [count_queue(each) for each in self._choose(None, queue) if each.place.kind.is_queue]
+        return [listing.count_queue(each) for each in self._choose(None, queue) if each.place.kind.is_queue]
 
     def messages(
         self,

@@ -1,4 +1,7 @@
-"""Pages of messages, dead letters and keys. Payloads are cut in SQL, and a filter reads a limited range of ids."""
+"""Capped counts, and pages of messages, dead letters and keys.
+
+Payloads are cut in SQL, and a filter reads a limited range of ids.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +9,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from sqlalchemy.exc import SQLAlchemyError
+
 from qstore.backends.database.dialects import has_one_writer
+from qstore.backends.database.errors import display_name, in_one_line
+from qstore.errors import QstoreError
 from qstore.explore.rows import limits, lookups, states
-from qstore.explore.rows.columns import Column, to_dicts
-from qstore.explore.rows.limits import Matches, Page
+from qstore.explore.rows.columns import Column, to_dicts, to_seconds
+from qstore.explore.rows.limits import Count, Counts, Matches, Page, capped
 from qstore.explore.rows.message_kinds import has_kind, kind_in_sql
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import VERSION
@@ -244,3 +251,34 @@ def _rows(reader: Reader, table: str, columns: Sequence[Column], rest: str = "")
     one_writer = has_one_writer(reader.place.engine.dialect)
     chosen, where = ", ".join(selected(each, one_writer) for each in columns), " AND ".join(reader.conditions)
     return to_dicts(columns, fetch(reader, f"SELECT {chosen} FROM {table} AS m WHERE {where or '1 = 1'} {rest}")[1])
+
+
+def count_queue(reader: Reader) -> Counts:
+    """Return the counts of a queue, or the reason why it cannot be read."""
+    try:
+        with reader.connected() as connected:
+            return _counts(connected)
+    except (QstoreError, SQLAlchemyError) as error:
+        place, unknown = reader.place, Count(0, is_capped=True)
+        reason = str(error) if isinstance(error, QstoreError) else f"{display_name(place.engine)}: {in_one_line(error)}"
+        return Counts(place.name, place.store, reason, unknown, unknown, unknown, unknown, None)
+
+
+def _counts(reader: Reader) -> Counts:
+    dead = "SELECT 1 FROM {dead_letters} LIMIT :cap" if reader.has("dead_letters") else "SELECT 1 WHERE 1 = 0"
+    query = f"""SELECT * FROM (SELECT count(*) AS backlog, min(since) FROM ({lookups.backlog(reader)}) AS b) AS b,
+      (SELECT count(*) AS held, count(CASE state WHEN 'in flight' THEN 1 END) AS in_flight
+        FROM (SELECT state FROM ({lookups.held(reader)}) AS h LIMIT :searched) AS h) AS h,
+      (SELECT count(*) AS dead FROM ({dead}) AS d) AS d"""
+    now, [(backlog, since, held, in_flight, dead_letters)] = fetch(reader, query, **limits.binds())
+    is_partial = held > limits.SEARCHED
+    return Counts(
+        name=reader.place.name,
+        store=reader.place.store,
+        error=None,
+        backlog=capped(backlog),
+        in_flight=capped(in_flight, is_partial=is_partial),
+        delayed=capped(held - in_flight, is_partial=is_partial),
+        dead=capped(dead_letters),
+        oldest_ready=None if since is None else max(now - to_seconds(since, 1000), 0.0),
+    )
