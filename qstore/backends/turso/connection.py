@@ -14,7 +14,8 @@ import re
 import sqlite3
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from itertools import count
 from threading import Condition, RLock
 from types import ModuleType
@@ -22,7 +23,6 @@ from typing import Any
 
 from qstore.backends.database.errors import BUSY_TIMEOUT, is_busy
 from qstore.backends.sqlite.file_lock import FileLock
-from qstore.backends.turso.errors import as_sqlite, busy_error
 from qstore.backends.turso.statements import Result, Statements, Values
 from qstore.errors import BackendUnsupported, FormatError
 
@@ -33,6 +33,40 @@ _READ_SCHEMA = "SELECT 1 FROM sqlite_master LIMIT 1"
 
 MAX_ATTEMPTS = 5
 """How often opening a file, or beginning a transaction, is tried if another process interferes."""
+
+# turso's error classes have no common base class, some cannot be imported, and most have no code. So an error is
+# recognized by the name of its class and by its text.
+_KINDS: dict[str, tuple[type[sqlite3.Error], str]] = {
+    "Busy": (sqlite3.OperationalError, "SQLITE_BUSY"),
+    "BusySnapshot": (sqlite3.OperationalError, "SQLITE_BUSY_SNAPSHOT"),
+    "Constraint": (sqlite3.IntegrityError, "SQLITE_CONSTRAINT"),
+    "Corrupt": (sqlite3.DatabaseError, "SQLITE_CORRUPT"),
+    "DatabaseFull": (sqlite3.OperationalError, "SQLITE_FULL"),
+    "Interrupt": (sqlite3.OperationalError, "SQLITE_INTERRUPT"),
+    "IoError": (sqlite3.OperationalError, "SQLITE_IOERR"),
+    "SyncError": (sqlite3.OperationalError, "SQLITE_IOERR_FSYNC"),
+    "Misuse": (sqlite3.ProgrammingError, "SQLITE_MISUSE"),
+    "NotAdb": (sqlite3.DatabaseError, "SQLITE_NOTADB"),
+    "Readonly": (sqlite3.OperationalError, "SQLITE_READONLY"),
+}
+
+_TEXTS = {
+    "query_only mode": "Readonly",
+    "No space left": "DatabaseFull",
+    "storage full": "DatabaseFull",
+    "File too large": "DatabaseFull",
+    # Rust's names of errors of the operating system:
+    "StorageFull": "DatabaseFull",
+    "QuotaExceeded": "DatabaseFull",
+    "FileTooLarge": "DatabaseFull",
+    "open: ReadOnlyFilesystem": "Readonly",
+    "ReadOnlyFilesystem": "IoError",  # the disk became read-only during a write, so the data can be there
+    "database is locked": "Busy",
+    "not a database": "NotAdb",
+    "constraint failed": "Constraint",
+    "schema changed": "BusySnapshot",  # inside a transaction; outside, the statement is prepared again
+}
+"""Maps a part of the text of a generic error to the kind of error."""
 
 
 class SharedConnection:
@@ -261,3 +295,32 @@ def _forked_error(path: str) -> BackendUnsupported:
         f"{path}: this process was forked while its parent had the file open with turso, so it cannot use the file."
         " Start processes with the method spawn or forkserver, or open the store only after the fork"
     )
+
+
+@contextmanager
+def as_sqlite() -> Iterator[None]:
+    """Translate the errors of turso that are raised inside to those of `sqlite3`, with SQLite's result codes."""
+    try:
+        yield
+    except Exception as error:
+        found = error.__context__ if type(error).__module__ == "turso.lib" and error.__context__ else error
+        if not type(found).__module__.startswith("turso"):
+            raise
+        raise _sqlite_error(type(found).__name__, str(found)) from error
+
+
+def busy_error() -> sqlite3.Error:
+    """Return the error that `sqlite3` raises if another connection has the lock."""
+    return _sqlite_error("Busy", "database is locked")
+
+
+def _sqlite_error(name: str, text: str) -> sqlite3.Error:
+    if name == "IoError" and text.startswith("sync"):  # whatever the cause, the data can be on the disk
+        name = "SyncError"
+    elif name not in _KINDS or name == "IoError":
+        name = next((known for part, known in _TEXTS.items() if part in text), name)
+    kind, code = _KINDS.get(name, (sqlite3.OperationalError, "SQLITE_ERROR"))
+    error = kind(text)
+    error.sqlite_errorname = code
+    error.sqlite_errorcode = getattr(sqlite3, code)
+    return error
