@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Transaction
-from qstore.backends.database.watcher import Available
+from qstore.backends.database.watcher import Available, FirstDue
 from qstore.errors import StaleReceipt
 from qstore.localqueue.records import ReceivedMessage
 from qstore.queues.peeking import Ranges

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Row, Transaction
-from qstore.backends.database.watcher import Available
+from qstore.backends.database.watcher import Available, FirstDue
 from qstore.backends.postgresql.isolation import is_snapshot_isolated
 from qstore.backends.sql import Rider, with_rider
 from qstore.localqueue import postgresql_statements as statements

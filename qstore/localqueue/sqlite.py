@@ -8,9 +8,8 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Row, Transaction
-from qstore.backends.database.watcher import Available
+from qstore.backends.database.watcher import Available, FirstDue
 from qstore.backends.sql import READ_SCHEMA_VERSION
 from qstore.clock import milliseconds
 from qstore.errors import FormatError

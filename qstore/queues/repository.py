@@ -11,9 +11,8 @@ from qstore.activity import operations, pruning, records
 from qstore.activity.records import LONGEST_ERROR, Attempt
 from qstore.activity.repository import ActivityRepository, AsyncActivityRepository, context_beside
 from qstore.backends.database.database import ClosedDatabase, Database
-from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Transaction
-from qstore.backends.database.watcher import CountAvailable, EndableWait, Wait
+from qstore.backends.database.watcher import CountAvailable, EndableWait, FirstDue, Wait
 from qstore.backends.sql import Rider
 from qstore.queues import cancelling
 from qstore.queues.lapsed import end_lapsed

@@ -8,9 +8,8 @@ from typing import Protocol
 
 from pydantic import TypeAdapter
 
-from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Transaction
-from qstore.backends.database.watcher import Available
+from qstore.backends.database.watcher import Available, FirstDue
 from qstore.errors import StaleLease, short_repr
 from qstore.queues import states
 from qstore.queues.peeking import Ranges

@@ -16,9 +16,8 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Row, Transaction
-from qstore.backends.database.watcher import Available
+from qstore.backends.database.watcher import Available, FirstDue
 from qstore.backends.sql import LOCK_TIMEOUT, Rider, Statement, with_rider
 from qstore.errors import StaleLease, StoreBusy
 from qstore.queues.ids import chosen

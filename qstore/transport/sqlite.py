@@ -10,9 +10,8 @@ from dataclasses import replace
 
 from pydantic import TypeAdapter
 
-from qstore.backends.database.first_due import FirstDue
 from qstore.backends.database.transaction import Transaction
-from qstore.backends.database.watcher import Available
+from qstore.backends.database.watcher import Available, FirstDue
 from qstore.backends.sql import READ_SCHEMA_VERSION
 from qstore.formats import TRANSPORT
 from qstore.queues.ids import ranges

@@ -11,18 +11,21 @@ import atexit
 import os
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, lru_cache
 from itertools import chain
 from queue import SimpleQueue
 from threading import Lock
 from typing import Any
 from weakref import WeakSet
 
-from qstore.backends.database.first_due import FirstDue, seconds_until_due
 from qstore.backends.database.transaction import Row, StoreContext
+from qstore.naming import Names
+
+MAX_QUEUES = 100
+"""Queues in one statement. Both databases limit the columns of a result."""
 
 Available = tuple[int, float | None]
 """How many messages can be taken now, and the seconds until the next one becomes available by time."""
@@ -44,6 +47,37 @@ SHORTEST_REST, LONGEST_REST = 0.002, 0.015
 
 ERROR_PAUSE = 0.5
 """Seconds until the thread connects again after an error."""
+
+
+@dataclass(frozen=True, slots=True)
+class FirstDue:
+    """An SQL expression without parameters: when a queue has its next message, or NULL if it has none in sight.
+
+    The time may be too early, but never too late.
+    """
+
+    sql: str
+    is_relative: bool
+    """Whether it gives the seconds from now. Otherwise, it gives the epoch seconds of the store's clock."""
+
+
+def seconds_until_due(queues: Sequence[tuple[StoreContext, FirstDue]], select: Callable[[str], Row]) -> list[float]:
+    """Return for each queue the seconds in which it has no message. `select`: runs a statement and returns its row.
+
+    One statement covers many queues, so that idle queues cost next to nothing.
+    """
+    found = []
+    for start in range(0, len(queues), MAX_QUEUES):
+        some = queues[start : start + MAX_QUEUES]
+        row = select(_statement(tuple((context.names, due.sql) for context, due in some)))
+        for (context, due), value in zip(some, row, strict=True):
+            found.append(float("inf") if value is None else float(value) - (0 if due.is_relative else context.now()))
+    return found
+
+
+@lru_cache(maxsize=32)
+def _statement(queues: tuple[tuple[Names, str], ...]) -> str:
+    return "SELECT " + ",\n".join(f"{names.render(sql)} AS due{number}" for number, (names, sql) in enumerate(queues))
 
 
 class EndableWait(float):
