@@ -7,9 +7,13 @@ with the reason in one line on stderr.
 import os
 import re
 import sys
-from typing import Annotated
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
+from typing_extensions import override
 
 from qstore import __version__
 from qstore.backends.database.errors import ERRORS, hide_passwords, in_one_line
@@ -32,10 +36,35 @@ from qstore.cli import (
     workers,
 )
 from qstore.cli.output import echo
-from qstore.cli.passwords import Commands
 from qstore.errors import QstoreError, short_repr
 
 __all__ = ["app", "run"]
+
+
+class Commands(TyperGroup):
+    """The group of all commands. It hides passwords in usage errors, which quote a misplaced argument."""
+
+    @override
+    def make_context(self, *arguments: Any, **named: Any) -> Any:
+        with _hiding_passwords():
+            return super().make_context(*arguments, **named)
+
+    @override
+    def invoke(self, ctx: Any) -> Any:
+        with _hiding_passwords():
+            return super().invoke(ctx)
+
+
+@contextmanager
+def _hiding_passwords() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        # The class of usage errors belongs to click or to typer, depending on the version.
+        if isinstance(message := vars(error).get("message"), str):
+            vars(error)["message"] = hide_passwords(message)
+        raise
+
 
 app = typer.Typer(cls=Commands, no_args_is_help=True, pretty_exceptions_enable=False, rich_markup_mode=None)
 
