@@ -11,12 +11,10 @@ from pydantic import TypeAdapter
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import Available, FirstDue
 from qstore.errors import StaleLease, short_repr
-from qstore.queues import states
 from qstore.queues.peeking import Ranges
 from qstore.queues.records import QueuedMessage
+from qstore.queues.states import PARKED
 from qstore.transport.records import EventT, Lease
-
-PARKED = states.PARKED
 
 
 class TransportOperations(Protocol):

@@ -23,9 +23,10 @@ from qstore.errors import StaleLease, StoreBusy
 from qstore.queues.ids import chosen
 from qstore.queues.peeking import Ranges, read_on_server
 from qstore.queues.records import QueuedMessage
+from qstore.queues.states import PARKED
 from qstore.transport import postgresql_dead_letters as dead_letters
 from qstore.transport import postgresql_statements as statements
-from qstore.transport.interface import PARKED, gone_error
+from qstore.transport.interface import gone_error
 from qstore.transport.postgresql_leases import HOLDERS, as_float, check_message_is_gone, find_leased
 from qstore.transport.postgresql_tidy import tidy, tidy_after_ack, tidy_after_claim, tidy_sometimes
 from qstore.transport.records import EventT, Lease, queued_message

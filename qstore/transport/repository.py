@@ -21,10 +21,11 @@ from qstore.queues.ids import LOWEST_ID, check_id, check_ids
 from qstore.queues.peeking import check_peek, count_unlocked
 from qstore.queues.records import QueuedMessage
 from qstore.queues.repository import QueueRepository
+from qstore.queues.states import PARKED
 from qstore.repository import close_with
 from qstore.serialization import dump_typed
 from qstore.transport import postgresql, sqlite
-from qstore.transport.interface import PARKED, TransportOperations
+from qstore.transport.interface import TransportOperations
 from qstore.transport.records import Event, EventT, Lease
 from qstore.validation import HIGHEST_INTEGER, Seconds, adapter_for, check_int, check_list, check_text, seconds
 

@@ -17,8 +17,9 @@ from qstore.formats import TRANSPORT
 from qstore.queues.ids import ranges
 from qstore.queues.peeking import Ranges, read_on_sqlite
 from qstore.queues.records import QueuedMessage
+from qstore.queues.states import PARKED
 from qstore.transport import sqlite_statements as statements
-from qstore.transport.interface import PARKED, gone_error, overtaken_error, stale_error
+from qstore.transport.interface import gone_error, overtaken_error, stale_error
 from qstore.transport.records import EventT, Lease, queued_message
 
 FIRST_DUE = FirstDue(statements.FIRST_DUE, is_relative=False)
