@@ -130,7 +130,7 @@ def pauses(engine: Engine) -> dict[str, str]:
 def each_page(page: Page, engine: Engine, text: str) -> Iterator[bool]:
     """Put a text wherever users can store one, and open each page. Yields whether the page must show the text."""
     charge.send(engine, text)
-    tasks.repository(engine, "mails").send({"kind": text})
+    tasks.stores.localqueue(engine, name="mails").send({"kind": text})
     tasks.worker(sessionmaker(engine), worker_id=text, max_attempts=1).drain()
     charge.send(engine, text)
     tasks.repository(engine, "orders").pause(text)

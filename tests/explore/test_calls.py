@@ -197,7 +197,7 @@ def test_explain_names_the_deadline_and_the_end_of_a_call(shop: Shop) -> None:
 
 def test_group_that_waits_for_a_cancelled_task_is_no_fault(shop: Shop) -> None:
     shop.run("cancel", "default:2")
-    shop.tasks.repository(shop.engine, "orders").claim("worker-1", 7200)
+    shop.tasks.stores.transport(shop.engine, name="orders").claim("worker-1", 7200)
     assert any("is blocked" in str(each) for each in qstore.doctor(shop.place))
     shop.run("cancel", "orders:1")
     assert [str(each) for each in qstore.doctor(shop.place) if "is blocked" in str(each)] == []

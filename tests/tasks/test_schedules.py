@@ -80,7 +80,7 @@ class Version:
         return self.handle()
 
     def stored(self) -> Any:
-        return json.loads(self.tasks.localkv(self.engine).get("qstore:schedule:report"))
+        return json.loads(self.tasks.localkv(self.engine).get("qstore:schedule:report") or b"")
 
 
 Deploy = Callable[..., Version]
@@ -215,7 +215,7 @@ def test_deployment_that_changes_the_schedule_sends_no_tick_twice(deploy: Deploy
 @pytest.mark.parametrize("queue", ["default", "ordered"])
 def test_tick_is_skipped_while_the_previous_message_is_in_the_queue(queue: str, deploy: Deploy) -> None:
     app = deploy(every=60, queue=queue)
-    repository = app.tasks.repository(app.engine, queue)
+    repository: Any = app.tasks.repository(app.engine, queue)
     app.look("2027-01-04 00:01")
     app.look("2027-01-04 00:02")
     [held] = repository.receive(5, visibility_timeout=600) if queue == "default" else [repository.claim("w", 600)]
@@ -427,7 +427,7 @@ def test_stored_message_is_sent_without_the_application(dialect: str, queue: str
 
 def test_old_and_new_workers_do_not_take_turns_in_storing_the_message(deploy: Deploy) -> None:
     def queue() -> Any:
-        return json.loads(old.tasks.localkv(old.engine).get("qstore:schedule-message:report"))["queue"]
+        return json.loads(old.tasks.localkv(old.engine).get("qstore:schedule-message:report") or b"")["queue"]
 
     old = deploy(every=60)
     deploy(every=60, queue="ordered")
