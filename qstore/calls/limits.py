@@ -188,8 +188,7 @@ class LimitQueue:
         line = starts.first_in_line(self.key, [place.queue], room) if room else []
         if sum(call.id < place.id for call, _ in line) >= room:
             return False
-        if line:
-            Parked(stores).delete(place.queue, [place.id])
+        Parked(stores).delete(place.queue, [place.id])
         starts.add(place, has_place=rule.at_once is not None, period=0 if rule.rate is None else rule.period)
         return True
 
