@@ -63,6 +63,9 @@ class LocalQueueOperations(Protocol):
     def delete_dead_letters(self, tx: Transaction, ids: Sequence[int] | None) -> int:
         """Delete dead letters, or all of them (None). Returns their number."""
 
+    def postpone_many(self, tx: Transaction, delays: Sequence[tuple[ReceivedMessage, int]]) -> None:
+        """Undo receives of this transaction, each with a delay above 0."""
+
     def undo_receive(
         self, tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0, strict: bool = False
     ) -> None:

@@ -154,6 +154,11 @@ def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: in
             _raise_if_stale(tx, message.id, "return", or_gone=True)
 
 
+def postpone_many(tx: Transaction, delays: Sequence[tuple[ReceivedMessage, int]]) -> None:
+    """Undo receives of this transaction, each with a delay above 0."""
+    tx.change(statements.POSTPONE_MANY, ids=[it.id for it, _ in delays], delays=[delay for _, delay in delays])
+
+
 def peek(tx: Transaction, ids: Ranges, limit: int) -> list[QueuedMessage]:
     """Read the first messages with these ids."""
     return [queued_message(*row) for row in read_on_server(tx, statements.PEEK, ids, limit)]

@@ -232,6 +232,13 @@ UNDO_RECEIVE = Statement(f"""
        AND {LIMIT_LOCK_WAIT}
 """)
 
+POSTPONE_MANY = Statement(f"""
+    UPDATE {{messages}} AS m SET visible_at = {SERVER_MILLISECONDS} + i.delay, ready = false, attempt = m.attempt - 1,
+           receipt_handle = CASE WHEN m.attempt > 1 THEN m.receipt_handle END, given_back = m.attempt - 1
+      FROM unnest(CAST(:ids AS bigint[]), CAST(:delays AS bigint[])) AS i (id, delay)
+     WHERE m.id = ANY (CAST(:ids AS bigint[])) AND m.id = i.id
+""")
+
 # Locks a message. In a transaction with snapshot isolation, PostgreSQL reports a conflict if the message has changed
 # since the snapshot. If the message does not exist, LOCK inserts a row, and UNLOCK deletes it again.
 LOCK = Statement("""

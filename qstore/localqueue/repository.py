@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, ClassVar, Self
 
 from pydantic import BaseModel
@@ -247,6 +247,11 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
     def _give_back_strictly(self, message: ReceivedMessage, delay: Seconds) -> None:
         """For workers: as `give_back`, but StaleReceipt if the message was delivered again or no longer exists."""
         return self._database.write(self._operations.undo_receive, [message], _milliseconds("delay", delay), True)
+
+    def _postpone_many(self, delays: Sequence[tuple[ReceivedMessage, float]]) -> None:
+        """Undo receives of this transaction, each with a delay above 0."""
+        checked = [(message, _milliseconds("delay", delay)) for message, delay in delays]
+        return self._database.write(self._operations.postpone_many, checked)
 
     def _dead_letter_existing(self, message: ReceivedMessage, reason: str) -> None:
         """For workers: as `dead_letter`, but StaleReceipt also if the message no longer exists."""

@@ -169,6 +169,12 @@ def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: in
             _raise_if_stale(tx, message.id, "return", or_gone=True)
 
 
+def postpone_many(tx: Transaction, delays: Sequence[tuple[ReceivedMessage, int]]) -> None:
+    """Undo receives of this transaction, each with a delay above 0."""
+    for message, delay in delays:
+        undo_receive(tx, [message], delay)
+
+
 def peek(tx: Transaction, ids: Ranges, limit: int) -> list[QueuedMessage]:
     """Read the first messages with these ids."""
     return [queued_message(*row) for row in read_on_sqlite(tx, statements.PEEK, ids, limit, milliseconds(tx.now()))]

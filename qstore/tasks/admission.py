@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 from uuid import uuid4
 
 from qstore.calls.deadlines import until_deadline
@@ -64,27 +65,32 @@ class Admission:
         One by one, thousands of calls would hold up the others for a long time. This takes no lock of the key: on
         PostgreSQL, a claim can wait for a worker that has its message and wants this lock.
         """
-        count, others, now = FIRST_BATCH, list[Message](), None
-        while count <= LAST_BATCH and (messages := _claim(stores, first.queue, count)):
-            now, parked = now or stores.now(), []
-            for message in messages:
+        queue, count, now = stores.queue(first.queue), FIRST_BATCH, stores.now()
+        others: list[Any] = []  # leases or received messages, as the queue returns them
+        while count <= LAST_BATCH:
+            parked, delays = list[StoredCall](), list[tuple[Any, float]]()
+            claimed = (
+                queue.claim_many("qstore", count) if isinstance(queue, TransportRepository) else queue.receive(count)
+            )
+            for message in map(Message, claimed):
                 call = StoredCall.of(first.queue, message.id, message.payload)
-                if call is None or message.previous_lease_expired or not self._shares(call, line):
-                    others.append(message)
-                elif (found := readiness(stores, call, now)).state == "ready":
-                    _give_back(stores, first.queue, message, until_deadline(PARKED_FOR, found.time_left))
+                is_own = call is not None and not message.previous_lease_expired and self._shares(call, line)
+                if call is not None and is_own and (found := readiness(stores, call, now)).state == "ready":
                     parked.append(call)
+                    delays.append((message.received, until_deadline(PARKED_FOR, found.time_left)))
                 else:
-                    others.append(message)
+                    others.append(message.received)
+            if parked:
+                queue._postpone_many(delays)
+                forget_postponements(stores, parked)
             for task in {call.task for call in parked}:
                 ids = [call.id for call in parked if call.task == task]
                 Parked(stores).park(first.queue, ids, line.reason(task), PARKED_FOR)
-            forget_postponements(stores, parked)
             if 2 * len(parked) < count:
                 break
             count *= 2
-        for message in others:
-            _give_back(stores, first.queue, message, 0)
+        for received in others:
+            queue.give_back(received)
 
     def _shares(self, call: StoredCall, line: LimitQueue) -> bool:
         if (task := self._tasks.lookup(call.task)) is None or task.task_limit is None:
@@ -93,13 +99,3 @@ class Admission:
             return task.task_limit.queue_of(call).key == line.key
         except InvalidInput:
             return False
-
-
-def _claim(stores: CallStores, name: str, count: int) -> list[Message]:
-    queue = stores.queue(name)
-    claimed = queue.claim_many("qstore", count) if isinstance(queue, TransportRepository) else queue.receive(count)
-    return [Message(each) for each in claimed]
-
-
-def _give_back(stores: CallStores, name: str, message: Message, delay: float) -> None:
-    stores.queue(name).give_back(message.received, delay)  # type: ignore[arg-type]  # each queue gets its own type back

@@ -47,6 +47,9 @@ class TransportOperations(Protocol):
     ) -> list[Lease[EventT]]:
         """Lease the first message of several groups, as that many claims would."""
 
+    def postpone_many(self, tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
+        """Undo claims of this transaction, each with a delay above 0."""
+
     def undo_claim(self, tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
         """Undo a claim. The delivery does not count as an attempt. `strict`: StaleLease as in `ack`."""
 

@@ -110,6 +110,12 @@ def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: 
             _update_lease(tx, lease, "return", None, None)
 
 
+def postpone_many(tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
+    """Undo claims of this transaction, each with a delay above 0."""
+    group_ids = [lease.group_id for lease, _ in delays]
+    tx.change(statements.POSTPONE_MANY, group_ids=group_ids, delays=[delay for _, delay in delays])
+
+
 def count_available(tx: Transaction, at_most: int, min_priority: int) -> Available:
     """Count the groups of which a message can be claimed, and find out when there will be another one."""
     statement = statements.COUNT_PRIORITIES if min_priority else statements.COUNT_AVAILABLE

@@ -309,6 +309,17 @@ UPDATE_LEASE = Statement(f"""
     RETURNING float8send(m.lock_expiry)
 """)
 
+POSTPONE_MANY = Statement(f"""
+    WITH g AS (
+      UPDATE {{groups}} AS g SET holder = '__parked__', until = t.now + i.delay, parked_until = t.now + i.delay
+        FROM unnest(CAST(:group_ids AS text[]), CAST(:delays AS double precision[])) AS i (group_id, delay),
+             (SELECT {SERVER_NOW} AS now) AS t
+       WHERE g.group_id = ANY (CAST(:group_ids AS text[])) AND g.group_id = i.group_id
+      RETURNING g.head, g.until)
+    UPDATE {{messages}} AS m SET locked_by = '__parked__', lock_expiry = g.until FROM g
+     WHERE m.seq = ANY (ARRAY(SELECT head FROM g)) AND m.seq = g.head
+""")
+
 _IS_GROUP = f"g.group_id = (SELECT group_id FROM {{messages}} WHERE seq = CAST(:seq AS bigint)) AND {LIMIT_LOCK_WAIT}"
 
 # Ends the delivery to a worker, which counts, or the delay. Does not change a message that is available.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import ClassVar, Generic, Self
 
 from pydantic import BaseModel, TypeAdapter
@@ -254,6 +254,10 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
     def _give_back_strictly(self, lease: Lease[EventT], delay: Seconds) -> None:
         """For workers: as `give_back`, but StaleLease as in `ack`."""
         return self._database.write(self._operations.undo_claim, _check_lease(lease), seconds("delay", delay), True)
+
+    def _postpone_many(self, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
+        """Undo claims of this transaction, each with a delay above 0."""
+        return self._database.write(self._operations.postpone_many, delays)
 
     def _ack_and_record(self, lease: Lease[EventT], attempt: Attempt) -> None:
         """For workers on PostgreSQL: a strict ack, whose statement also adds a row to the activity store."""

@@ -105,6 +105,12 @@ def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: 
         _raise_if_stale(tx, lease, "return")
 
 
+def postpone_many(tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
+    """Undo claims of this transaction, each with a delay above 0."""
+    for lease, delay in delays:
+        undo_claim(tx, lease, delay)
+
+
 def count_available(tx: Transaction, at_most: int, min_priority: int) -> Available:
     """Count the groups of which a message can be claimed, and find out when there will be another one."""
     now = tx.now()
