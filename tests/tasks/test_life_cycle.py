@@ -1,0 +1,166 @@
+"""Where the features of a call meet. `tests/life_cycle` mixes them at random; these cases need more."""
+
+import threading
+
+import pytest
+from sqlalchemy import MetaData, event
+from sqlalchemy.orm import Session
+
+import qstore
+from qstore import Limit, steps
+from qstore.tasks.waking import Waker
+from tests.tasks.application import BOTH_KINDS, message, wait_until
+
+
+def state(app, call):
+    return app.tasks.status(app.engine, call).state
+
+
+def execute(app, statement):
+    with app.engine.begin() as connection:
+        connection.exec_driver_sql(statement)
+
+
+def test_a_call_that_has_lost_its_list_is_a_dead_letter_until_it_is_redriven(each_app):
+    app, record = each_app, each_app.recorder()
+    first = record.options(delay=60).send(app.engine, "first")
+    last = record.options(after=first).send(app.engine, "last")
+    far = record.options(delay=15 * 365 * 86400).send(app.engine, "after")
+    execute(app, "DELETE FROM qstore_activity_parked")
+
+    app.drain()
+    assert (state(app, last), state(app, far), app.calls, app.rows_of_waiting()) == ("dead", "queued", [], {})
+    assert "its list of calls is lost" in app.reasons()[0]
+
+    app.tasks.retry_all(app.engine, state="dead")
+    app.drain()
+    assert app.calls == ["last"]
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_a_backlog_with_deadlines_is_parked_in_batches_and_expires_on_time(each_app, queue):
+    app, events = each_app, []
+    options = {"group": "number"} if queue == "orders" else {}
+
+    @app.task(queue=queue, limit=Limit(rate=1, period=600, by="account"), expires=60, **options)
+    def export(account: str, number: int) -> None:
+        app.calls.append(account)
+
+    calls = export.send_many(app.engine, [{"account": "big", "number": each} for each in range(40)])
+    export.send(app.engine, "small", 40)
+    app.drain(on_event=lambda it: events.append(it.name), max_attempts=1)
+    assert (app.calls, events.count("postponed")) == (["big", "small"], 1)
+
+    app.clock.advance(61)
+    app.drain()
+    assert {state(app, each) for each in calls[1:]} == {"expired"}
+    assert app.rows_of_waiting() == {"starts": 2}
+
+
+def test_a_look_takes_as_many_statements_for_many_keys_as_for_one(each_database):
+    app, statements = each_database, []
+    record, waker = app.recorder(limit=Limit(rate=1, period=3600, by="value")), Waker(app.tasks)
+    event.listen(app.engine, "before_cursor_execute", lambda *_: statements.append(1))
+
+    def statements_with(keys):
+        record.send_many(app.engine, [{"value": each} for each in keys] * 2)
+        app.drain()
+        waker.look(app.engine)
+        statements.clear()
+        assert not waker.look(app.engine)
+        return len(statements)
+
+    assert statements_with([0]) == statements_with(range(1, 20)) == 2
+    app.clock.advance(3600)
+    assert app.drain() == 20
+
+
+def test_a_slow_periodic_function_holds_up_neither_waking_nor_ticks(each_app):
+    app, has_begun, may_end = each_app, threading.Event(), threading.Event()
+    record = app.recorder(every=60)
+
+    def back_up(engine):
+        has_begun.set()
+        while not may_end.is_set():  # statements let an async worker go on
+            app.tasks.localkv(engine).exists("backup")
+        return 3600
+
+    with app.running(periodic=[back_up]):
+        try:
+            wait_until(has_begun.is_set)
+            with app.sessions.begin() as session:
+                record.options(after=record.send(session, "first")).send(session, "last")
+            wait_until(lambda: app.calls == ["first", "last"])
+            if app.tasks.clock is not None:  # only then does the worker notice a jump at once
+                app.clock.advance(60)
+                wait_until(lambda: None in app.calls)
+        finally:
+            may_end.set()
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_a_cancelled_call_that_postpones_itself_frees_its_group(each_app, queue):
+    app, events = each_app, []
+
+    @app.task(queue=queue)
+    def work(number: int) -> None:
+        app.calls.append(number)
+        if number == 1:
+            assert app.tasks.cancel(app.engine, message().ref)
+            raise qstore.Retry(5, count=False)
+
+    work.send_many(app.engine, [{"number": 1}, {"number": 2}])
+    app.drain(on_event=lambda it: events.append(it.name))
+
+    assert (app.calls, app.waiting(queue)) == ([1, 2], [])
+    assert [each for each in events if each != "started"] == ["cancelled", "succeeded"]
+
+
+def test_a_task_that_cancels_by_filter_leaves_out_its_own_call(each_app):
+    app, record = each_app, each_app.recorder()
+
+    @app.task()
+    def close_account(session: Session, value: int) -> None:
+        app.calls.append(app.tasks.cancel_all(session, arguments={"value": value}))
+        with pytest.raises(qstore.InvalidInput, match="found that of the running task"):
+            app.tasks.cancel(session, message().ref)
+
+    calls = record.options(delay=60).send(app.engine, 7), close_account.send(app.engine, 7)
+    app.drain()
+
+    assert ([state(app, each) for each in calls], app.calls) == (["cancelled", "succeeded"], [1])
+
+
+def test_a_signal_of_another_tasks_reaches_a_call_after_its_keep(each_database):
+    app = each_database
+    other = qstore.Tasks(MetaData(), queues=["reports"], clock=app.tasks.clock)
+    app.task(name="ship", atomic=False)(lambda: app.calls.append(steps.wait("stock", "blue", 3600))).send(app.engine)
+    app.drain()
+
+    assert other.signal(app.engine, "blue", 3, keep=10)
+    app.clock.advance(20)
+    assert other.signal(app.engine, "blue", 4, keep=10)
+    app.drain()
+
+    assert app.calls == [3]
+
+
+def test_a_worker_lists_a_cancelled_task_that_still_runs(app, monkeypatch):
+    monkeypatch.setattr("qstore.worker.background.heartbeat.PRESENCE_INTERVAL", 0.02)
+    may_end, events = threading.Event(), []
+    sent = app.task(name="export")(lambda: may_end.wait(60)).send(app.engine)
+
+    def listed():
+        execute(app, "DELETE FROM qstore_activity_workers")
+        with qstore.open_view(app.engine) as view:
+            wait_until(view.activity.workers)
+            return [each["id"] for each in view.activity.workers()[0]["messages"]]
+
+    with app.running(on_event=lambda it: events.append(it.name)):
+        try:
+            wait_until(lambda: events)
+            app.tasks.cancel(app.engine, sent)
+            wait_until(lambda: "cancelled" in events)
+            assert listed() == listed() == [sent.id]
+        finally:
+            may_end.set()
