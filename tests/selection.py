@@ -27,9 +27,12 @@ EXHAUSTIVE = {"test_each_message_takes_effect_once_although_workers_are_killed_2
 """Longer runs of other tests. Only `--all` runs them."""
 
 OLDER_RELEASES = re.compile(
-    r"test_programs\.py.*\[11ec57e]|test_stored_data\.py.*\[(02f065f-(files|sqlite)|11ec57e-(postgresql|turso))]"
+    r"test_programs\.py.*\[(11ec57e|96f4214)]"
+    r"|test_deployment\.py.*\[(11ec57e|392be8a-)"
+    r"|test_stored_data\.py.*\[(02f065f-(files|sqlite)|11ec57e-(postgresql|turso)|96f4214-postgresql|392be8a-\w+)]"
+    r"|test_stored_data\.py.*\[(?!392be8a).* calls]"
 )
-"""Cases that only `--all` runs. With `--ci`, one of the first two releases stands for both in each of these tests."""
+"""Cases that only `--all` runs. With `--ci`, a similar release stands for each of them."""
 
 SAMPLED = (
     *("concurrency/", "contract/", "explore/", "integration/", "tasks/", "transfer/", "worker/"),

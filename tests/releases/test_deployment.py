@@ -55,6 +55,7 @@ def test_a_release_works_on_files_that_got_the_activity_store(release: str, rele
     for store, repository in (("transport", TransportRepository), ("localqueue", LocalQueueRepository)):
         repository.open(tmp_path).close()
         assert "attempts" in table_names(tmp_path / f"{store}.sqlite")
-        with disposed(open_engine(tmp_path / f"{store}.sqlite")) as engine:
-            migrate.downgrade(engine, to=(f"{store}.v1.1", f"{store}.v1", "activity.v1")[RELEASES.index(release)])
+        if goal := {"02f065f": f"{store}.v1.1", "11ec57e": f"{store}.v1", "96f4214": "activity.v1"}.get(release):
+            with disposed(open_engine(tmp_path / f"{store}.sqlite")) as engine:
+                migrate.downgrade(engine, to=goal)
     run_with(release_site, "tests.releases.data_directory", tmp_path, cwd=tmp_path)

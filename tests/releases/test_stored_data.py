@@ -10,7 +10,7 @@ import pytest
 
 from tests import postgres
 from tests.releases.stored.ways import WAYS
-from tests.releases.versions import run_with
+from tests.releases.versions import RELEASES, run_with
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -24,14 +24,16 @@ def server(tmp_path: Path) -> Iterator[str]:
             connection.execute(f"DROP DATABASE IF EXISTS {directory.name} WITH (FORCE)".encode())
 
 
-@pytest.mark.parametrize("database", dict.fromkeys(way.database for way in WAYS))
+@pytest.mark.parametrize("part", dict.fromkeys(way.part for way in WAYS))
 def test_stores_of_a_release_keep_their_rows_and_work(
-    release_site: Path, checkout_site: Path, database: str, server: str, tmp_path: Path
+    release: str, release_site: Path, checkout_site: Path, part: str, server: str, tmp_path: Path
 ) -> None:
-    if database == "turso":
+    if part.endswith("calls") and RELEASES.index(release) < RELEASES.index("392be8a"):
+        pytest.skip("this release stores nothing about a call but its message")
+    if part == "turso":
         pytest.importorskip("turso", reason="the extra test-all contains it")
-    run_with(release_site, "tests.releases.stored", "write", database, server, cwd=tmp_path)
-    run_with(checkout_site, "tests.releases.stored", "read", database, server, cwd=tmp_path)
+    run_with(release_site, "tests.releases.stored", "write", part, server, cwd=tmp_path)
+    run_with(checkout_site, "tests.releases.stored", "read", part, server, cwd=tmp_path)
     results = json.loads((tmp_path / "results.json").read_text())
     assert results
     failures = [f"{case}\n{failure}" for case, failure in results.items() if failure is not None]

@@ -17,6 +17,7 @@ RELEASES = [
     "02f065f",  # 0.1.0
     "11ec57e",  # 0.1.0
     "96f4214",  # 0.2.0
+    "392be8a",  # 0.3.0
 ]
 """The commit of each release. All tests of this folder run for each of them."""
 

@@ -15,6 +15,7 @@ import qstore
 from qstore import migrate
 from tests.releases.in_process import error_of, new_directory
 from tests.releases.programs.names import resolve
+from tests.releases.programs.tasks import call_tasks
 
 DAY = 86_400
 
@@ -26,7 +27,7 @@ class Caller:
         self.release, self.loop = release, asyncio.new_event_loop()
         self.errors: dict[str, str | None] = {}
 
-    def __call__(self, name: str, function: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+    def __call__(self, name: str, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """If the call fails, note this, and repeat it with positional arguments so that the next calls can be tried."""
         parameters = [each for each in self.release[name] if not each[1].startswith("VAR")]
         defaults = {each: default[0] for each, _, default in parameters if isinstance(default, list)}
@@ -119,11 +120,14 @@ def call_functions(caller: Caller) -> None:
 
 def calls(release: dict[str, Any]) -> dict[str, str | None]:
     caller = Caller(release)
-    for name, function in {
+    parts = {
         "the repositories": partial(call_repositories, caller, ""),
         "the async repositories": partial(call_repositories, caller, "Async"),
         "the functions": partial(call_functions, caller),
-    }.items():
+    }
+    if "qstore.Limit" in release:
+        parts |= {f"the {twin}tasks": partial(call_tasks, caller, is_async=bool(twin)) for twin in ("", "async ")}
+    for name, function in parts.items():
         with new_directory():
             caller.errors[name] = error_of(function)
     return caller.errors

@@ -32,6 +32,10 @@ def readme_steps(source: Path) -> Iterator[tuple[str, Callable[[], object]]]:
         )
         alembic.config.main(["--raiseerr", *shlex.split(line)[1:]])
 
+    def create_tables() -> None:
+        shop = import_module("shop")
+        shop.Base.metadata.create_all(shop.SessionLocal.kw["bind"])
+
     text = (source / "README.md").read_text(encoding="utf-8")
     for block in re.finditer(r'^```(python|sh)(?: title="(.+?)")?\n(.*?)^```', text, re.MULTILINE | re.DOTALL):
         where = f"README.md, line {text.count(chr(10), 0, block.start()) + 1}"
@@ -44,6 +48,8 @@ def readme_steps(source: Path) -> Iterator[tuple[str, Callable[[], object]]]:
             for line in code.splitlines():
                 if line.startswith("qstore ") and not line.startswith(("qstore work", "qstore demo", "qstore web")):
                     yield f"{where}, {line}", partial(command, line)
+                elif line == "alembic upgrade head":  # the reader's own environment of Alembic
+                    yield f"{where}, {line}", create_tables
                 elif line.startswith(".venv/bin/alembic "):
                     yield f"{where}, {line}", partial(run_alembic, line)
 

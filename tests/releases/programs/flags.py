@@ -31,7 +31,8 @@ def command_lines(command: Any, words: tuple[str, ...] = ()) -> Iterator[list[li
         return
 
     def values(parameter: Any) -> list[str]:
-        return list(choices(get_type_hints(inspect.unwrap(command.callback))[parameter.name])) or ["1"]
+        hints = get_type_hints(inspect.unwrap(command.callback))  # they lack the options that a decorator adds
+        return list(choices(hints.get(parameter.name))) or ["1"]
 
     arguments = [each for each in command.params if each.param_type_name == "argument"]
     required = [values(each)[0] for each in arguments if each.required]

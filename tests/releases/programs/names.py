@@ -24,6 +24,7 @@ PUBLIC: dict[str, tuple[str, ...] | None] = {
     "qstore.testing": None,
     "qstore.activity": None,
     "qstore.dashboard": None,
+    "qstore.steps": None,
     "qstore.tasks": None,
     "qstore.tracing": None,
     "qstore.autogenerate": ("include_name", "include_object"),
@@ -31,14 +32,18 @@ PUBLIC: dict[str, tuple[str, ...] | None] = {
 }
 """The public modules, with their public names. None: all in `__all__`."""
 
-CREATED_BY_QSTORE = ("View", "Opening", "Task", "Sender", "AsgiDashboard", "WsgiDashboard")
-CREATED_BY_PROGRAMS = ("Naming", "Attempt", "Total", "Presence", "RunningMessage")
+CREATED_BY_QSTORE = (
+    *("View", "Opening", "Task", "Sender", "AsgiDashboard", "WsgiDashboard"),
+    *("Activity", "Browse", "Count", "Counts", "DeadLetters", "Matches", "Page"),
+)
+CREATED_BY_PROGRAMS = ("Naming", "Attempt", "Total", "Presence", "RunningMessage", "EndedCall", "Limit")
 """The only dataclasses whose constructors are public."""
 
 PLUMBING = re.compile(
-    r"(Worker\.all_settings|View\.places|view\.activity\.sources|Naming\.mounted_\w+|\.type_annotation_map)$"
+    r"(Worker\.all_settings|View\.places|[aA]ctivity\.sources|Naming\.mounted_\w+|\.type_annotation_map"
+    r"|ActivityRepository\.(has_calls|require_calls|paused_and_cancelled)|[bB]rowse\.parked)$"
 )
-"""Members that the API page of 0.2.0 shows by accident. They are not public."""
+"""Members that the API page of 0.2.0 or 0.3.0 shows by accident. They are not public."""
 
 
 def parameters_of(function: Any) -> list[list[Any]] | None:

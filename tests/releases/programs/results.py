@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from tests.releases.in_process import error_of, new_directory
-from tests.releases.programs import shop
+from tests.releases.programs import desk, shop
 from tests.releases.programs.facts import Facts, command_probes
 from tests.releases.programs.flags import default_facts, program
 
@@ -167,9 +167,10 @@ def results(release: dict[str, Any]) -> dict[str, list[str] | str]:
     with new_directory():
         fill("data")
         run(probes.items())
-    if has_tasks:
-        with new_directory():
-            sys.path.insert(0, os.getcwd())
-            run((f"with tasks: {name}", probe) for name, probe in shop.probes())
-            sys.path.remove(os.getcwd())
+    for subject, application, needed in (("tasks", shop, "qstore.Tasks"), ("calls", desk, "qstore.Limit")):
+        if needed in release:
+            with new_directory():
+                sys.path.insert(0, os.getcwd())
+                run((f"with {subject}: {name}", probe) for name, probe in application.probes())
+                sys.path.remove(os.getcwd())
     return found

@@ -1,4 +1,4 @@
-"""Write or read stores with the imported qstore: `python -m tests.releases.stored write|read DATABASE SERVER`.
+"""Write or read stores with the imported qstore: `python -m tests.releases.stored write|read PART SERVER`.
 
 The stores, `written.json` and `results.json` are in the working directory.
 """
@@ -13,8 +13,7 @@ from traceback import format_exc
 import qstore
 from qstore import migrate
 from tests.releases.in_process import imported_site, succeed
-from tests.releases.stored.cases import Cases, FeatureCases
-from tests.releases.stored.features import application_class
+from tests.releases.stored.cases import Cases, FeatureCases, application_class
 from tests.releases.stored.ways import WAYS, Way
 
 
@@ -56,5 +55,5 @@ def read(ways: list[Way], directory: Path, server: str) -> None:
 
 if __name__ == "__main__":
     imported_site()
-    half, database, server = sys.argv[1:]
-    {"write": write, "read": read}[half]([way for way in WAYS if way.database == database], Path.cwd(), server)
+    half, part, server = sys.argv[1:]
+    {"write": write, "read": read}[half]([way for way in WAYS if way.part == part], Path.cwd(), server)

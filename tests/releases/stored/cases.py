@@ -25,9 +25,14 @@ from typing import Any
 
 from tests.releases.in_process import succeed
 from tests.releases.stored.application import Application
+from tests.releases.stored.calls import Workflows
 from tests.releases.stored.contents import expect
-from tests.releases.stored.features import application_class
+from tests.releases.stored.features import NamedQueues, Shop
 from tests.releases.stored.ways import Way
+
+
+def application_class(way: Way) -> type[Application]:
+    return {None: Application, "named queues": NamedQueues, "tasks": Shop, "calls": Workflows}[way.feature]
 
 
 class Cases:
@@ -124,7 +129,7 @@ class Cases:
 
 
 class FeatureCases(Cases):
-    """The cases for the applications in `features.py`. Their exports have the layouts 2 and 3, and are compressed."""
+    """The cases for the applications in `features.py` and `calls.py`. Their exports have the layouts 2 to 4."""
 
     def all(self) -> dict[str, Callable[[], None]]:
         return {"as before": self.as_before, "upgrade": self.upgrade, "import": self.imported}

@@ -18,7 +18,6 @@ import qstore
 from tests.releases.in_process import succeed
 from tests.releases.stored.application import REPOSITORIES, Application
 from tests.releases.stored.contents import DAY, expect
-from tests.releases.stored.ways import Way
 
 ACTIVITY = {
     "attempts": "queue message_id group_id kind attempt outcome worker_id started_at error traceback",
@@ -26,10 +25,6 @@ ACTIVITY = {
     "pauses": "queue reason paused_at",
 }
 """The keys of `view.activity` whose values no upgrade and no import may change."""
-
-
-def application_class(way: Way) -> type[Application]:
-    return {None: Application, "named queues": NamedQueues, "tasks": Shop}[way.feature]
 
 
 class WithActivity(Application):

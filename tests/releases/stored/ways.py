@@ -17,7 +17,7 @@ class Way:
     schema: str | None = None
     stores: tuple[str, ...] = STORES
     feature: str | None = None
-    """What it uses of the features in `features.py`."""
+    """What it uses of the features in `features.py` and `calls.py`."""
     kv_format: str = "localkv.v1"
 
     @property
@@ -25,6 +25,11 @@ class Way:
         details = [f"schema {self.schema}"] if self.schema else [] if self.stores == STORES else self.stores
         feature = [self.feature, self.kv_format] if self.feature else []
         return ", ".join([self.database, self.method, *details, *feature])
+
+    @property
+    def part(self) -> str:
+        """The case of the test that includes this way."""
+        return f"{self.database} calls" if self.feature == "calls" else self.database
 
     @property
     def is_mounted(self) -> bool:
@@ -47,4 +52,6 @@ WAYS = [
     Way("sqlite", "autogenerate", feature="tasks"),
     Way("postgresql", "open", feature="named queues"),
     Way("postgresql", "create_all", feature="tasks", kv_format="localkv.v2"),
+    Way("sqlite", "autogenerate", feature="calls"),
+    Way("postgresql", "create_all", feature="calls", kv_format="localkv.v2"),
 ]
