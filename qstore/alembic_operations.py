@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 from alembic.autogenerate import renderers
@@ -14,10 +15,11 @@ from alembic.operations import MigrateOperation, Operations
 
 from qstore.backends.database.inspection import inspect_store
 from qstore.errors import InvalidInput
-from qstore.formats import ALL_FORMATS, Revision, revisions_by_id, revisions_up_to
+from qstore.formats import ACTIVITY, ALL_FORMATS, Revision, revisions_by_id, revisions_up_to
+from qstore.formats.activity import V1_1
 from qstore.formats.format import DEAD_LETTERS
 from qstore.migrate.runner import script_of
-from qstore.migrate.steps import Migration, in_application
+from qstore.migrate.steps import Migration, command_drops_data, in_application
 from qstore.naming import Naming
 from qstore.validation import check_choice
 
@@ -41,8 +43,10 @@ _CONTENTS = {"messages": "message", DEAD_LETTERS: "dead letter", "kv": "key"}
 class StoresOperation(MigrateOperation):
     """Create, drop, upgrade or downgrade stores in a revision of an application. `name`: the name of the operation."""
 
-    def __init__(self, name: str, revisions: Sequence[str], naming: Naming, *, strict: bool = False) -> None:
-        self.name, self.revisions, self.naming, self.strict = name, revisions, naming, strict
+    def __init__(
+        self, name: str, revisions: Sequence[str], naming: Naming, *, strict: bool = False, drop_data: bool = False
+    ) -> None:
+        self.name, self.revisions, self.naming, self.strict, self.drop_data = name, revisions, naming, strict, drop_data
 
     @classmethod
     def create_qstore(
@@ -59,13 +63,16 @@ class StoresOperation(MigrateOperation):
         prefix: str = "qstore_",
         schema: str | None = None,
         strict: bool = False,
+        drop_data: bool = False,
     ) -> None:
         """Drop the stores of these revisions, with all rows, and with their rows in the activity store.
 
         It logs a warning if a store does not exist, or has messages, dead letters or keys. `strict`: InvalidInput
         instead, and nothing is dropped. A script from `--sql` checks nothing.
+
+        For the activity store, it refuses as `downgrade_qstore` does, unless `drop_data` is True.
         """
-        operations.invoke(cls("drop_qstore", revisions, Naming(prefix, schema), strict=strict))
+        operations.invoke(cls("drop_qstore", revisions, Naming(prefix, schema), strict=strict, drop_data=drop_data))
 
     @classmethod
     def upgrade_qstore(
@@ -76,10 +83,19 @@ class StoresOperation(MigrateOperation):
 
     @classmethod
     def downgrade_qstore(
-        cls, operations: Operations, *revisions: str, prefix: str = "qstore_", schema: str | None = None
+        cls,
+        operations: Operations,
+        *revisions: str,
+        prefix: str = "qstore_",
+        schema: str | None = None,
+        drop_data: bool = False,
     ) -> None:
-        """Undo these revisions. The tables that they have added are dropped with their rows, but messages stay."""
-        operations.invoke(cls("downgrade_qstore", revisions, Naming(prefix, schema)))
+        """Undo these revisions. The tables that they have added are dropped with their rows, but messages stay.
+
+        InvalidInput for `activity.v1.1` while unfinished calls have steps or wait for something, unless `drop_data` is
+        True or the command has `-x drop_data=yes`. A script from `--sql` checks nothing.
+        """
+        operations.invoke(cls("downgrade_qstore", revisions, Naming(prefix, schema), drop_data=drop_data))
 
     def reverse(self) -> StoresOperation:
         """Return the operation for the downgrade."""
@@ -109,10 +125,25 @@ def _run(operations: Operations, operation: StoresOperation) -> None:
         revisions = [revisions_up_to(revision)[0] for revision in revisions]  # it drops the tables of all revisions
     migration = in_application(operations.get_context(), operation.naming, drop_data=True)
     with migration.atomic():
+        drops_calls = (name == "downgrade_qstore" and V1_1 in revisions) or (
+            name == "drop_qstore" and any(revision.format is ACTIVITY for revision in revisions)
+        )
+        if drops_calls and not (operation.drop_data or command_drops_data(migration.context)):
+            _check_calls(replace(migration, drop_data=False), name)
         if name == "drop_qstore":
             _check_drop(migration, revisions, strict=operation.strict)
         for script in map(script_of, revisions):
             (script.upgrade if name in ("create_qstore", "upgrade_qstore") else script.downgrade)(migration)
+
+
+def _check_calls(migration: Migration, name: str) -> None:
+    """Refuse to drop what unfinished calls need. Warn about signals, of which nobody can tell who will need them."""
+    log = logging.getLogger("qstore.alembic")
+    if migration.connection is None:
+        log.warning("%s: an SQL script cannot check that no call has steps or waits. Check before you run it", name)
+    migration.refuse_unfinished_calls()
+    if count := migration.count_rows(ACTIVITY.store, ["signals"]).get("signals"):
+        log.warning("%s deletes the kept signals (%d). Send those again that a later call will wait for", name, count)
 
 
 def _check_drop(migration: Migration, revisions: Sequence[Revision], *, strict: bool) -> None:

@@ -112,7 +112,8 @@ def downgrade(
     A native file keeps the tables that the format defines, with all rows, so that other programs can go on using it.
     With `drop_data=True` these tables are dropped too. In an application's database and on a server, all tables are
     dropped: InvalidInput, and nothing is changed, if they contain rows and `drop_data` is False. The attempts, the
-    totals and the pause of a queue count as its rows.
+    totals and the pause of a queue count as its rows. Steps and parked calls count only while their call is a message
+    or a dead letter.
 
     Only `to` changes the format of a store. `to="localkv.v1"` drops the versions of the keys, and keeps all else.
     """

@@ -1,20 +1,36 @@
-"""When a migration also concerns the activity store, although it does not name it."""
+"""When a migration also concerns the activity store, and which of its rows unfinished calls need."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
-from sqlalchemy import Connection, inspect
+from sqlalchemy import Connection, inspect, text
 
 from qstore.backends.database.inspection import has_native_queue, inspect_activity, mounted_prefixes
 from qstore.errors import InvalidInput
 from qstore.formats import ACTIVITY, ALL_FORMATS
 from qstore.formats.activity import LATER_TABLES_WITH_QUEUES
+from qstore.formats.format import DEAD_LETTERS
 from qstore.naming import QUEUE_NAME, Naming
 
 TABLES_WITH_QUEUES = ("attempts", "pauses", "totals", *(each.name for each in LATER_TABLES_WITH_QUEUES))
+
+TABLES_OF_UNFINISHED_CALLS = ("parked", "steps")
+
+_ID_COLUMNS = {"transport": "seq", "localqueue": "id"}
+
+_NEEDS = {
+    "steps": "with steps",
+    "sleep": "sleeping",
+    "signal": "waiting for a signal",
+    "limit": "waiting for a limit",
+    **dict.fromkeys(("after", "after despite dead"), "waiting with after="),
+}
+"""How an error describes the calls with steps, and the parked calls by their reason."""
 
 
 def with_activity(
@@ -76,6 +92,38 @@ def mount_and_name(connection: Connection, naming: Naming, store: str) -> tuple[
         if (state := inspect_activity(connection, mount)) is not None and not state.missing:
             return mount, name
     return None
+
+
+def count_unfinished_calls(connection: Connection, mount: Naming, tables: Collection[str]) -> Counter[str]:
+    """Count the messages and dead letters that have rows in `tables`, by a description of what they need.
+
+    `tables` are some of `TABLES_OF_UNFINISHED_CALLS`. Rows of calls or queues that no longer exist do not count.
+    """
+    counts: Counter[str] = Counter()
+    existing = inspect(connection).get_table_names(schema=mount.schema)
+    for table in tables:
+        rows, reason = mount.of(ACTIVITY.store)[table], "reason" if table == "parked" else "'steps'"
+        for queue in connection.scalars(text(f"SELECT DISTINCT queue FROM {rows}")).all():  # noqa: S608  a quoted name
+            if ids := _select_ids(mount, queue, existing):
+                calls = f"SELECT DISTINCT message_id, {reason} AS need FROM {rows} WHERE queue = :queue"  # noqa: S608
+                query = f"SELECT need, count(*) FROM ({calls}) AS c WHERE message_id IN ({ids}) GROUP BY need"  # noqa: S608
+                for need, count in connection.execute(text(query), {"queue": queue}):
+                    counts[f"{_NEEDS.get(need, 'waiting')} in the queue {queue}"] += count
+    return counts
+
+
+def _select_ids(mount: Naming, queue: str, existing: Collection[str]) -> str:
+    """Return a query for the ids of a queue's messages and dead letters, or "" if the queue has no tables."""
+    namings = [mount] if queue in _ID_COLUMNS else []  # a queue without a name has that of its store
+    with suppress(InvalidInput):  # no queue can have this name
+        namings.append(mount.for_queue(queue))
+    return " UNION ALL ".join(
+        f"SELECT {column} FROM {naming.of(store)[table]}"  # noqa: S608  a quoted name
+        for naming in namings
+        for store, column in _ID_COLUMNS.items()
+        for table in ("messages", DEAD_LETTERS)
+        if (naming.queue or store) == queue and naming.name(store, table) in existing
+    )
 
 
 def _is_native_file(connection: Connection, naming: Naming) -> bool:

@@ -25,7 +25,12 @@ from qstore.backends.database.schema import create_missing, create_tables
 from qstore.errors import InvalidInput
 from qstore.formats import ACTIVITY, REVISIONS, Format, later_tables, revisions_by_id
 from qstore.formats.format import DEAD_LETTERS
-from qstore.migrate.activity import TABLES_WITH_QUEUES, mount_and_name
+from qstore.migrate.activity import (
+    TABLES_OF_UNFINISHED_CALLS,
+    TABLES_WITH_QUEUES,
+    count_unfinished_calls,
+    mount_and_name,
+)
 from qstore.migrate.lock import atomic
 from qstore.naming import Naming
 
@@ -112,7 +117,7 @@ class Migration:
         revision = revisions_by_id()[id]
         if revision.format.marker not in self.undone:  # otherwise `drop_store` decides about all tables
             tables = later_tables([revision])
-            self._refuse_loss(id, self.count_rows(revision.store, tables))
+            self._refuse_loss(id, self._count_data(revision.format, tables))
             self._drop(revision.store, tables)
             columns = {(table, column.name) for table, column in revision.columns}
             if self.connection is not None:
@@ -132,7 +137,7 @@ class Migration:
         later = later_tables(REVISIONS[fmt.store])
         dead_letters = {DEAD_LETTERS} & fmt.all_tables()  # those beside a native activity store belong to the queue
         # `groups` has no rows that matter without messages. A group can keep its row after its last message.
-        rows = self.count_rows(fmt.store, {*fmt.tables, *dead_letters, *later} - {"meta", "groups"})
+        rows = self._count_data(fmt, {*fmt.tables, *dead_letters, *later} - {"meta", "groups"})
         if drops_rows:
             self._refuse_loss(fmt.marker, rows)
             self._delete_activity(fmt)
@@ -179,6 +184,28 @@ class Migration:
             connection.exec_driver_sql(f"LOCK TABLE {', '.join(names.values())} IN ACCESS EXCLUSIVE MODE")
         counts = {table: _count(connection, name) for table, name in names.items()}
         return {table: count for table, count in counts.items() if count}
+
+    def _count_data(self, fmt: Format, tables: Collection[str]) -> dict[str, int]:
+        """As `count_rows`, without the rows that only unfinished calls need. InvalidInput if there are such calls."""
+        if fmt is ACTIVITY and "steps" in tables and not self.naming.native:
+            self.refuse_unfinished_calls()
+            tables = set(tables) - {*TABLES_OF_UNFINISHED_CALLS, "starts"}
+        return self.count_rows(fmt.store, tables)
+
+    def refuse_unfinished_calls(self) -> None:
+        """InvalidInput if messages or dead letters have steps or are parked, unless `drop_data` is set."""
+        if self.drop_data or self.connection is None:
+            return
+        tables = self.count_rows(ACTIVITY.store, TABLES_OF_UNFINISHED_CALLS)  # this also locks them
+        if counts := count_unfinished_calls(self.connection, self.naming, tables):
+            found = ", ".join(f"{count:,} {need}" for need, count in sorted(counts.items()))
+            raise InvalidInput(
+                "drop_data",
+                f"the downgrade would delete what unfinished calls need to go on: {found}. Let these calls finish, or"
+                " cancel them, dead letters included (`qstore calls`, `qstore cancel`). To downgrade anyway, pass"
+                " drop_data=True (alembic -x drop_data=yes): their steps then run again, and they forget what they"
+                " wait for",
+            )
 
     def _refuse_loss(self, revision: str, rows: dict[str, int]) -> None:
         if self.drop_data or self.connection is None:
@@ -247,8 +274,13 @@ def _of_branch(context: MigrationContext) -> Migration:
     config = environment.config
     option = getattr(config, "get_alembic_option", config.get_main_option)  # since 1.16; it also reads pyproject.toml
     naming = Naming(option("qstore_prefix") or "qstore_", option("qstore_schema"))
-    drop_data = environment.get_x_argument(as_dictionary=True).get("drop_data") == "yes"
-    return in_application(context, naming, drop_data=drop_data)
+    return in_application(context, naming, drop_data=command_drops_data(context))
+
+
+def command_drops_data(context: MigrationContext) -> bool:
+    """Whether the command `alembic` has the option `-x drop_data=yes`."""
+    environment = context.environment_context
+    return environment is not None and environment.get_x_argument(as_dictionary=True).get("drop_data") == "yes"
 
 
 def _count(connection: Connection, table: str) -> int:
