@@ -187,7 +187,7 @@ class TaskHandler(Handler):
                 has_around=self._has_around,
             )
         except InvalidInput as error:
-            self._postpone(stored, error)
+            self._postpone(stored, error, was_run=delivery.message.previous_lease_expired)
         call.is_atomic, call.delivery = rules.atomic, delivery
         call.message._follow(delivery)
         return call
@@ -208,13 +208,13 @@ class TaskHandler(Handler):
             _warn(call, error)
             raise Retry(POSTPONEMENT, count=False) from error
 
-    def _postpone(self, call: StoredCall, error: InvalidInput) -> Never:
-        """Leave a message to a worker with newer code, for an hour."""
+    def _postpone(self, call: StoredCall, error: InvalidInput, *, was_run: bool) -> Never:
+        """Leave a message to a worker with newer code, for an hour. `was_run`: by a worker that has then crashed."""
         key, localkv = postponement_key(call.ref), self._stores.localkv
         with suppress(*STORE_ERRORS):  # the next delivery notes the time
             now = localkv.now()
-            if (first := localkv.get(key)) is None:
-                localkv.put(key, repr(now).encode(), ttl=POSTPONEMENT_KEY_LIFETIME, if_not_exists=True)
+            if was_run or (first := localkv.get(key)) is None:
+                localkv.put(key, repr(now).encode(), ttl=POSTPONEMENT_KEY_LIFETIME)
             elif now >= float(first) + LONGEST_POSTPONEMENT:
                 raise Reject(f"no worker could run the task {short_repr(call.task)} for an hour: {error}") from error
         _warn(call, error)
