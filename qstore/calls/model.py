@@ -27,7 +27,7 @@ from sqlalchemy import (
 from sqlalchemy.orm import Mapped, registry
 from typing_extensions import override
 
-from qstore.calls import functions
+from qstore.calls import sql
 from qstore.calls.places import Tables, rows_in
 from qstore.calls.rows import Sql, constant
 from qstore.clock import Clock
@@ -61,19 +61,19 @@ class _Arguments(JSON):
         @override
         def as_string(self) -> Sql:
             element: Any = self.expr
-            return functions.text_at(element.left, element.right, super().as_string())  # type: ignore[no-untyped-call,unused-ignore]  # untyped in some versions of SQLAlchemy
+            return sql.text_at(element.left, element.right, super().as_string())  # type: ignore[no-untyped-call,unused-ignore]  # untyped in some versions of SQLAlchemy
 
         @override
         def as_integer(self) -> Sql:
-            return functions.as_integer(self.as_string())
+            return sql.as_integer(self.as_string())
 
         @override
         def as_float(self) -> Sql:
-            return cast(functions.as_number(self.as_string()), Double)
+            return cast(sql.as_number(self.as_string()), Double)
 
         @override
         def as_numeric(self, precision: int, scale: int, asdecimal: bool = True) -> Sql:
-            rounded = functions.rounded(functions.as_number(self.as_string()), precision - scale, scale)
+            rounded = sql.rounded(sql.as_number(self.as_string()), precision - scale, scale)
             return type_coerce(rounded, Numeric(precision, scale, asdecimal=asdecimal))  # type: ignore[call-overload,unused-ignore]  # some versions of SQLAlchemy take only a literal `asdecimal`
 
         @override
@@ -130,9 +130,9 @@ def empty_view_sql(dialect: Dialect) -> str:
 def _selects(queue: Tables, clock: Clock | None, *, for_view: bool) -> list[Select[Any]]:
     rows, selects = rows_in(queue, clock), []
     for part in rows.parts:
-        json = functions.document(part.json)
-        task = functions.task_in(json) if part.task is None else part.task
-        sent_at = functions.sent_at_in(json) if part.sent_at is None else part.sent_at
+        json = sql.document(part.json)
+        task = sql.task_in(json) if part.task is None else part.task
+        sent_at = sql.sent_at_in(json) if part.sent_at is None else part.sent_at
         started_at = rows.started_at(part.id)
         columns: dict[str, Sql] = {
             "ref": constant(f"{queue.name}:").concat(cast(part.id, Text)),
@@ -140,12 +140,12 @@ def _selects(queue: Tables, clock: Clock | None, *, for_view: bool) -> list[Sele
             "task": type_coerce(task, Text),
             "queue": constant(queue.name),
             "group": type_coerce(part.group, Text),
-            "arguments": type_coerce(functions.arguments_in(json) if part.task is None else json, _Arguments),
+            "arguments": type_coerce(sql.arguments_in(json) if part.task is None else json, _Arguments),
             "state": type_coerce(part.state, Text),
             "attempts": cast(part.attempts, BigInteger),
-            "sent_at": type_coerce(functions.instant(sent_at), _Instant),
-            "started_at": type_coerce(functions.instant(started_at), _Instant),
-            "finished_at": type_coerce(functions.instant(part.finished_at), _Instant),
+            "sent_at": type_coerce(sql.instant(sent_at), _Instant),
+            "started_at": type_coerce(sql.instant(started_at), _Instant),
+            "finished_at": type_coerce(sql.instant(part.finished_at), _Instant),
             "error": rows.error(part.id, part.reason),
         }
         if for_view:

@@ -28,7 +28,7 @@ from sqlalchemy import (
     select,
 )
 
-from qstore.calls import functions
+from qstore.calls import sql
 from qstore.clock import Clock
 from qstore.naming import Naming
 from qstore.stores import ACTIVITY, TRANSPORT
@@ -82,7 +82,7 @@ class Rows:
     def __init__(self, store: str, naming: Naming, mount: Naming, stored_name: str, clock: Clock | None) -> None:
         self._store, self._naming, self._mount, self._name = store, naming, mount, constant(stored_name)
         self._is_ordered = store == TRANSPORT.name
-        self.now: Sql = functions.now() if clock is None else bindparam(None, callable_=clock, type_=Double)
+        self.now: Sql = sql.now() if clock is None else bindparam(None, callable_=clock, type_=Double)
         waiting = self._in_transport() if self._is_ordered else self._in_localqueue()
         self.parts = (*waiting, self._ended(), self._succeeded())
         self.statements: dict[object, dict[str, Select[Any]]] = {}
@@ -91,7 +91,7 @@ class Rows:
     def started_at(self, id: Sql) -> Sql:
         """Return when the last recorded attempt of a call began."""
         rows = self._attempts()
-        return _lookup(rows, functions.epoch(rows.c.started_at), rows.c.id == self._last_attempt(id, has_failed=False))
+        return _lookup(rows, sql.epoch(rows.c.started_at), rows.c.id == self._last_attempt(id, has_failed=False))
 
     def error(self, id: Sql, reason: Sql) -> Sql:
         """Return the error of the last failed attempt. Without a history, a dead letter still has its reason."""
@@ -116,8 +116,8 @@ class Rows:
         rows, dead = self._payloads("messages"), self._payloads("dead_letters")
         marks = table(self._naming, self._store, "given_back", "id", "attempt")
         in_file = _lookup(marks, marks.c.attempt, marks.c.id == rows.c.id)
-        given_back = functions.by_dialect(in_file, func.nullif(rows.c.given_back, _ZERO))
-        state = functions.state_in_localqueue(
+        given_back = sql.by_dialect(in_file, func.nullif(rows.c.given_back, _ZERO))
+        state = sql.state_in_localqueue(
             self.now * _THOUSAND, given_back, rows.c.visible_at, rows.c.receipt_handle, rows.c.attempt
         )
         waiting = Part(
@@ -149,15 +149,15 @@ class Rows:
             of_message = groups.c.group_id == rows.c.group_id, groups.c.tried_seq == rows.c.seq
             return func.coalesce(_lookup(groups, groups.c.attempts, *of_message), _ZERO)
 
-        state = functions.state_in_transport(self.now, rows.c.locked_by, rows.c.lock_expiry)
-        ended = functions.by_dialect(ended_attempts("group_schedule"), ended_attempts("groups"))
+        state = sql.state_in_transport(self.now, rows.c.locked_by, rows.c.lock_expiry)
+        ended = sql.by_dialect(ended_attempts("group_schedule"), ended_attempts("groups"))
         waiting = Part(
             id=rows.c.seq,
             states=("queued", "running"),
             state=_state_of_call(state),
             json=rows.c.event,
             group=rows.c.group_id,
-            attempts=functions.attempts_in_transport(ended, rows.c.locked_by),
+            attempts=sql.attempts_in_transport(ended, rows.c.locked_by),
             sent_at=None,
             can_retry=(state == constant("delayed")) & self.waits_for(rows.c.seq).is_(None),
         )
@@ -177,8 +177,8 @@ class Rows:
             json=rows.c.data,
             group=rows.c.group_id,
             attempts=rows.c.attempts,
-            sent_at=functions.epoch(rows.c.sent_at),
-            finished_at=functions.epoch(rows.c.finished_at),
+            sent_at=sql.epoch(rows.c.sent_at),
+            finished_at=sql.epoch(rows.c.finished_at),
         )
 
     def _succeeded(self) -> Part:
@@ -201,20 +201,20 @@ class Rows:
             json=rows.c.data,
             group=rows.c.group_id,
             attempts=rows.c.attempt,
-            sent_at=functions.epoch(rows.c.sent_at),
-            finished_at=functions.epoch(rows.c.started_at) + func.coalesce(rows.c.duration, _ZERO),
+            sent_at=sql.epoch(rows.c.sent_at),
+            finished_at=sql.epoch(rows.c.started_at) + func.coalesce(rows.c.duration, _ZERO),
         )
 
     def _has_left(self, id: Sql) -> list[Sql]:
         """The conditions that a call is neither a message nor a dead letter. The stub of a cancelled one is no call."""
         key, payload = ("seq", "event") if self._is_ordered else ("id", "payload_data")
         return [
-            _is_absent(rows, rows.c[key] == id, functions.contains(rows.c[payload], constant('"kind"')))
+            _is_absent(rows, rows.c[key] == id, sql.contains(rows.c[payload], constant('"kind"')))
             for rows in map(self._payloads, ("messages", "dead_letters"))
         ]
 
     def _is_kept(self, ended: FromClause) -> Sql:
-        return functions.epoch(ended.c.kept_until) > self.now
+        return sql.epoch(ended.c.kept_until) > self.now
 
     def _payloads(self, name: str) -> FromClause:
         if self._is_ordered:

@@ -18,7 +18,7 @@ from typing import Any, Literal
 from pydantic_core import from_json
 from sqlalchemy import BigInteger, Double, Select, Text, bindparam, cast, false, or_, select, union_all
 
-from qstore.calls import functions
+from qstore.calls import sql
 from qstore.calls.filter import CallFilter, text_in_json
 from qstore.calls.places import Place, connected, rows_in
 from qstore.calls.records import STATES, CallPage, CallStatus, parse_ref
@@ -153,8 +153,8 @@ class Scan:
             "id": part.id,
             "state": part.state,
             "task": NO_TEXT if part.task is None else part.task,
-            "json": functions.undecoded(part.json),
-            "group": functions.undecoded(part.group),
+            "json": sql.undecoded(part.json),
+            "group": sql.undecoded(part.group),
             "attempts": cast(part.attempts, BigInteger),
             "sent_at": NO_TIME if part.sent_at is None else part.sent_at,
             "finished_at": part.finished_at,
@@ -203,7 +203,7 @@ class Scan:
         if self._to_retry and part.can_retry is not None:
             conditions.append(part.can_retry)
         if part.task is None:  # the stub of a cancelled call has the id of another row
-            conditions.append(functions.contains(part.json, '"kind"'))
+            conditions.append(sql.contains(part.json, '"kind"'))
         return conditions
 
     def _matching(self, rows: Sequence[Sequence[Any]]) -> list[CallStatus]:
@@ -255,7 +255,7 @@ def _object(json: str | bytes | None) -> dict[str, Any] | None:
 
 
 def _datetime(epoch: Any) -> datetime | None:
-    is_time = type(epoch) in (int, float) and 0 <= epoch <= functions.LAST_SECOND
+    is_time = type(epoch) in (int, float) and 0 <= epoch <= sql.LAST_SECOND
     return datetime.fromtimestamp(epoch, UTC) if is_time else None
 
 
