@@ -37,7 +37,9 @@ def look(tx: Transaction, sql: Dialect, context: StoreContext | None = None) -> 
     context = context or tx.context
     names = context.names
     if sql.is_server:
-        exist = tx.rows(sql[_EXIST_ON_SERVER], **{name: names[name] for name in _NAMES})[0]
+        schema = "" if names.naming.schema is None else f'"{names.naming.schema}".'  # `names` gives an index none
+        qualified = {name: schema * name.startswith("idx_") + names[name] for name in _NAMES}
+        exist = tx.rows(sql[_EXIST_ON_SERVER], **qualified)[0]
     else:
         stored = {name: names.naming.name(names.store, name).lower() for name in _NAMES}
         exist = tx.rows(sql[_EXIST_IN_FILE], **stored)[0]
