@@ -313,10 +313,12 @@ def awaiting(repository: Repository[Any] | AsyncRepository) -> Any:
     return sync
 
 
-def as_guest(repository: Repository[Any] | AsyncRepository, transaction: Transaction) -> Any:
-    """Return the sync repository of a store in the transaction of another store in the same database."""
+def as_guest(
+    repository: Repository[Any] | AsyncRepository, transaction: Transaction, *, is_optional: bool = False
+) -> Any:
+    """Return the sync repository of a store in the transaction of another one. `is_optional` as in `for_guest`."""
     sync = copy(_sync_of(repository))
-    sync._database = GuestDatabase(sync._database, transaction)
+    sync._database = GuestDatabase(sync._database, transaction, is_optional=is_optional)
     return sync
 
 

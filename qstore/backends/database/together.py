@@ -81,9 +81,9 @@ class AwaitingDatabase(_OnDatabase):
 class GuestDatabase(_OnDatabase):
     """Runs the operations of a store in the transaction of another store. Their results are never awaited."""
 
-    def __init__(self, database: Database, host: Transaction) -> None:
+    def __init__(self, database: Database, host: Transaction, *, is_optional: bool) -> None:
         super().__init__(database)
-        self._transaction = host.for_guest(self.context)
+        self._transaction = host.for_guest(self.context, is_optional=is_optional)
 
     @override
     def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:

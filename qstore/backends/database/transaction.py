@@ -156,8 +156,11 @@ class Transaction(ABC):
         return None
 
     @abstractmethod
-    def for_guest(self, context: StoreContext) -> Transaction:
-        """Return this transaction for another store in the same database. On PostgreSQL, only inside `atomic`."""
+    def for_guest(self, context: StoreContext, *, is_optional: bool = False) -> Transaction:
+        """Return this transaction for another store in the same database. On PostgreSQL, only inside `atomic`.
+
+        `is_optional`: the rest of the transaction hardly waits for locks, because the caller can do without it.
+        """
 
     def storable(self, text: str) -> str:
         """Return a text for people in a form that the encoding of the database can store."""
@@ -233,7 +236,7 @@ class ConnectionTransaction(Transaction):
         return getattr(self._connection, "dialect", None)  # each engine has its own
 
     @override
-    def for_guest(self, context: StoreContext) -> Transaction:
+    def for_guest(self, context: StoreContext, *, is_optional: bool = False) -> Transaction:
         return ConnectionTransaction(self._connection, context, is_own=False)
 
     @override

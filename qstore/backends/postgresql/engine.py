@@ -143,7 +143,7 @@ def _connect(engine: Engine) -> Connection:
         try:
             connection = _checked_out(engine)
             break
-        except (DBAPIError, OSError) as error:
+        except (DBAPIError, OSError, engine.dialect.loaded_dbapi.Error) as error:  # `handle_error` can unwrap it
             # SQLAlchemy stores the version when it connects for the first time.
             is_known = engine.dialect.server_version_info is not None
             if not is_known or engine.name != "postgresql" or translate(error, ""):

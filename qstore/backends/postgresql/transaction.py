@@ -14,18 +14,20 @@ from typing_extensions import override
 from qstore.backends.database.errors import in_one_line, search_path_advice, sqlstate
 from qstore.backends.database.transaction import ConnectionTransaction, StoreContext, Transaction
 from qstore.backends.postgresql.before_commit import run_before_commit
-from qstore.backends.sql import ServerSQLTexts, Statement, server_sql_texts
+from qstore.backends.sql import LIMIT_LOCK_WAIT, ServerSQLTexts, Statement, server_sql_texts
 from qstore.errors import FormatError, QstoreError, StoreBusy
 from qstore.formats import ALL_FORMATS
 
-LIMIT_WAIT_OF_GUEST = "SET LOCAL lock_timeout = '100ms'"
-"""A guest's table can be locked, for example by VACUUM FULL. That must not hold up the store whose guest it is."""
+_LIMIT_WAITS = Statement(f"SELECT {LIMIT_LOCK_WAIT}")
+
+_SHORTEN_WAITS = "SET LOCAL lock_timeout = '100ms'"
+"""For optional rows. Their table can be locked, for example by VACUUM FULL, which must not hold up a queue."""
 
 
 class PostgreSQLTransaction(ConnectionTransaction):
     """A transaction on PostgreSQL. With `is_own`, the connection commits each statement."""
 
-    __slots__ = ("_is_atomic", "_is_callers_connection", "_sql", "sent_at", "was_silent")
+    __slots__ = ("_has_guest", "_is_atomic", "_is_callers_connection", "_sql", "sent_at", "was_silent")
 
     def __init__(
         self,
@@ -38,6 +40,7 @@ class PostgreSQLTransaction(ConnectionTransaction):
     ) -> None:
         super().__init__(connection, context, is_own=is_own)
         self._is_callers_connection, self._is_atomic = is_callers_connection, False
+        self._has_guest = False
         self._sql = server_sql_texts(context.names, connection.dialect) if sql is None else sql
         self.sent_at = monotonic()
         """When the latest statement was sent."""
@@ -50,10 +53,13 @@ class PostgreSQLTransaction(ConnectionTransaction):
         return self._connection.invalidated
 
     @override
-    def for_guest(self, context: StoreContext) -> Transaction:
-        self.execute(LIMIT_WAIT_OF_GUEST)
-        sql = self._sql.of(context.names)
-        return type(self)(self._connection, context, sql, is_own=False, is_callers_connection=True)
+    def for_guest(self, context: StoreContext, *, is_optional: bool = False) -> Transaction:
+        if is_optional:
+            self.execute(_SHORTEN_WAITS)
+        elif not self._has_guest:
+            self.rows(_LIMIT_WAITS)
+        self._has_guest = True
+        return _Guest(self, context)
 
     @override
     def free_locks(self) -> None:
@@ -70,7 +76,12 @@ class PostgreSQLTransaction(ConnectionTransaction):
     def execute(self, sql: str, binds: Any = None) -> Any:
         """Run an SQL text of the driver. Returns its cursor, or a result with the same methods."""
         self.sent_at = monotonic()
-        return self._connection.exec_driver_sql(sql, binds)
+        try:
+            return self._connection.exec_driver_sql(sql, binds)
+        except self._connection.dialect.loaded_dbapi.Error as error:  # a listener of `handle_error` has unwrapped it
+            if self._is_callers_connection:
+                raise
+            raise DBAPIError(None, None, error, connection_invalidated=self.is_lost) from error
 
     @override
     def clean_up_after_write(self, operation: Callable[..., object], *args: Any) -> None:
@@ -114,6 +125,27 @@ class PostgreSQLTransaction(ConnectionTransaction):
         binds["is_own"] = self.is_own
         binds["is_callers_connection"] = self._is_callers_connection
         return self.execute(sql, binds if order is None else tuple(binds[name] for name in order))
+
+
+class _Guest(PostgreSQLTransaction):
+    """Another store in a transaction of qstore's own. It must not end the transaction, and cleans up after it."""
+
+    __slots__ = ("_host",)
+
+    def __init__(self, host: PostgreSQLTransaction, context: StoreContext) -> None:
+        super().__init__(
+            host._connection, context, host._sql.of(context.names), is_own=False, is_callers_connection=True
+        )
+        self._host = host
+
+    @override
+    def execute(self, sql: str, binds: Any = None) -> Any:
+        return self._host.execute(sql, binds)
+
+    @override
+    def clean_up_after_write(self, operation: Callable[..., object], *args: Any) -> None:
+        context = self.context
+        self._host.clean_up_later(lambda tx: operation(_Guest(tx, context), *args))
 
 
 def server_error(error: Exception, context: StoreContext, target: str, *, is_rolled_back: bool) -> QstoreError | None:

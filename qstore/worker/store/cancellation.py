@@ -6,6 +6,7 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 
+from qstore.errors import QstoreError
 from qstore.queues.cancelling import STUB_HOLDER
 from qstore.transport import Lease
 from qstore.worker.delivery import Delivery, Message
@@ -35,7 +36,7 @@ class Cancellations:
         """Whether a message was cancelled. This asks the store, so call it only after a failure."""
         if not delivery.is_cancelled and self._activity.exists:
             own, id = self._consumer.own, delivery.message.id
-            with suppress(*TRANSIENT):
+            with suppress(QstoreError, *TRANSIENT):  # an error of the activity store fails no message
                 _, cancelled = self._runtime.call(own.repository.activity.paused_and_cancelled, id, id)
                 if (own.name, id) in cancelled:
                     self.note(delivery)

@@ -75,11 +75,11 @@ class History:
         self, queue: Queue, ack: Callable[[Queue, T], None], deliveries: Sequence[Delivery]
     ) -> Callable[[T], None]:
         """Return a method of the queue that acks. With `history`, it also records the successes."""
-        queue = queue.with_writes([write for each in deliveries for write in each.last_writes])
+        writes = [write for each in deliveries for write in each.last_writes]
         if not (self._settings.history and self.activity.exists):
-            return partial(ack, queue)
+            return partial(ack, queue.with_writes(writes))
         attempts = [self._attempt(each, "succeeded") for each in deliveries]
-        return partial(self._call_and_record, queue, ack, attempts, ())
+        return partial(self._call_and_record, queue, ack, attempts, writes)
 
     def failing(
         self,
@@ -95,7 +95,7 @@ class History:
             return partial(method, queue)
         attempt = self._attempt(delivery, outcome, error_line(reason), traceback_of(error))
         writes = self._settings.handler.dead_letter_writes(delivery.message) if outcome == "dead-lettered" else ()
-        return partial(self._call_and_record, queue, method, [attempt], writes)
+        return partial(self._call_and_record, queue, method, [attempt], writes, needs_writes=False)
 
     def ack_in_session(self, consumer: Consumer, delivery: Delivery, connection: Connection) -> None:
         """Ack and record a success in the handler's transaction. NotRecorded if the row has ended this transaction."""
@@ -198,23 +198,30 @@ class History:
         )
 
     def _call_and_record(
-        self, queue: Queue, method: Callable[..., None], attempts: list[Attempt], writes: Sequence[Write], *args: Any
+        self,
+        queue: Queue,
+        method: Callable[..., None],
+        attempts: list[Attempt],
+        writes: Sequence[Write],
+        *args: Any,
+        needs_writes: bool = True,
     ) -> None:
-        """Call a method of the queue, and add rows in its transaction. If that fails, call it without them."""
+        """Call a method of the queue with other writes, and record attempts. If that fails, do without the record.
+
+        `needs_writes`: False for a clean-up, which must not keep a message from becoming a dead letter.
+        """
         is_to_blame = False
 
         def record(tx: Transaction) -> None:
             nonlocal is_to_blame
             try:
-                as_guest(self.repository, tx).record_many(attempts)
-                for write in writes:
-                    write(lambda repository: as_guest(repository, tx))
+                as_guest(self.repository, tx, is_optional=True).record_many(attempts)
             except Exception:
                 is_to_blame = not tx.is_lost
                 raise
 
         try:
-            method(queue.followed_by(record), *args)
+            method(queue.followed_by(record).with_writes(writes), *args)  # the writes run before `record`
             return
         except STALE:
             raise
@@ -222,7 +229,7 @@ class History:
             if not is_to_blame and is_unavailable(error):
                 raise  # the caller repeats it
             failure = error  # perhaps of the commit: the disk can be too full for a traceback
-        method(queue, *args)
+        method(queue.with_writes(writes if needs_writes else ()), *args)
         self.activity.failed(RECORD, failure)
 
 
