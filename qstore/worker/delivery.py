@@ -273,6 +273,10 @@ class Delivery:
         """Whether the lease must be renewed now."""
         return self.state in (State.WAITING, State.RUNNING) and time.monotonic() >= self.renew_at
 
+    def lease_length(self, visibility: float) -> float:
+        """Return the seconds for which any renewal extends the lease. A lease that is not renewed must outlast the run."""
+        return visibility + (max(0, self.ends_at - time.monotonic()) if self.renew_at == math.inf else 0)
+
     def postpone_renewal(self) -> None:
         """Note that the lease has just been renewed."""
         self.renew_at = max(self.renew_at, time.monotonic() + self._renewal_interval)

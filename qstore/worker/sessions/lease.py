@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-import time
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from functools import cached_property
@@ -42,11 +40,9 @@ class SessionLease:
         """Renew the lease in a transaction, or with None on the worker's own connection."""
         consumer = self._consumer
         queue = consumer.own if connection is None else consumer.queue.on(connection)
-        is_held_until_timeout = delivery.renew_at == math.inf
-        seconds = consumer.visibility + (max(0, delivery.ends_at - time.monotonic()) if is_held_until_timeout else 0)
         # On PostgreSQL, the renewal could otherwise change the lease again and again. SQLite's lock keeps it out.
         with delivery.lock if self._engine.name == "postgresql" else nullcontext():
-            self._run(delivery, connection, lambda: consumer.call_with_lease(queue.renew, delivery, seconds))
+            self._run(delivery, connection, lambda: consumer.renew(delivery, queue))
 
     def _run(self, delivery: Delivery, connection: Connection | None, operation: Callable[[], None]) -> None:
         try:

@@ -136,10 +136,14 @@ class Consumer:
                 message.received = error.lease
         raise StoreBusy(f"{delivery}: its handler keeps renewing the lease")
 
-    def renew(self, delivery: Delivery, seconds: float | None = None) -> None:
-        """Renew a lease. StaleLease or StaleReceipt also if the handler itself has returned the message."""
-        self.call_with_lease(self.own.renew, delivery, seconds or self.visibility)
-        delivery.postpone_renewal()
+    def renew(self, delivery: Delivery, queue: Queue | None = None) -> None:
+        """Renew a lease. StaleLease or StaleReceipt also if the handler itself has returned the message.
+
+        `queue`: for a transaction that can still fail, in place of the worker's own connection.
+        """
+        self.call_with_lease((queue or self.own).renew, delivery, delivery.lease_length(self.visibility))
+        if queue is None:
+            delivery.postpone_renewal()
 
     def settle(self, method: Callable[[Message, *Ts], None], delivery: Delivery, *args: *Ts) -> bool | None:
         """Tell the store what happens to a message. Returns False if the worker has lost it, and None if it is gone.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 
 from qstore.backends.database.errors import in_one_line
 from qstore.worker.delivery import Delivery, State, Write
@@ -87,17 +87,18 @@ class Leases:
         """
         with delivery.lock:
             if delivery.renew_at != math.inf and delivery.state is State.RUNNING:
-                with suppress(*STALE, *TRANSIENT):
-                    left = max(0, delivery.ends_at - time.monotonic())
-                    self._consumer.renew(delivery, self._settings.visibility + left)
-                    delivery.renew_at = math.inf
+                renew_at, delivery.renew_at = delivery.renew_at, math.inf
+                try:
+                    self._consumer.renew(delivery)
+                except (*STALE, *TRANSIENT):
+                    delivery.renew_at = renew_at
 
     def write_with_lease(self, delivery: Delivery, write: Write) -> None:
         """Write to other stores in a transaction that renews a lease. LeaseLost if the worker no longer has it."""
         consumer = self._consumer
         try:
             with nullcontext() if self._is_sqlite else delivery.lock:
-                consumer.call_with_lease(consumer.own.with_writes([write]).renew, delivery, consumer.visibility)
+                consumer.renew(delivery, consumer.own.with_writes([write]))
         except STALE as error:
             raise LeaseLost(delivery) from error
 
