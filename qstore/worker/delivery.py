@@ -96,7 +96,7 @@ class MessageOptions(TypedDict, total=False):
     """What `options_for` returns. Each key replaces the worker's setting for one message.
 
     `retry_on`: the exceptions after which the message is tried again. Others make it a dead letter at once, except
-    `Retry`, conflicts with other transactions, `StoreBusy` and `TimeoutError`.
+    `Retry`, `TimeoutError`, conflicts with other transactions, and a database that is busy, full or not reachable.
     """
 
     max_attempts: int | None
@@ -243,6 +243,8 @@ class Delivery:
         self._ended: float | None = None
 
     is_cancelled = False
+    has_store_failed = False
+    """Whether a statement of the worker has failed in the session. `retry_on` does not judge such an attempt."""
     is_stopping = False
     """Whether the worker shuts down."""
     progress: tuple[str, bytes] | None = None

@@ -148,7 +148,7 @@ class Handling:
 
     def _attempt(self, delivery: Delivery, *, may_repeat: bool) -> bool:
         """Run the handler, and tell the store the result. Returns False after a conflict: then run it again."""
-        is_repeated, delivery.last_writes = False, ()
+        is_repeated, delivery.last_writes, delivery.has_store_failed = False, (), False
         try:
             self._surround(delivery)
             if self._sessions is None:  # a failure of `around` counts, because nothing was committed

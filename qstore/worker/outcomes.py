@@ -6,8 +6,8 @@ import traceback
 from collections.abc import Iterator
 from typing import Literal
 
-from qstore.backends.database.errors import ERRORS, is_busy, is_conflict_error
-from qstore.errors import InvalidType, QstoreError, StoreBusy
+from qstore.backends.database.errors import ERRORS, is_busy, is_conflict_error, sqlstate
+from qstore.errors import InvalidType, QstoreError, StoreBusy, StoreFull
 from qstore.repository import Join
 from qstore.validation import Seconds, seconds
 
@@ -88,10 +88,10 @@ def is_conflict(error: BaseException) -> bool:
 
     StoreBusy also stands for other causes, such as a connection that the server has ended.
     """
-    if isinstance(error, StoreBusy) and not isinstance(error.__cause__, ERRORS):
+    if isinstance(error, StoreBusy) and not (isinstance(error.__cause__, ERRORS) or _is_of_driver(error.__cause__)):
         return True
     cause = error.__cause__ if isinstance(error, StoreBusy) else error
-    return isinstance(cause, ERRORS) and (is_conflict_error(cause) or is_busy(getattr(cause, "orig", None) or cause))
+    return cause is not None and (is_conflict_error(cause) or is_busy(getattr(cause, "orig", None) or cause))
 
 
 def is_retried(error: BaseException, retry_on: type[BaseException] | tuple[type[BaseException], ...]) -> bool:
@@ -100,7 +100,22 @@ def is_retried(error: BaseException, retry_on: type[BaseException] | tuple[type[
         return True
     if isinstance(error, BaseExceptionGroup):
         return all(is_retried(each, retry_on) for each in error.exceptions)
-    return isinstance(error, (Retry, TimeoutError, StoreBusy)) or is_conflict(error)
+    return isinstance(error, (Retry, TimeoutError, StoreBusy, StoreFull)) or is_conflict(error) or is_disconnect(error)
+
+
+def is_disconnect(error: BaseException) -> bool:
+    """Whether a database has ended a connection or refused a new one, as PostgreSQL does during a restart."""
+    if getattr(error, "connection_invalidated", False) or (sqlstate(error) or "").startswith(("08", "57P")):
+        return True
+    if _is_of_driver(error) and type(error).__name__ == "OperationalError" and sqlstate(error) is None:
+        return True
+    frames = traceback.walk_tb(error.__traceback__)  # a refused connection is an OSError with asyncpg
+    return any(str(frame.f_globals.get("__name__")).startswith("sqlalchemy.pool.") for frame, _ in frames)
+
+
+def _is_of_driver(error: BaseException | None) -> bool:
+    """A listener of SQLAlchemy's `handle_error` can raise the errors of a driver without their wrapper."""
+    return type(error).__module__.startswith(("psycopg", "asyncpg", "sqlalchemy.dialects.postgresql"))
 
 
 def describe(error: BaseException) -> str:

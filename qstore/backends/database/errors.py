@@ -72,8 +72,8 @@ def severity(error: BaseException) -> str | None:
 def sqlstate(error: BaseException) -> str | None:
     """Return the SQLSTATE of an error, or None if it has none."""
     orig = error.orig if isinstance(error, DBAPIError) else error
-    found: str | None = getattr(orig, "sqlstate", None) or getattr(orig, "pgcode", None)  # psycopg2: pgcode
-    return found
+    found = getattr(orig, "sqlstate", None) or getattr(orig, "pgcode", None)  # psycopg2: pgcode
+    return found if isinstance(found, str) else None
 
 
 def search_path_advice(error: BaseException, schema: str | None) -> str:

@@ -134,6 +134,7 @@ class AttemptSession:
             if followed.holds_write_lock and is_conflict(error) and not followed.has_returned:
                 raise QstoreError(BLOCKED_BY_ITSELF) from error
             if followed.has_lost_server:
+                delivery.has_store_failed = True
                 error.add_note(
                     "If PostgreSQL has ended the transaction because it was idle (idle_in_transaction_session_timeout):"
                     f" give {self._sessions.name_of(delivery.message)} atomic=False, and commit before slow work"

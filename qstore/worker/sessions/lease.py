@@ -54,6 +54,9 @@ class SessionLease:
                 operation()
         except STALE as error:
             raise LeaseLost(delivery) from error
+        except Exception:
+            delivery.has_store_failed = True
+            raise
 
     def _prepare(self, stack: ExitStack, delivery: Delivery, connection: Connection) -> None:
         """Give the connection the schemas, the role and the `search_path` with which the message was claimed."""

@@ -33,7 +33,9 @@ class Retries:
             return
         wish, reason = decision(error), describe(error)
         is_postponed = not (wish is None or isinstance(wish, Reject) or wish.count)
-        is_final = delivery.is_last_attempt or not is_retried(error, delivery.rules.retry_on)
+        is_final = delivery.is_last_attempt or not (
+            delivery.has_store_failed or is_retried(error, delivery.rules.retry_on)
+        )
         name: Name
         if isinstance(wish, Reject) or (is_final and not is_postponed):
             name, delay = "dead-lettered", None
