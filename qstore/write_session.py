@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+import random
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import UnboundExecutionError
@@ -13,14 +14,20 @@ from sqlalchemy.util import greenlet_spawn
 
 from qstore.backends.aio.binds import sync_bind
 from qstore.backends.aio.extra import asynchronous_extra
-from qstore.backends.binds import WRITE
-from qstore.backends.database.errors import display_name, translating_errors
+from qstore.backends.binds import WRITE, write_for
+from qstore.backends.database.errors import display_name, is_conflict_error, translating_errors
+from qstore.backends.postgresql.database import RETRY_DELAYS
+from qstore.backends.postgresql.engine import sleep
+from qstore.backends.postgresql.isolation import has_snapshot
 from qstore.backends.sqlite.host_transaction import rolled_back_if_commit_fails, take_write_lock
 from qstore.backends.zope import transaction_manager
 from qstore.errors import InvalidInput, InvalidType
+from qstore.naming import Naming
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session, async_sessionmaker
+
+R = TypeVar("R")
 
 
 @contextmanager
@@ -77,6 +84,34 @@ async def async_write_session(
         await greenlet_spawn(_commit, session.sync_session, connections)
 
 
+def in_own_transaction(bind: Engine | sessionmaker[Any], naming: Naming, work: Callable[[Session], R]) -> R:
+    """Call a function that uses only the stores of a naming, in a new session, and commit it."""
+    with Session(bind) if isinstance(bind, Engine) else bind() as session:
+        return commit_work(session, naming, work)
+
+
+def commit_work(session: Session, naming: Naming, work: Callable[[Session], R]) -> R:
+    """As `in_own_transaction`, in a new session. On PostgreSQL, it is READ COMMITTED, and repeated after a conflict."""
+    write, delays = write_for(naming), iter(RETRY_DELAYS)
+    bind = session.get_bind(clause=write)
+    is_own_on_server = isinstance(bind, Engine) and bind.name == "postgresql"  # not in the transaction of a test
+    while True:
+        connections = _begin(session, lazy=True)
+        options = {"isolation_level": "READ COMMITTED"} if is_own_on_server and has_snapshot(bind) else None
+        try:
+            with translating_errors("the session's database"):
+                session.connection(bind_arguments={"clause": write}, execution_options=options)
+            result = work(session)
+            _commit(session, connections)
+            return result
+        except Exception as error:
+            delay = next(delays, None)
+            if delay is None or not (is_own_on_server and is_conflict_error(error.__cause__ or error)):
+                raise
+        session.rollback()
+        sleep(bind.dialect, random.uniform(0, delay))  # noqa: S311  avoids a second conflict
+
+
 def _lock_own(session: Any, *, lazy: bool) -> None:
     """Let the caller's own session take the write lock."""
     if lazy:
@@ -95,6 +130,8 @@ def _lock_own(session: Any, *, lazy: bool) -> None:
 def _begin(session: Session, *, lazy: bool) -> set[Connection]:
     """Let a new session take the write lock. Returns the connections on which it begins transactions."""
     connections = set[Connection]()
+    if not (session.autobegin or session.in_transaction()):
+        session.begin()
     event.listen(session, "after_begin", lambda _session, _transaction, connection: connections.add(connection))
     if not lazy:
         with suppress(UnboundExecutionError):

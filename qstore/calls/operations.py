@@ -29,7 +29,7 @@ from qstore.calls.stores import CallStores, in_batches
 from qstore.clock import Clock
 from qstore.stores import ACTIVITY, LOCALKV, QUEUES
 from qstore.validation import HIGHEST_INTEGER, check_choice, check_int, check_list
-from qstore.write_session import write_session
+from qstore.write_session import in_own_transaction
 
 BATCH = 500
 """The most calls that an action changes in one transaction of its own."""
@@ -176,9 +176,10 @@ class Calls:
             for batch in batches if action == "retry" else reversed(batches):
                 passed += len(batch)
                 if isinstance(queue.bind, (Engine, sessionmaker)):
-                    with write_session(queue.bind) as session:
-                        locked_at = time.monotonic()
-                        changed += self._change_batch(action, filter, scan, batch, session)
+                    locked_at = time.monotonic()
+                    changed += in_own_transaction(
+                        queue.bind, queue.mount, partial(self._change_batch, action, filter, scan, batch)
+                    )
                     if passed < total:
                         _let_others_write(engine_of(queue.bind, queue.naming), time.monotonic() - locked_at)
                 else:

@@ -132,7 +132,9 @@ class CallQueries(Catalog):
         check_bind(bind)
         name, kept_for = check_text("name", name, at_most=LONGEST_NAME), seconds("keep", keep, above_zero=True)
         stored = dump_json("value", value, at_most=LARGEST_PAYLOAD)
-        return in_transaction(bind, lambda it: send_signal(self.call_stores(it), name, stored, kept_for))
+        return in_transaction(
+            bind, self.stores.naming, lambda it: send_signal(self.call_stores(it), name, stored, kept_for)
+        )
 
     def _own_ref(self) -> str | None:
         """In a task of this `Tasks`, return the ref of its call."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 from zoneinfo import ZoneInfo
@@ -26,7 +27,7 @@ from qstore.tasks.task import Catalog, Task
 from qstore.tasks.timetable import Cron, Interval, timetable
 from qstore.validation import Seconds, check_text
 from qstore.worker.events import log
-from qstore.write_session import write_session
+from qstore.write_session import in_own_transaction, write_session
 
 KEY_PREFIX = "qstore:schedule:"
 """With the name of a schedule, the key of its `State` in the localkv."""
@@ -264,7 +265,7 @@ class Ticker:
         else:
             is_new = schedule.described(state, now) != state
         if is_due := is_new or state.due(schedule.timetable, now):
-            while not self._advance(engine, schedule):
+            while not in_own_transaction(engine, self._tasks.stores.naming, partial(self._advance, schedule)):
                 pass  # another worker was faster, perhaps with another definition
         old = StoredMessage.read(stored.get(schedule.message_key))
         if is_due or not is_announced or old is None:
@@ -273,27 +274,26 @@ class Ticker:
                 self._tasks.localkv(engine).put(schedule.message_key, message)
         self._announced.add(schedule.name)
 
-    def _advance(self, engine: Engine, schedule: Schedule) -> bool:
+    def _advance(self, schedule: Schedule, session: Session) -> bool:
         """Store the definition, and take the tick that is due. Returns False if another worker has changed the key."""
-        with write_session(engine) as session:
-            localkv = self._tasks.localkv(session)
-            stored, now = localkv.get(schedule.key), datetime.fromtimestamp(localkv.now(), UTC)
-            old = schedule.state(stored)
-            new, tick = schedule.described(old, now), old.due(schedule.timetable, now)
-            new.last_tick = tick or old.last_tick
-            if new == old:
-                return True
-            if not localkv.compare_and_set(schedule.key, stored, new.model_dump_json().encode()):
-                return False
-            if tick is None:
-                return True
-            if old.last_sent is not None and self._is_alive(session, old.last_sent):
-                skipped = "schedule %s: skipped the tick of %s, because the message of %s is still in the queue"
-                log(logging.INFO, skipped, schedule.name, tick, old.last_sent.tick)
-                return True
-            sent = schedule.task.message(schedule.arguments, scheduled_for=tick).send(session)
-            new.last_sent = SentTick(queue=sent.queue, id=sent.id, tick=tick)
-            localkv.put(schedule.key, new.model_dump_json().encode())
+        localkv = self._tasks.localkv(session)
+        stored, now = localkv.get(schedule.key), datetime.fromtimestamp(localkv.now(), UTC)
+        old = schedule.state(stored)
+        new, tick = schedule.described(old, now), old.due(schedule.timetable, now)
+        new.last_tick = tick or old.last_tick
+        if new == old:
+            return True
+        if not localkv.compare_and_set(schedule.key, stored, new.model_dump_json().encode()):
+            return False
+        if tick is None:
+            return True
+        if old.last_sent is not None and self._is_alive(session, old.last_sent):
+            skipped = "schedule %s: skipped the tick of %s, because the message of %s is still in the queue"
+            log(logging.INFO, skipped, schedule.name, tick, old.last_sent.tick)
+            return True
+        sent = schedule.task.message(schedule.arguments, scheduled_for=tick).send(session)
+        new.last_sent = SentTick(queue=sent.queue, id=sent.id, tick=tick)
+        localkv.put(schedule.key, new.model_dump_json().encode())
         return True
 
     def _is_alive(self, session: Session, sent: SentTick) -> bool:

@@ -15,17 +15,18 @@ from sqlalchemy.util import greenlet_spawn
 
 from qstore import commit_writes
 from qstore.backends.aio.binds import AsyncBind, is_async, is_scoped_session, sync_bind
-from qstore.backends.binds import Bind, CallerTransaction
+from qstore.backends.binds import Bind, CallerTransaction, write_for
 from qstore.calls.dependencies import check_calls
 from qstore.calls.stored import Fields
 from qstore.errors import InvalidInput, InvalidType
+from qstore.naming import Naming
 from qstore.tasks import deduplication
 from qstore.tasks.message import Message, SendOptions, Sent
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.writing import write
 from qstore.validation import Seconds, check_list, check_text
 from qstore.worker.handler import loop_of_thread
-from qstore.write_session import async_write_session, write_session
+from qstore.write_session import commit_work, in_own_transaction
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
@@ -70,7 +71,7 @@ class Sender(Generic[P]):
         function, or would not arrive as they are.
         """
         check_bind(bind)
-        return in_transaction(bind, self.message(self._task.named(args, kwargs)).send)
+        return in_transaction(bind, self._task.tasks.stores.naming, self.message(self._task.named(args, kwargs)).send)
 
     def send_on_commit(
         self,
@@ -96,7 +97,11 @@ class Sender(Generic[P]):
         if self._options.unique is not None:
             raise InvalidInput("unique", "expected none with send_many, because a key is for one message. Use send")
         encoded = [self._encode(arguments) for arguments in check_list("calls", calls, "dicts of arguments")]
-        return in_transaction(bind, Outgoing(self._task.tasks, self._task.name, self._options, encoded).send_all)
+        return in_transaction(
+            bind,
+            self._task.tasks.stores.naming,
+            Outgoing(self._task.tasks, self._task.name, self._options, encoded).send_all,
+        )
 
     def message(self, arguments: Mapping[str, Any], *, scheduled_for: datetime | None = None) -> Outgoing:
         """Check and encode a call, without sending it."""
@@ -209,7 +214,7 @@ class Outgoing:
         return messages
 
 
-def in_transaction(bind: Any, work: Callable[[Any], Any]) -> Any:
+def in_transaction(bind: Any, naming: Naming, work: Callable[[Any], Any]) -> Any:
     """Call a function with the caller's sync session or connection, or with a new session that is committed.
 
     For an async bind, this returns a coroutine, except in a sync task of an async worker.
@@ -217,10 +222,9 @@ def in_transaction(bind: Any, work: Callable[[Any], Any]) -> Any:
     if isinstance(bind, (Session, Connection, scoped_session)):
         return work(bind)
     if isinstance(bind, (Engine, sessionmaker)):
-        with write_session(bind) as session:
-            return work(session)
-    sending = _in_async_transaction(bind, work)
-    if (loop := loop_to_send_on()) is not None and isinstance(sync_bind(bind), Engine):
+        return in_own_transaction(bind, naming, work)
+    sending = _in_async_transaction(bind, naming, work)
+    if (loop := loop_to_send_on()) is not None and isinstance(sync_bind(bind, write_for(naming)), Engine):
         return send_on(loop, sending)
     return sending
 
@@ -240,11 +244,13 @@ def sync_session(given: Any) -> Session:
     return session
 
 
-async def _in_async_transaction(bind: Any, work: Callable[[Any], Any]) -> Any:
-    if not isinstance(inner := sync_bind(bind), Engine):
+async def _in_async_transaction(bind: Any, naming: Naming, work: Callable[[Any], Any]) -> Any:
+    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession  # noqa: PLC0415  needs the extra
+
+    if not isinstance(inner := sync_bind(bind, write_for(naming)), Engine):
         return await greenlet_spawn(work, inner)
-    async with async_write_session(bind) as session:
-        return await session.run_sync(work)
+    async with AsyncSession(bind) if isinstance(bind, AsyncEngine) else bind() as session:
+        return await session.run_sync(commit_work, naming, work)
 
 
 def loop_to_send_on() -> asyncio.AbstractEventLoop | None:

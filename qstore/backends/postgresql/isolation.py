@@ -1,6 +1,8 @@
-"""Finds out the isolation level of a caller's transaction on PostgreSQL."""
+"""Finds out the isolation level of transactions on PostgreSQL."""
 
 from __future__ import annotations
+
+from sqlalchemy import Connection, Engine
 
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import Statement
@@ -13,3 +15,10 @@ _IS_SNAPSHOT_ISOLATED = Statement(
 def is_snapshot_isolated(tx: Transaction) -> bool:
     """Whether this is a caller's transaction with snapshot isolation (REPEATABLE READ or SERIALIZABLE)."""
     return not tx.is_own and bool(tx.rows(_IS_SNAPSHOT_ISOLATED)[0][0])
+
+
+def has_snapshot(bind: Engine | Connection) -> bool:
+    """Whether transactions on PostgreSQL have snapshot isolation, as far as SQLAlchemy knows."""
+    default = getattr(bind.dialect, "default_isolation_level", None)  # it is known after the first connection
+    level = bind.get_execution_options().get("isolation_level") or default
+    return str(level).upper().replace("_", " ") in ("REPEATABLE READ", "SERIALIZABLE")

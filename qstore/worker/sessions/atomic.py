@@ -19,6 +19,7 @@ from typing_extensions import override
 from qstore import commit_writes
 from qstore.backends.database.errors import translating_errors
 from qstore.backends.postgresql.engine import uses_autocommit
+from qstore.backends.postgresql.isolation import has_snapshot
 from qstore.backends.sqlite.host_transaction import is_in_transaction, rolled_back_if_commit_fails, take_write_lock
 from qstore.backends.writes import Writes
 from qstore.backends.zope import announce_write, current_transaction, transaction_manager
@@ -30,7 +31,6 @@ from qstore.worker.sessions.base import (
     HandlerSession,
     LeaseOfSession,
     disable_writes,
-    has_snapshot,
 )
 from qstore.worker.sessions.private_api import (
     check_private_api,

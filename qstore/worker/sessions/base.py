@@ -11,6 +11,7 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from qstore.backends.database.errors import ERRORS
+from qstore.backends.postgresql.isolation import has_snapshot
 from qstore.backends.zope import current_transaction
 from qstore.commit_writes import has_pending
 from qstore.worker.delivery import Delivery
@@ -119,13 +120,6 @@ def has_uncommitted_changes(session: Session) -> bool:
     if session.new or session.deleted or any(map(session.is_modified, session.dirty)) or has_pending(session):
         return True
     return session in _open and _open[session].has_written
-
-
-def has_snapshot(bind: Engine | Connection) -> bool:
-    """Whether transactions on PostgreSQL have snapshot isolation, as far as SQLAlchemy knows."""
-    default = getattr(bind.dialect, "default_isolation_level", None)  # it is known after the first connection
-    level = bind.get_execution_options().get("isolation_level") or default
-    return str(level).upper().replace("_", " ") in ("REPEATABLE READ", "SERIALIZABLE")
 
 
 def disable_writes(connection: Connection) -> None:

@@ -18,6 +18,7 @@ from typing_extensions import override
 from qstore.backends.database.errors import ERRORS, translating_errors
 from qstore.backends.postgresql.before_commit import expect_writes
 from qstore.backends.postgresql.engine import uses_autocommit
+from qstore.backends.postgresql.isolation import has_snapshot
 from qstore.backends.sqlite.host_transaction import begin_if_needed, is_in_transaction, take_write_lock, will_autocommit
 from qstore.backends.writes import Writes
 from qstore.backends.zope import announce_write, current_transaction, transaction_manager
@@ -29,7 +30,6 @@ from qstore.worker.sessions.base import (
     HandlerSession,
     LeaseOfSession,
     disable_writes,
-    has_snapshot,
 )
 
 
