@@ -76,5 +76,6 @@ class AsyncLocalQueueRepository(AsyncQueueRepository):
     delete = awaited(LocalQueueRepository.delete)
     purge = awaited(LocalQueueRepository.purge)
     _nack_existing = awaited(LocalQueueRepository._nack_existing)
+    _ack_unless_locked = awaited(LocalQueueRepository._ack_unless_locked)
     _give_back_strictly = awaited(LocalQueueRepository._give_back_strictly)
     _dead_letter_existing = awaited(LocalQueueRepository._dead_letter_existing)

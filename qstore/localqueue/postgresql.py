@@ -16,6 +16,7 @@ from qstore.localqueue import postgresql_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, not_held_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage, queued_message
 from qstore.queues.ids import chosen
+from qstore.queues.locks import RowLocked
 from qstore.queues.peeking import Ranges, read_on_server
 from qstore.queues.records import QueuedMessage
 
@@ -99,6 +100,16 @@ def ack_many_strictly(tx: Transaction, receipts: Sequence[Receipt]) -> None:
     for id in ids:
         if id in failed:
             raise not_held_error(id, "ack", exists=_exists(tx, id))
+
+
+def ack_unless_locked(tx: Transaction, receipts: Sequence[Receipt]) -> None:
+    """As `ack_many_strictly`, but RowLocked in place of a wait for another transaction."""
+    ids = [id for id, _ in receipts]
+    is_valid = dict(map(tuple, tx.rows(statements.ACK_MANY_UNLOCKED, ids=ids, receipts=[uuid for _, uuid in receipts])))
+    for id in ids:
+        if not is_valid.get(id):
+            exists = id in is_valid or _exists(tx, id)
+            raise RowLocked if exists and id not in is_valid else not_held_error(id, "ack", exists=exists)
 
 
 def nack(tx: Transaction, receipt: Receipt, delay: int, must_exist: bool = False) -> None:

@@ -138,7 +138,7 @@ ACK_HELD = Statement(f"{ACK.text} AND {_IS_HELD}")
 ACKED = f"WITH acked AS ({ACK_HELD.text} RETURNING 1)"
 
 
-def _ack_many(is_valid: str, are_all_valid: str) -> Statement:
+def _ack_many(is_valid: str, are_all_valid: str, locked: str = "") -> Statement:
     """Return the statement that deletes all messages or none, and returns those that exist.
 
     They are locked in the order of their ids, which avoids deadlocks.
@@ -149,7 +149,7 @@ def _ack_many(is_valid: str, are_all_valid: str) -> Statement:
         FROM {{messages}} AS m
         JOIN unnest(CAST(:ids AS bigint[]), CAST(:receipts AS text[])) AS i (id, receipt) ON i.id = m.id
        WHERE m.id = ANY (CAST(:ids AS bigint[])) AND {LIMIT_LOCK_WAIT}
-       ORDER BY m.id FOR UPDATE OF m),
+       ORDER BY m.id FOR UPDATE OF m {locked}),
     d AS (
       DELETE FROM {{messages}} WHERE id = ANY (ARRAY(SELECT id FROM l)) AND (SELECT {are_all_valid} FROM l))
     SELECT id, is_valid FROM l
@@ -158,10 +158,14 @@ def _ack_many(is_valid: str, are_all_valid: str) -> Statement:
 
 ACK_MANY = _ack_many("m.receipt_handle = i.receipt", "bool_and(is_valid)")
 
-ACK_MANY_HELD = _ack_many(
+_ALL_ARE_HELD = (
     f"m.receipt_handle = i.receipt AND {_IS_HELD}",
     "bool_and(is_valid) AND count(*) = cardinality(CAST(:ids AS bigint[]))",
 )
+
+ACK_MANY_HELD = _ack_many(*_ALL_ARE_HELD)
+
+ACK_MANY_UNLOCKED = _ack_many(*_ALL_ARE_HELD, "SKIP LOCKED")
 
 EXISTS = Statement("SELECT 1 FROM {messages} WHERE id = :id")
 

@@ -257,6 +257,10 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         """For workers: as `dead_letter`, but StaleReceipt also if the message no longer exists."""
         return self._database.write(self._operations.dead_letter, _valid_receipt(message, "dead_letter"), reason, True)
 
+    def _ack_unless_locked(self, messages: Sequence[ReceivedMessage]) -> None:
+        """For workers on PostgreSQL: a strict `ack_many` that raises RowLocked in place of a wait."""
+        return self._database.delete_row(postgresql.ack_unless_locked, [_valid_receipt(it, "ack") for it in messages])
+
     def _ack_and_record(self, message: ReceivedMessage, attempt: Attempt) -> None:
         """For workers on PostgreSQL: a strict ack, whose statement also adds a row to the activity store."""
         receipt = _valid_receipt(message, "ack")

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, SERVER_NOW, Statement
 from qstore.clock import milliseconds
+from qstore.errors import StoreBusy
 from qstore.queues import states
 from qstore.queues.ids import chosen, is_chosen, ranges
 
@@ -74,3 +75,10 @@ def lock_dead_letters(tx: Transaction, dialect: str, key: str, ids: Sequence[int
         for first, last in ranges(ids)
         for (id,) in tx.rows(_DEAD_ON_SQLITE[key], first=first, last=last, dead_by=dead_by)
     ]
+
+
+class RowLocked(StoreBusy):
+    """A worker's ack has changed nothing, because another transaction has locked one of its messages or groups."""
+
+    def __init__(self) -> None:
+        super().__init__("another transaction has locked the message")

@@ -21,6 +21,7 @@ from qstore.backends.database.watcher import Available, FirstDue
 from qstore.backends.sql import LOCK_TIMEOUT, Rider, Statement, with_rider
 from qstore.errors import StaleLease, StoreBusy
 from qstore.queues.ids import chosen
+from qstore.queues.locks import RowLocked
 from qstore.queues.peeking import Ranges, read_on_server
 from qstore.queues.records import QueuedMessage
 from qstore.queues.states import PARKED
@@ -40,6 +41,9 @@ MAX_LOCKS = 1000
 PAUSE = Statement("SELECT pg_sleep(0.002)")
 
 FIRST_DUE = FirstDue(statements.FIRST_DUE, is_relative=True)
+
+SHORT_WAIT = 0.02
+"""Seconds."""
 
 
 def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:
@@ -145,10 +149,10 @@ def ack_strictly(tx: Transaction, lease: Lease[EventT], rider: Rider | None = No
     tidy_after_ack(tx, 1)
 
 
-def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = False) -> None:
+def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = False, wait: float | None = None) -> None:
     """Remove all messages, or none if a lease is stale. `strict`: also none if a message is gone."""
     left = {(lease.seq, lease.group_id, lease.worker_id, lease.lock_expiry): lease for lease in leases}
-    deadline = time.monotonic() + LOCK_TIMEOUT
+    deadline = time.monotonic() + (LOCK_TIMEOUT if wait is None else wait)
     while left:
         seqs, group_ids, worker_ids, lock_expiries = (list(column) for column in zip(*left, strict=True))
         binds = {"seqs": seqs, "group_ids": group_ids, "worker_ids": worker_ids, "lock_expiries": lock_expiries}
@@ -173,6 +177,16 @@ def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = Fa
         left = {key: lease for key, lease in left.items() if lease.seq in found}
         tx.rows(PAUSE)
     tidy_after_ack(tx, len(leases))
+
+
+def ack_unless_locked(tx: Transaction, leases: Sequence[Lease[EventT]]) -> None:
+    """As a strict `ack_many`, but RowLocked if another transaction keeps a group for longer than a claim does."""
+    try:
+        ack_many(tx, leases, strict=True, wait=SHORT_WAIT)
+    except StoreBusy as error:
+        if len(leases) > 1 or tx.row(statements.TRY_GROUP, group_id=leases[0].group_id) is None:
+            raise RowLocked from error
+        ack_strictly(tx, leases[0])  # the group is free, so this finds the real cause
 
 
 def nack(tx: Transaction, lease: Lease[EventT], delay: float) -> None:

@@ -309,6 +309,8 @@ UPDATE_LEASE = Statement(f"""
     RETURNING float8send(m.lock_expiry)
 """)
 
+TRY_GROUP = Statement("SELECT 1 FROM {groups} WHERE group_id = CAST(:group_id AS text) FOR NO KEY UPDATE SKIP LOCKED")
+
 POSTPONE_MANY = Statement(f"""
     WITH g AS (
       UPDATE {{groups}} AS g SET holder = '__parked__', until = t.now + i.delay, parked_until = t.now + i.delay

@@ -259,6 +259,10 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         """Undo claims of this transaction, each with a delay above 0."""
         return self._database.write(self._operations.postpone_many, delays)
 
+    def _ack_unless_locked(self, leases: Sequence[Lease[EventT]]) -> None:
+        """For workers on PostgreSQL: a strict `ack_many` that raises RowLocked in place of a long wait."""
+        return self._database.write(postgresql.ack_unless_locked, leases)
+
     def _ack_and_record(self, lease: Lease[EventT], attempt: Attempt) -> None:
         """For workers on PostgreSQL: a strict ack, whose statement also adds a row to the activity store."""
         return self._database.write_at_once(lambda tx: postgresql.ack_strictly(tx, lease, self._history(tx, attempt)))

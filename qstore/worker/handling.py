@@ -198,6 +198,8 @@ class Handling:
             self._consumer.held.discard(delivery)
         elif self._acks_each or delivery.is_last_attempt:  # after a last attempt, a crash makes a dead letter
             self.acks.send()
+            if delivery.state is State.FINISHED:  # it is locked
+                return
             delivery.is_unreported = False
         else:
             return

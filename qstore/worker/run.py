@@ -120,6 +120,7 @@ class Run:
         while True:
             try:
                 if not (deliveries := lane.claiming.next()):
+                    lane.handling.acks.finish()
                     return
                 lane.handling.handle(deliveries)
                 self._quota.left += sum(each.started is None for each in deliveries)

@@ -1,6 +1,6 @@
 """Acks the messages whose handlers have nothing to commit, in batches, on the worker's own connection.
 
-If such an ack fails, only the ack is repeated.
+If such an ack fails, only the ack is repeated. A message that another transaction has locked holds up no others.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from contextvars import Context
 from functools import partial
 
 from qstore.backends.database.errors import in_one_line
+from qstore.queues.locks import RowLocked
 from qstore.worker.delivery import Delivery, State
 from qstore.worker.events import LOST, Reporter, log
 from qstore.worker.runtime import Runtime
@@ -32,6 +33,8 @@ class Acks:
         self._runtime, self._consumer, self._turns = runtime, consumer, turns
         self._history, self._report = history, report
         self._waiting: deque[Delivery] = deque()
+        self._locked: deque[Delivery] = deque()
+        """Messages that another transaction has locked. `catch_up` tries them again."""
         self._unreported: dict[Delivery, Context] = {}
         self._lock, self._is_sending = runtime.new_lock(), False
         self._gives_up_at = math.inf
@@ -40,14 +43,14 @@ class Acks:
     @property
     def has_work(self) -> bool:
         """Whether `catch_up` can have anything to do."""
-        return bool(self._waiting or self._unreported)
+        return bool(self._waiting or self._locked or self._unreported)
 
     def add(self, delivery: Delivery) -> None:
         """Ack a message with the next batch."""
         self._waiting.append(delivery)
 
     def send(self) -> None:
-        """Return when all messages that were added are acked or lost."""
+        """Return when all messages that were added are acked, lost or locked."""
         with self._lock:
             self._is_sending = True
             try:
@@ -80,9 +83,17 @@ class Acks:
     def catch_up(self) -> None:
         """Work for the threads that have gone on to a slow handler. This does not wait for an unavailable store."""
         self.report_acked(tuple(self._unreported))  # first: a thread gets a moment to report the next ones by itself
-        if self._waiting and not self._is_sending:
+        if (self._waiting or self._locked) and not self._is_sending:
             with self._lock:
+                self._waiting.extend(self._locked.popleft() for _ in range(len(self._locked)))
                 self._send_batch()
+
+    def finish(self) -> None:
+        """At the end of a run, wait until no message is locked any more, or has been given up."""
+        while self._locked or self._waiting:
+            self._runtime.pause(RETRY_PAUSE)
+            self.catch_up()
+        self.report_acked(tuple(self._unreported))
 
     def _send_batch(self) -> bool:
         """Returns False if the acks have to be repeated."""
@@ -91,7 +102,8 @@ class Acks:
             return False  # no other worker can claim the messages while a session holds the write lock
         batch = [self._waiting.popleft() for _ in range(len(self._waiting))]
         try:
-            self._ack(batch)
+            self._locked += (locked := self._ack(batch))
+            batch = [each for each in batch if each not in locked]
         except TRANSIENT as error:
             left, now = [each for each in batch if each.state is State.FINISHED], time.monotonic()
             self._gives_up_at = min(self._gives_up_at, now + consumer.visibility)
@@ -110,20 +122,26 @@ class Acks:
         self._gives_up_at = math.inf
         return True
 
-    def _ack(self, batch: list[Delivery]) -> None:
+    def _ack(self, batch: list[Delivery]) -> list[Delivery]:
+        """Returns the messages that are locked, and are to be tried again."""
         consumer, succeeding = self._consumer, partial(self._history.succeeding, self._consumer.own)
         if len(batch) > 1:
             try:
                 consumer.call(succeeding(Queue.ack_many, batch), [each.message for each in batch])
-            except STALE:
+            except (*STALE, RowLocked):
                 pass  # find out below which ones
             else:
                 for each in batch:
                     each.succeed()
-                return
+                return []
+        locked = []
         for each in batch:
             try:
                 consumer.call_with_lease(succeeding(Queue.ack, [each]), each)
                 each.succeed()
             except STALE as error:  # the handler itself can have acked it
                 each.succeed() if error.is_gone and not self._report.is_cancelled(each) else each.lose()
+            except RowLocked:
+                if time.monotonic() < min(each.decided_at + consumer.visibility, consumer.stops_at):
+                    locked.append(each)
+        return locked

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from sqlalchemy import Connection, Engine
@@ -18,8 +19,8 @@ from qstore.worker.runtime import Runtime
 class Queue:
     """Calls a repository. An ack or a renewal fails unless the worker still holds the message."""
 
-    def __init__(self, repository: AnyRepository, runtime: Runtime) -> None:
-        self.repository = repository
+    def __init__(self, repository: AnyRepository, runtime: Runtime, *, skips_locks: bool = False) -> None:
+        self.repository, self._skips_locks = repository, skips_locks
         self._methods: Any = repository  # both kinds have the same names for most methods
         self._runtime, self._call = runtime, runtime.call
         self._is_ordered = isinstance(repository, (TransportRepository, AsyncTransportRepository))
@@ -35,8 +36,12 @@ class Queue:
         return engine_behind(self.repository)
 
     def with_own_pool(self, shared_with: Queue | None) -> Queue:
-        """Return the queue on connections outside of the application's pool: new ones, or those of another queue."""
-        return self._of(with_own_pool(self._methods, shared_with=shared_with and shared_with._methods))
+        """Return the queue on connections outside of the application's pool: new ones, or those of another queue.
+
+        On PostgreSQL, its acks raise RowLocked in place of a wait, because all threads share them.
+        """
+        repository = with_own_pool(self._methods, shared_with=shared_with and shared_with._methods)
+        return Queue(repository, self._runtime, skips_locks=self.engine.name == "postgresql")
 
     def on(self, connection: Connection) -> Queue:
         """Return the queue in the transaction of a connection to its database."""
@@ -73,11 +78,15 @@ class Queue:
 
     def ack(self, message: Message) -> None:
         """Remove a message."""
-        self._call(self._methods.ack, message.received, strict=True)
+        if self._skips_locks:
+            self._call(self._methods._ack_unless_locked, [message.received])
+        else:
+            self._call(self._methods.ack, message.received, strict=True)
 
     def ack_many(self, messages: Sequence[Message]) -> None:
         """Remove all messages, or none."""
-        self._call(self._methods.ack_many, [each.received for each in messages], strict=True)
+        ack = self._methods._ack_unless_locked if self._skips_locks else partial(self._methods.ack_many, strict=True)
+        self._call(ack, [each.received for each in messages])
 
     def ack_and_record(self, message: Message, attempt: Attempt) -> None:
         """On a connection to PostgreSQL, remove a message and record its attempt, with one statement."""
@@ -115,4 +124,4 @@ class Queue:
         return not (self._is_ordered or message.is_gone)
 
     def _of(self, repository: AnyRepository) -> Queue:
-        return Queue(repository, self._runtime)
+        return Queue(repository, self._runtime, skips_locks=self._skips_locks)
