@@ -116,8 +116,7 @@ class RunningCall:
     def steps(self, session: Session) -> StepLog:
         """Return the steps of this run."""
         if self._steps is None:
-            in_session = self.task.tasks.call_stores(session)
-            self._steps = StepLog(self.stored, self.message, session, in_session, self.stores, self.delivery)
+            self._steps = StepLog(self.stored, self.message, session, self.stores, self.delivery)
             self._end_with_ack()
         return self._steps
 

@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Self
 
-from sqlalchemy import event
+from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, scoped_session
 
+from qstore.backends.postgresql.identity import SET_LOCAL, identity_of
 from qstore.backends.zope import current_transaction
 
 ZOPE_EVENTS = (
@@ -24,9 +25,14 @@ ZOPE_EVENTS = (
 
 
 class Savepoints:
-    """One savepoint for the call, and inside it one for each transaction of the task."""
+    """One savepoint for the call, and inside it one for each transaction of the task.
 
-    def __init__(self, session: Session, *, atomic: bool) -> None:
+    `connection`: that of the session to the queue's database.
+    """
+
+    def __init__(self, session: Session, connection: Connection, *, atomic: bool) -> None:
+        self._connection = connection
+        self._identity = identity_of(connection) if connection.dialect.name == "postgresql" else None
         self._session, self._atomic, self._begin = session, atomic, session.begin
         self._call = self._begin(nested=True)
         self._current = self._begin(nested=True)
@@ -55,9 +61,11 @@ class Savepoints:
             if nested is self._call:
                 self._call.commit()
 
-    def commit(self) -> None:
-        """End the task's transaction, and keep its changes."""
+    def commit(self, *, is_last: bool = False) -> None:
+        """End the task's transaction, and keep its changes. A real commit would also end `SET LOCAL ROLE`."""
         self._current.commit()
+        if self._identity is not None and (is_last or not self._atomic):
+            self._connection.execute(SET_LOCAL, self._identity._asdict())
         self._current = self._begin(nested=True)
 
     def rollback(self) -> None:

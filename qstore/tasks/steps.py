@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy.orm import Session
 from typing_extensions import override
 
-from qstore.backends.zope import announce_write, current_transaction, transaction_manager
+from qstore.backends.zope import current_transaction, transaction_manager
 from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.signals import Signals, deliver_kept
 from qstore.calls.steps import BEGUN, Checkpoint, Steps
@@ -21,13 +21,14 @@ from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput, PayloadTooLarge, QstoreError, short_repr
 from qstore.localqueue.repository import LARGEST_PAYLOAD
-from qstore.repository import Join
+from qstore.repository import Join, awaiting
 from qstore.tasks.current import CurrentMessage
 from qstore.tasks.parameters import Parameters
 from qstore.validation import check_text
-from qstore.worker.delivery import Delivery
+from qstore.worker.delivery import Delivery, Write
 from qstore.worker.outcomes import Interrupted, Reject
-from qstore.worker.sessions.base import has_uncommitted_changes
+from qstore.worker.sessions.base import follower_of, has_uncommitted_changes
+from qstore.worker.sessions.ordinary import OrdinarySession
 
 MOST_STEPS = 10_000
 
@@ -73,12 +74,12 @@ class StepLog:
         call: StoredCall,
         message: CurrentMessage,
         session: Session,
-        in_session: CallStores,
-        of_worker: CallStores,
+        stores: CallStores,
         delivery: Delivery | None,
     ) -> None:
         self._call, self._message, self._session, self._id = call, message, session, (call.queue, call.id)
-        self._stores, self._of_worker = in_session, of_worker
+        self._stores = stores
+        """Those of the worker, or of the session of `tasks.drain`."""
         self._delivery = delivery
         """None in `tasks.drain`."""
         self._kept: dict[str, Checkpoint] | None = None
@@ -99,7 +100,7 @@ class StepLog:
                 try:
                     step = self._keep(Checkpoint(name, "step", _encode(name, result, call())))
                 except BaseException:
-                    self._end(commits=False)
+                    self._roll_back()
                     raise
         return result.decode_result((step.result or "").encode())
 
@@ -112,7 +113,6 @@ class StepLog:
             if step is None or (step.until or 0) > self._now:
                 self._read_time()
                 step = step or self._keep(Checkpoint(name, "sleep", until=self._now + seconds))
-                self._end(commits=True)
             if (until := step.until or 0) > self._now:
                 waits_for = (
                     f"the end of its sleep {short_repr(name)}, at {datetime.fromtimestamp(until, UTC):%F %T} UTC"
@@ -127,7 +127,6 @@ class StepLog:
                 self._read_time()
                 until = self._now + timeout if step is None else step.until or 0
                 value = Signals(self._stores).get(signal)
-                self._end(commits=True)  # on SQLite, a transaction that has read cannot wait for the write lock
                 if value is not None:
                     step = self._keep(Checkpoint(name, "signal", value, until))
                 elif until <= self._now:
@@ -169,35 +168,45 @@ class StepLog:
 
     def _load(self) -> dict[str, Checkpoint]:
         if self._kept is None:
+            self._commit()  # a step can be slow, and must not hold a connection
             self._stores.activity.require_calls()
             self._kept = {each.name: each for each in Steps(self._stores).of_call(*self._id)}
-            self._end(commits=True)  # a step can be slow, and must not hold a connection for this
             if self._delivery is not None:
                 self._delivery.longest_delay = math.inf  # the deadline no longer holds
         return self._kept
 
     def _keep(self, step: Checkpoint) -> Checkpoint:
-        self._session.flush()
-        Steps(self._stores).save(*self._id, step)
-        self._end(commits=True)
+        def write(join: Join) -> None:
+            Steps(self._stores.joined(join)).save(*self._id, step)
+
+        self._commit(write)
         self._load()[step.name] = step
         return step
 
     def _read_time(self) -> None:
+        self._commit()  # the pool can have only the session's connection
         self._now = self._stores.now()
 
     def _park(self, reason: ParkedCall, until: float) -> Park:
         then = partial(deliver_kept, name=reason.key) if reason.reason == "signal" else None
-        return Park(self._of_worker, self._call, reason, until - self._now + 0.001, then)
+        return Park(self._stores, self._call, reason, until - self._now + 0.001, then)
 
-    def _end(self, *, commits: bool) -> None:
-        """End the transaction of the session. If zope.sqlalchemy manages it, only its manager may."""
+    def _commit(self, write: Write | None = None) -> None:
+        """Commit the session, together with a write."""
+        if isinstance(followed := follower_of(self._session), OrdinarySession):
+            followed.commit_with(write)
+            return
+        self._session.commit()  # in `tasks.drain`, this ends a savepoint, and restores the test's role
+        if write is not None:
+            write(awaiting)
+            self._session.commit()
+
+    def _roll_back(self) -> None:
+        """If zope.sqlalchemy manages the session, only its manager may end the transaction."""
         if (manager := transaction_manager(self._session)) is None:
-            self._session.commit() if commits else self._session.rollback()
+            self._session.rollback()
         elif current_transaction(manager) is not None:
-            if commits and self._session.in_transaction():
-                announce_write(self._session)
-            manager.commit() if commits else manager.abort()
+            manager.abort()
             if manager.explicit:
                 manager.begin()
 

@@ -13,7 +13,7 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session, scoped_session
 from sqlalchemy.util import await_only
 
-from qstore.backends.binds import CallerTransaction
+from qstore.backends.binds import CallerTransaction, write_for
 from qstore.calls.ending import KEPT_FOR, end_calls, free_unique_keys
 from qstore.calls.parking import BATCH, Parked
 from qstore.calls.stored import StoredCall
@@ -157,7 +157,9 @@ def _run(
         tasks, stores, stored, Settings.max_attempts, is_async=is_async, has_around=around is not None
     )
     atomic = call.is_atomic = call.task.message_options.get("atomic", True)
-    savepoints = Savepoints(session, atomic=atomic)
+    savepoints = Savepoints(
+        session, session.connection(bind_arguments={"clause": write_for(tasks.stores.naming)}), atomic=atomic
+    )
     with (
         savepoints.in_place_of_commits(),
         in_each_app_context(session),
@@ -174,6 +176,7 @@ def _run(
             value = _call(call, given, context, is_async=is_async)
             if call.task.keep_result is not None:
                 call.keep_result(value)
+            savepoints.commit(is_last=True)
             if not atomic:
                 queue.delete(stored.id)
             call.succeed(stores, kept_for=KEPT_FOR)

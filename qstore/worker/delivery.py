@@ -276,7 +276,7 @@ class Delivery:
         return self.state in (State.WAITING, State.RUNNING) and time.monotonic() >= self.renew_at
 
     def lease_length(self, visibility: float) -> float:
-        """Return the seconds for which any renewal extends the lease. A lease that is not renewed must outlast the run."""
+        """Return the seconds of any renewal. A lease that is no longer renewed must outlast the run."""
         return visibility + (max(0, self.ends_at - time.monotonic()) if self.renew_at == math.inf else 0)
 
     def postpone_renewal(self) -> None:

@@ -14,7 +14,7 @@ from qstore.backends.database.errors import ERRORS
 from qstore.backends.postgresql.isolation import has_snapshot
 from qstore.backends.zope import current_transaction
 from qstore.commit_writes import has_pending
-from qstore.worker.delivery import Delivery
+from qstore.worker.delivery import Delivery, Write
 
 NO_TRANSACTIONS = (
     "expected sessions with transactions, found AUTOCOMMIT, which commits the changes of a handler also if it fails"
@@ -27,8 +27,8 @@ class LeaseOfSession(Protocol):
     def ack(self, delivery: Delivery, connection: Connection) -> None:
         """Ack the message in a transaction."""
 
-    def renew(self, delivery: Delivery, connection: Connection | None) -> None:
-        """Renew the lease in a transaction, or with None on the worker's own connection."""
+    def renew(self, delivery: Delivery, connection: Connection | None, write: Write | None = None) -> None:
+        """Renew the lease in a transaction, or with None on the worker's own connection. `write` runs with it."""
 
     def hold_until_timeout(self, delivery: Delivery) -> None:
         """Renew the lease for the last time, before a transaction with snapshot isolation."""
@@ -113,6 +113,11 @@ def sync_session(session: Any) -> Session:
     """Return a Session, or the one inside an AsyncSession."""
     found: Session = getattr(session, "sync_session", session)
     return found
+
+
+def follower_of(session: Session) -> HandlerSession | None:
+    """Return what follows the session of a running handler. None for other sessions."""
+    return _open.get(session)
 
 
 def has_uncommitted_changes(session: Session) -> bool:

@@ -11,7 +11,8 @@ from sqlalchemy import Connection
 from qstore.backends.postgresql.checkouts import Use, borrowed, used_for
 from qstore.backends.postgresql.engine import connected
 from qstore.backends.postgresql.identity import Identity, acting_as, identity_of
-from qstore.worker.delivery import Delivery
+from qstore.repository import on_connection
+from qstore.worker.delivery import Delivery, Write
 from qstore.worker.outcomes import LeaseLost
 from qstore.worker.store.consumer import STALE, Consumer
 from qstore.worker.store.history import MOST_KINDS, History
@@ -36,13 +37,21 @@ class SessionLease:
             raise LeaseLost(delivery)
         self._run(delivery, connection, lambda: self._history.ack_in_session(self._consumer, delivery, connection))
 
-    def renew(self, delivery: Delivery, connection: Connection | None) -> None:
-        """Renew the lease in a transaction, or with None on the worker's own connection."""
+    def renew(self, delivery: Delivery, connection: Connection | None, write: Write | None = None) -> None:
+        """Renew the lease in a transaction, or with None on the worker's own connection. `write` runs with it."""
         consumer = self._consumer
-        queue = consumer.own if connection is None else consumer.queue.on(connection)
+
+        def renew() -> None:
+            if connection is None:
+                consumer.renew(delivery, consumer.own.with_writes([write] if write else []))
+                return
+            consumer.renew(delivery, consumer.queue.on(connection))
+            if write is not None:
+                write(lambda repository: on_connection(repository, connection))
+
         # On PostgreSQL, the renewal could otherwise change the lease again and again. SQLite's lock keeps it out.
         with delivery.lock if self._engine.name == "postgresql" else nullcontext():
-            self._run(delivery, connection, lambda: consumer.renew(delivery, queue))
+            self._run(delivery, connection, renew)
 
     def _run(self, delivery: Delivery, connection: Connection | None, operation: Callable[[], None]) -> None:
         try:

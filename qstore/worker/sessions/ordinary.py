@@ -6,6 +6,7 @@ nothing. The last one has the ack instead. This uses only public interfaces of S
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from contextlib import suppress
@@ -23,13 +24,15 @@ from qstore.backends.sqlite.host_transaction import begin_if_needed, is_in_trans
 from qstore.backends.writes import Writes
 from qstore.backends.zope import announce_write, current_transaction, transaction_manager
 from qstore.errors import InvalidInput
-from qstore.worker.delivery import Delivery
+from qstore.worker.delivery import Delivery, Write
+from qstore.worker.events import log
 from qstore.worker.outcomes import LeaseLost
 from qstore.worker.sessions.base import (
     NO_TRANSACTIONS,
     HandlerSession,
     LeaseOfSession,
     disable_writes,
+    has_uncommitted_changes,
 )
 
 
@@ -50,7 +53,9 @@ class OrdinarySession(HandlerSession):
         self._wrote_at: float | None = None
         """When this connection has first written, and so has taken the write lock."""
         self._ending = threading.Lock()
-        self._has_returned = self._is_lost = self._is_writing = self._is_acking = False
+        self._has_returned = self._is_lost = self._is_writing = self._is_acking = self._is_committed = False
+        self._write: Write | None = None
+        """That of `commit_with`, until a commit has taken it."""
 
     @property
     @override
@@ -74,22 +79,59 @@ class OrdinarySession(HandlerSession):
 
     @override
     def commit(self) -> None:
-        session, self._has_returned = self._session, True
-        if self._is_lost or self._delivery.is_abandoned:
-            raise LeaseLost(self._delivery)
+        self._has_returned = True
+        self._commit()
+
+    def commit_with(self, write: Write | None) -> None:
+        """Commit for the worker, while the handler runs. `write` must not be lost, and has the worker's own settings.
+
+        It is part of the commit if the handler has written to the queue's database. Otherwise, it follows in a
+        transaction of the worker, so that the handler's snapshot and isolation level cannot make it fail.
+        """
+        self._write = write
         try:
-            if (manager := transaction_manager(session)) is None:  # only now: the handler can have registered it
+            if self._session.in_transaction() or transaction_manager(self._session) is not None:
+                self._commit()
+            if self._write is not None:
+                self._refuse_if_lost()
+                self._lease.renew(self._delivery, None, self._write)
+        finally:
+            self._write = None
+
+    def _commit(self) -> None:
+        """An error of a listener after the commit is only logged: it must not repeat the handler or its step."""
+        session, manager = self._session, transaction_manager(self._session)  # the handler can have registered it
+        self._refuse_if_lost()
+        self._is_committed = False
+        try:
+            if manager is None:
                 with translating_errors(self._engine):
-                    session.commit()
+                    session.commit() if session.in_transaction() else session.begin().commit()
                 return
             if current_transaction(manager) is None:
                 manager.begin()
-            with suppress(InvalidInput):  # it is read-only
-                announce_write(session)
+            if has_uncommitted_changes(
+                session
+            ):  # otherwise, zope would commit a transaction that the handler has closed
+                with suppress(InvalidInput):  # it is read-only
+                    announce_write(session)
             self._end_with(manager, commits=True)
-        except BaseException:
-            self._roll_back_drivers()
-            raise
+        except BaseException as error:
+            if not (self._is_committed and isinstance(error, Exception)):
+                self._roll_back_drivers()
+                raise
+            log(logging.ERROR, "%s: a listener has failed after the commit", self._delivery, error=error)
+            if (committed := session.get_transaction()) is not None:
+                committed.close()
+            if session.expire_on_commit:
+                session.expire_all()
+            if manager is not None:
+                self.reopened = None
+                self._end_with(manager, commits=False)
+
+    def _refuse_if_lost(self) -> None:
+        if self._is_lost or self._delivery.is_abandoned:
+            raise LeaseLost(self._delivery)
 
     @override
     def close(self) -> None:
@@ -160,24 +202,29 @@ class OrdinarySession(HandlerSession):
 
     def _check(self) -> None:
         """Renew the lease or ack, before the first connection of a transaction commits."""
-        if self._is_lost or self._delivery.is_abandoned:
-            raise LeaseLost(self._delivery)
+        self._refuse_if_lost()
         written = [connection for connection, writes in self._writes.items() if writes.exist()]
         if not written:
             return
         self._is_writing = True
         own = next(filter(self._reaches_queue, (*written, *self._writes)), None)
-        if not self._has_returned or own is None or own not in written:
+        if own is None or own not in written or not (self._has_returned or self._write):
             self._lease.renew(self._delivery, own)
             return
-        self._lease.ack(self._delivery, own)
-        for other in written:  # the ack commits last. Otherwise, an error could lose the changes in another database
+        if self._has_returned:
+            self._lease.ack(self._delivery, own)
+        else:
+            self._lease.renew(self._delivery, own, self._write)
+        for other in written:  # the ack or step commits last, or an error could lose the changes in another database
             if other is not own:
                 other.connection.commit()
-        self._is_acking = True
+        self._is_acking, self._write = self._has_returned, None
 
     @override
     def _after_commit(self) -> None:
+        if self._session.in_nested_transaction():
+            return
+        self._is_committed = True
         if self._is_writing:
             self._delivery.has_committed = True
             self._delivery.postpone_renewal()
