@@ -14,7 +14,6 @@ from qstore.calls.parking import Parked
 from qstore.calls.readiness import readiness
 from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
-from qstore.errors import InvalidInput
 from qstore.repository import Join
 from qstore.tasks.steps import Park
 from qstore.tasks.task import Catalog
@@ -74,7 +73,9 @@ class Admission:
             )
             for message in map(Message, claimed):
                 call = StoredCall.of(first.queue, message.id, message.payload)
-                is_own = call is not None and not message.previous_lease_expired and self._shares(call, line)
+                is_own = (
+                    call is not None and not message.previous_lease_expired and self._tasks.limit_queue_of(call) == line
+                )
                 if call is not None and is_own and (found := readiness(stores, call, now)).state == "ready":
                     parked.append(call)
                     delays.append((message.received, until_deadline(PARKED_FOR, found.time_left)))
@@ -91,11 +92,3 @@ class Admission:
             count *= 2
         for received in others:
             queue.give_back(received)
-
-    def _shares(self, call: StoredCall, line: LimitQueue) -> bool:
-        if (task := self._tasks.lookup(call.task)) is None or task.task_limit is None:
-            return False
-        try:
-            return task.task_limit.queue_of(call).key == line.key
-        except InvalidInput:
-            return False

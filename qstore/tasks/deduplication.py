@@ -64,16 +64,20 @@ def _holder(stores: CallStores, message: Message, id: int) -> StoredCall | None:
 def _replace(stores: CallStores, old: StoredCall, message: Message) -> bool:
     """Give a waiting call the contents of a message. Returns False if the message must be sent as a new call."""
     queue, options, fields = stores.queue(old.queue), message.options, message.fields.copy()
-    is_parked = stores.activity.has_calls() and Parked(stores).get(old.queue, old.id) is not None
+    parked = Parked(stores).get(old.queue, old.id) if stores.activity.has_calls() else None
+    line = message.tasks.limit_queue_of(StoredCall(old.queue, old.id, old.task, dict(fields)))
+    is_moved = old.group != (message.group if options.is_ordered else None)
+    # Under the same limit, it stays parked. After each wake-up, a worker would claim it, which frees its key.
+    must_wake = parked is not None and (line is None or line.key != parked.key)
     if options.expires is not None:  # the call keeps its time, from which `expires` counts
-        due_at = [row.due_at or 0 for row in ([] if is_parked else queue._lock([old.id]))]
+        due_at = [row.due_at or 0 for row in ([] if parked else queue._lock([old.id]))]
         fields["expires_at"] = options.deadline(max([stores.now(), *due_at]))
     if not queue.rewrite(old.id, dict(fields)):  # a worker has claimed it since
         return False
-    end_calls(stores, [old], "replaced", has_rows=is_parked)
-    if old.group != (message.group if options.is_ordered else None):
+    end_calls(stores, [old], "replaced", has_rows=must_wake or is_moved)
+    if is_moved:
         queue.delete(old.id)  # here, it could overlap with the calls of its new group
         return False
-    if is_parked:  # its new arguments can have another limit
+    if must_wake:
         queue.make_due([old.id])
     return True

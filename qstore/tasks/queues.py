@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, cached_property, partial
 from typing import Any, overload
@@ -10,8 +11,10 @@ from pydantic import TypeAdapter
 
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.binds import Bind
+from qstore.calls.limits import LimitQueue
 from qstore.calls.operations import Calls
 from qstore.calls.places import MountedPlace, MountedTables
+from qstore.calls.stored import StoredCall
 from qstore.calls.stores import AsyncQueue, CallStores, SyncQueue
 from qstore.clock import Clock
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
@@ -42,7 +45,7 @@ class Tracer:
         return nullcontext()
 
 
-class TaskQueues:
+class TaskQueues(ABC):
     """The queues of a `Tasks`, which sets these attributes."""
 
     queues: tuple[str, ...]
@@ -55,6 +58,10 @@ class TaskQueues:
     def check_queue(self, name: str | None, field: str = "queue") -> str:
         """Return the name of a queue, or that of the default one for None. InvalidInput if it is unknown."""
         return self.all_queues[0] if name is None else check_choice(field, name, self.all_queues)
+
+    @abstractmethod
+    def limit_queue_of(self, call: StoredCall) -> LimitQueue | None:
+        """Return the line in which a call waits for its limit. None if it has none, or cannot be read."""
 
     @overload
     def repository(self, bind: Bind, name: str) -> SyncQueue: ...

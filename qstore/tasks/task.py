@@ -8,9 +8,12 @@ from dataclasses import replace
 from functools import update_wrapper
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, overload
 
+from typing_extensions import override
+
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.binds import Bind
-from qstore.calls.stored import Fields
+from qstore.calls.limits import LimitQueue
+from qstore.calls.stored import Fields, StoredCall
 from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks import results
 from qstore.tasks.limits import Limit, TaskLimit
@@ -185,6 +188,15 @@ class Catalog(TaskQueues):
     def lookup(self, kind: str) -> Task[..., Any] | None:
         """Return the task that has this name, or had it formerly."""
         return self.registered.get(kind) or self._by_former_name.get(kind)
+
+    @override
+    def limit_queue_of(self, call: StoredCall) -> LimitQueue | None:
+        if (task := self.lookup(call.task)) is None or task.task_limit is None:
+            return None
+        try:
+            return task.task_limit.queue_of(call)
+        except InvalidInput:
+            return None
 
     def problems(self) -> list[str]:
         """Return why the calls of some tasks cannot be sent."""

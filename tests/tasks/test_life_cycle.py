@@ -164,3 +164,17 @@ def test_a_worker_lists_a_cancelled_task_that_still_runs(app, monkeypatch):
             assert listed() == listed() == [sent.id]
         finally:
             may_end.set()
+
+
+def test_a_replaced_call_stays_parked_under_the_same_limit(each_database):
+    app, events = each_database, []
+
+    @app.task(limit=Limit(rate=1, period=600, by="page"))
+    def index(page: int, title: str) -> None:
+        app.calls.append((page, title))
+
+    for page, title in [(1, "a"), (1, "b"), (1, "c"), (1, "d"), (2, "e")]:
+        index.options(unique="edit", replace=True).send(app.engine, page, title)
+        app.drain(on_event=lambda it: events.append(it.name))
+
+    assert (app.calls, events.count("postponed")) == ([(1, "a"), (2, "e")], 1)
