@@ -60,7 +60,7 @@ def _add_times(all_stores: dict[TaskQueues, CallStores], messages: list[Message]
                 fields["after"] = delay and due_at
             if options.expires is not None:
                 fields["expires_at"] = options.deadline(due_at)
-                if options.after or due_at > fields["expires_at"]:
+                if options.after:
                     message.delay = until_deadline(message.delay, fields["expires_at"] - now)
         if options.is_ordered:  # by the host's clock: reading that of PostgreSQL would take a round trip
             fields["sent_at"] = round((tasks.clock or time.time)(), 3)

@@ -1,6 +1,7 @@
 """Where the features of a call meet. `tests/life_cycle` mixes them at random; these cases need more."""
 
 import threading
+from datetime import UTC, datetime
 
 import pytest
 from sqlalchemy import MetaData, event
@@ -178,3 +179,15 @@ def test_a_replaced_call_stays_parked_under_the_same_limit(each_database):
         app.drain(on_event=lambda it: events.append(it.name))
 
     assert (app.calls, events.count("postponed")) == ([(1, "a"), (2, "e")], 1)
+
+
+def test_a_replaced_call_keeps_its_time_although_its_old_deadline_was_earlier(each_database):
+    app, record = each_database, each_database.recorder()
+    soon = datetime.fromtimestamp(app.clock() + 3, UTC)
+    record.options(unique="a", delay=600, expires=soon).send(app.engine, "old")
+    record.options(unique="a", replace=True).send(app.engine, "new")
+
+    for seconds, expected in ((10, []), (591, ["new"])):
+        app.clock.advance(seconds)
+        app.drain()
+        assert app.calls == expected
