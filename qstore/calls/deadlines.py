@@ -16,11 +16,22 @@ def time_left(stores: CallStores, call: StoredCall, now: float) -> float:
     """Return the seconds until the deadline of a call: negative if it has expired, and infinite without one."""
     if (deadline := call.deadline) is None:
         return math.inf
-    if now > deadline and stores.activity.has_calls() and Steps(stores).has_begun(call.queue, call.id):
+    if now > deadline and _has_begun(stores, call):
         return math.inf
     return deadline - now
+
+
+def longest_delay(stores: CallStores, call: StoredCall) -> float:
+    """Return the longest delay of a retry. After it, the call could only expire."""
+    if call.deadline is None or _has_begun(stores, call):
+        return math.inf
+    return until_deadline(math.inf, call.deadline - stores.now())
 
 
 def until_deadline(seconds: float, left: float) -> float:
     """Shorten a delay, so that a worker meets the call when it expires. `left`: the seconds until its deadline."""
     return min(seconds, left + MARGIN) if left >= 0 else 0
+
+
+def _has_begun(stores: CallStores, call: StoredCall) -> bool:
+    return stores.activity.has_calls() and Steps(stores).has_begun(call.queue, call.id)

@@ -20,7 +20,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from typing_extensions import override
 
 from qstore.backends.postgresql.checkouts import Use, used_for
-from qstore.calls.deadlines import until_deadline
+from qstore.calls.deadlines import longest_delay
 from qstore.calls.ending import Ending, end_calls, forget_postponements, free_unique_keys
 from qstore.calls.stored import StoredCall, postponement_key
 from qstore.calls.stores import CallStores
@@ -141,6 +141,7 @@ class TaskHandler(Handler):
                 yield
         except (Exception, Interrupted):
             with suppress(*STORE_ERRORS), used_for(Use.QSTORE):
+                delivery.longest_delay = longest_delay(self._stores, stored)
                 forget_postponements(self._stores, [stored])
             raise
         finally:
@@ -166,13 +167,11 @@ class TaskHandler(Handler):
     def _check_ready(self, delivery: Delivery, call: StoredCall) -> float:
         with self._before_task(call):
             try:
-                time_left = check_ready(self._stores, call)
+                return check_ready(self._stores, call)
             except Dropped:
                 free_unique_keys(self._stores, [call])
                 delivery.last_writes = (self._ending(replace(call, attempts=call.attempts - 1), "expired"),)
                 raise
-        delivery.longest_delay = until_deadline(math.inf, time_left)
-        return time_left
 
     def _read(self, delivery: Delivery, stored: StoredCall) -> RunningCall:
         """Raises Retry or Reject if this worker cannot run the call."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -171,8 +170,6 @@ class StepLog:
             self._commit()  # a step can be slow, and must not hold a connection
             self._stores.activity.require_calls()
             self._kept = {each.name: each for each in Steps(self._stores).of_call(*self._id)}
-            if self._delivery is not None:
-                self._delivery.longest_delay = math.inf  # the deadline no longer holds
         return self._kept
 
     def _keep(self, step: Checkpoint) -> Checkpoint:

@@ -191,3 +191,22 @@ def test_a_replaced_call_keeps_its_time_although_its_old_deadline_was_earlier(ea
         app.clock.advance(seconds)
         app.drain()
         assert app.calls == expected
+
+
+def test_a_call_that_has_begun_its_steps_is_retried_beyond_its_deadline(each_database):
+    app = each_database
+
+    @app.task(atomic=False, expires=30)
+    def remind() -> None:
+        app.calls.append(message().attempt)
+        if len(app.calls) == 2:
+            raise qstore.Retry(600)
+        steps.sleep("wait", 10)
+
+    sent = remind.send(app.engine)
+    for seconds, runs in ((11, 1), (60, 2), (600, 2), (0, 3)):
+        app.drain()
+        assert len(app.calls) == runs
+        app.clock.advance(seconds)
+
+    assert state(app, sent) == "succeeded"
