@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 from functools import cached_property
 from typing import Any, ClassVar, TypeVar
 
 from qstore.activity import ActivityRepository
 from qstore.backends.database.transaction import Row, Transaction
+from qstore.backends.sql import Statement
 from qstore.calls.stored import CallId, StoredCall
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
@@ -93,10 +93,9 @@ class CallStores:
         return [call for message in messages if (call := StoredCall.peeked(queue, message)) is not None]
 
     def tables_of(self, queue: str, *tables: str) -> tuple[str, list[str]]:
-        """Return the column with a queue's ids, and the names of some of its tables in SQL."""
+        """Return the column with a queue's ids, and the names of some of its tables for the SQL of a `Table`."""
         _, names, key = self._open_queue(queue)._to_prune()
-        names = replace(names.naming, schema=self.activity._context.names.naming.schema).of(names.store)
-        return key, [names[table] for table in tables]
+        return key, [f'<schema>"{names.naming.name(names.store, table)}"' for table in tables]
 
 
 class Table:
@@ -138,13 +137,17 @@ class Table:
         return f"CASE {queue} {' '.join(cases)} ELSE 1 = 0 END"
 
     def _read(self, text: str, **binds: Any) -> Sequence[Row]:
-        return self._activity._database.read(lambda tx: tx.rows(self._activity._sql[text], **self._bound(tx, binds)))
+        return self._activity._database.read(lambda tx: tx.rows(self._statement(tx, text), **self._bound(tx, binds)))
 
     def _change(self, text: str, **binds: Any) -> int:
-        return self._activity._database.write(lambda tx: tx.change(self._activity._sql[text], **self._bound(tx, binds)))
+        return self._activity._database.write(lambda tx: tx.change(self._statement(tx, text), **self._bound(tx, binds)))
 
     def _returning(self, text: str, **binds: Any) -> Sequence[Row]:
-        return self._activity._database.write(lambda tx: tx.rows(self._activity._sql[text], **self._bound(tx, binds)))
+        return self._activity._database.write(lambda tx: tx.rows(self._statement(tx, text), **self._bound(tx, binds)))
+
+    def _statement(self, tx: Transaction, text: str) -> Statement:
+        schema = tx.context.names.naming.schema  # only the transaction knows a session's `schema_translate_map`
+        return self._activity._sql[text.replace("<schema>", "" if schema is None else f'"{schema}".')]
 
     def _bound(self, tx: Transaction, binds: dict[str, Any]) -> dict[str, Any]:
         if self._activity._sql.is_server:
