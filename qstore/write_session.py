@@ -94,6 +94,9 @@ def commit_work(session: Session, naming: Naming, work: Callable[[Session], R]) 
     """As `in_own_transaction`, in a new session. On PostgreSQL, it is READ COMMITTED, and repeated after a conflict."""
     write, delays = write_for(naming), iter(RETRY_DELAYS)
     bind = session.get_bind(clause=write)
+    if transaction_manager(session) is not None:  # only its manager could commit it, together with the thread's work
+        with Session(bind) as unmanaged:
+            return commit_work(unmanaged, naming, work)
     is_own_on_server = isinstance(bind, Engine) and bind.name == "postgresql"  # not in the transaction of a test
     while True:
         connections = _begin(session, lazy=True)
