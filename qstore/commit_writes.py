@@ -7,6 +7,7 @@ locks are held only for a moment. A write that is added even later runs at once.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
@@ -40,6 +41,9 @@ class _Writes:
     is_held: bool = False
 
 
+surroundings: dict[Session, Callable[[], AbstractContextManager[object]]] = {}
+"""For the session of a running task: lets the writes reach their tables, whatever role the task has set."""
+
 _begun_commits: WeakKeyDictionary[Session, int] = WeakKeyDictionary()
 """How many commits have begun while a savepoint was open, and have not ended."""
 _committing: WeakSet[SessionTransaction] = WeakSet()
@@ -66,6 +70,16 @@ def refuse_after_commit(session: Session) -> None:
             "expected a session that can still write, found one that has just committed. Move the call from the"
             " listener of `after_commit` to one of `before_commit`",
         )
+
+
+def close_if_committed(session: Session) -> bool:
+    """End a transaction or savepoint that has committed, but whose `after_commit` listener has raised an exception."""
+    if session.is_active or (ended := _innermost(session)) is None or ended not in _committed:
+        return False
+    ended.close()
+    if session.expire_on_commit:
+        session.expire_all()
+    return True
 
 
 def hold(session: Session) -> None:
@@ -128,7 +142,8 @@ def _write(session: Session) -> None:
         if not session.in_transaction():
             session.begin()
         own = [write for write in pending if write.writer == writer]
-        writer(session, [write.value for write in own])
+        with surroundings.get(session, nullcontext)():
+            writer(session, [write.value for write in own])
         for write in own:
             write.written_in = _innermost(session)
 

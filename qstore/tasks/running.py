@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -62,6 +62,8 @@ class RunningCall:
     is_atomic: bool = True
     delivery: Delivery | None = None
     """None in `tasks.drain`."""
+    commit_in_test: Callable[[], None] | None = None
+    """Only in `tasks.drain`: ends the savepoint that stands for the task's transaction."""
     _steps: StepLog | None = None
     _result: bytes | None = None
 
@@ -116,7 +118,7 @@ class RunningCall:
     def steps(self, session: Session) -> StepLog:
         """Return the steps of this run."""
         if self._steps is None:
-            self._steps = StepLog(self.stored, self.message, session, self.stores, self.delivery)
+            self._steps = StepLog(self.stored, self.message, session, self.stores, self.commit_in_test)
             self._end_with_ack()
         return self._steps
 

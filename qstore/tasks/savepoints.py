@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, Self
 
 from sqlalchemy import Connection, event
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
-from qstore.backends.postgresql.identity import SET_LOCAL, identity_of
+from qstore import commit_writes
+from qstore.backends.postgresql.identity import SET_LOCAL, acting_as, identity_of
 from qstore.backends.zope import current_transaction
+from qstore.worker.events import log
 
 ZOPE_EVENTS = (
     "after_begin",
@@ -47,6 +51,10 @@ class Savepoints:
         replaced = {"commit": self.commit, "rollback": self.rollback, "close": self._close, "begin": self._block}
         earlier = {name: own[name] for name in replaced if name in own}
         own.update(replaced)
+        if self._identity is not None:
+            commit_writes.surroundings[self._session] = partial(
+                acting_as, self._connection, self._identity, keeps_path=True
+            )
         is_kept = not self._atomic
         try:
             yield
@@ -55,18 +63,39 @@ class Savepoints:
             for name in replaced:
                 del own[name]
             own.update(earlier)
+            commit_writes.surroundings.pop(self._session, None)
             last = self._call if is_kept else self._call.parent
             while (nested := self._session.get_nested_transaction()) is not None and nested is not last:
                 nested.rollback()
             if nested is self._call:
-                self._call.commit()
+                _log(self._release(self._call))
 
-    def commit(self, *, is_last: bool = False) -> None:
-        """End the task's transaction, and keep its changes. A real commit would also end `SET LOCAL ROLE`."""
-        self._current.commit()
-        if self._identity is not None and (is_last or not self._atomic):
+    def commit(self) -> None:
+        """End the task's transaction, and keep its changes."""
+        if (error := self._commit(resets_role=not self._atomic)) is not None:
+            raise error
+
+    def commit_for_worker(self) -> None:
+        """As `commit`, where a worker would commit. So the error of a listener after the commit is only logged."""
+        _log(self._commit(resets_role=True))
+
+    def _commit(self, *, resets_role: bool) -> Exception | None:
+        """A real commit would also end `SET LOCAL ROLE`."""
+        error = self._release(self._current)
+        if self._identity is not None and resets_role:
             self._connection.execute(SET_LOCAL, self._identity._asdict())
         self._current = self._begin(nested=True)
+        return error
+
+    def _release(self, savepoint: SessionTransaction) -> Exception | None:
+        """Returns the error of a listener of `after_commit`."""
+        try:
+            savepoint.commit()
+        except Exception as error:
+            if not commit_writes.close_if_committed(self._session):
+                raise
+            return error
+        return None
 
     def rollback(self) -> None:
         """End the task's transaction, and undo its changes."""
@@ -78,6 +107,11 @@ class Savepoints:
 
     def _block(self, nested: bool = False) -> Any:
         return self._begin(nested=True) if nested or self._atomic else _Transaction(self)
+
+
+def _log(error: Exception | None) -> None:
+    if error is not None:
+        log(logging.ERROR, "a listener has failed after the commit", error=error)
 
 
 class _Transaction:

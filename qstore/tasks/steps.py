@@ -18,13 +18,14 @@ from qstore.calls.signals import Signals, deliver_kept
 from qstore.calls.steps import BEGUN, Checkpoint, Steps
 from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
+from qstore.commit_writes import write_pending
 from qstore.errors import InvalidInput, PayloadTooLarge, QstoreError, short_repr
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.repository import Join, awaiting
 from qstore.tasks.current import CurrentMessage
 from qstore.tasks.parameters import Parameters
 from qstore.validation import check_text
-from qstore.worker.delivery import Delivery, Write
+from qstore.worker.delivery import Write
 from qstore.worker.outcomes import Interrupted, Reject
 from qstore.worker.sessions.base import follower_of, has_uncommitted_changes
 from qstore.worker.sessions.ordinary import OrdinarySession
@@ -74,13 +75,13 @@ class StepLog:
         message: CurrentMessage,
         session: Session,
         stores: CallStores,
-        delivery: Delivery | None,
+        commit_in_test: Callable[[], None] | None,
     ) -> None:
         self._call, self._message, self._session, self._id = call, message, session, (call.queue, call.id)
         self._stores = stores
         """Those of the worker, or of the session of `tasks.drain`."""
-        self._delivery = delivery
-        """None in `tasks.drain`."""
+        self._commit_in_test = commit_in_test
+        """None in a worker."""
         self._kept: dict[str, Checkpoint] | None = None
         self._seen: set[str] = set()
         self._current: str | None = None
@@ -107,7 +108,7 @@ class StepLog:
         """Raise Park until a time has passed since the first run came here."""
         with self._step(name, "sleep") as kept:
             step = kept
-            if self._delivery is None:
+            if self._commit_in_test is not None:
                 return
             if step is None or (step.until or 0) > self._now:
                 self._read_time()
@@ -192,11 +193,12 @@ class StepLog:
         """Commit the session, together with a write."""
         if isinstance(followed := follower_of(self._session), OrdinarySession):
             followed.commit_with(write)
-            return
-        self._session.commit()  # in `tasks.drain`, this ends a savepoint, and restores the test's role
-        if write is not None:
-            write(awaiting)
-            self._session.commit()
+        elif self._commit_in_test is not None:
+            write_pending(self._session)
+            self._commit_in_test()  # first, because it restores the test's role
+            if write is not None:
+                write(awaiting)
+                self._commit_in_test()
 
     def _roll_back(self) -> None:
         """If zope.sqlalchemy manages the session, only its manager may end the transaction."""

@@ -160,6 +160,7 @@ def _run(
     savepoints = Savepoints(
         session, session.connection(bind_arguments={"clause": write_for(tasks.stores.naming)}), atomic=atomic
     )
+    call.commit_in_test = savepoints.commit_for_worker
     with (
         savepoints.in_place_of_commits(),
         in_each_app_context(session),
@@ -170,17 +171,18 @@ def _run(
         free_unique_keys(stores, [stored])
         if atomic:
             queue.delete(stored.id)
-        savepoints.commit()
+        savepoints.commit_for_worker()
         with _entered(around, _as_received(entry.message, rows[0].payload), is_async=is_async) as context:
             follow_zope()
             value = _call(call, given, context, is_async=is_async)
             if call.task.keep_result is not None:
                 call.keep_result(value)
-            savepoints.commit(is_last=True)
+            write_pending(session)
+            savepoints.commit_for_worker()
             if not atomic:
                 queue.delete(stored.id)
             call.succeed(stores, kept_for=KEPT_FOR)
-            savepoints.commit()
+            savepoints.commit_for_worker()
     return True
 
 

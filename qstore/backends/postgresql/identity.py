@@ -26,14 +26,16 @@ def identity_of(connection: Connection) -> Identity:
 
 
 @contextmanager
-def acting_as(connection: Connection, wanted: Identity) -> Iterator[bool]:
+def acting_as(connection: Connection, wanted: Identity, *, keeps_path: bool = False) -> Iterator[bool]:
     """Use other settings in a block, and give whether they differ. Deferred triggers then see the earlier ones again.
 
-    After an error, roll back.
+    `keeps_path`: the wanted `search_path` comes after the present one. After an error, roll back.
     """
     if (found := identity_of(connection)) == wanted:
         yield False
         return
+    if keeps_path:
+        wanted = wanted._replace(search_path=", ".join(filter(None, (found.search_path, wanted.search_path))))
     connection.execute(SET_LOCAL, wanted._asdict())
     yield True
     connection.execute(SET_LOCAL, found._asdict())

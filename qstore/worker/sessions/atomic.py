@@ -240,6 +240,7 @@ class AtomicSession(HandlerSession):
         return session.run_sync(self._end_transaction, has_failed=has_failed)
 
     def _end_transaction(self, session: Session, *, has_failed: bool) -> None:
+        commit_writes.close_if_committed(session)
         if has_failed or not session.is_active:
             session.expunge_all()  # as after `close`, the objects keep their values
             session.rollback()

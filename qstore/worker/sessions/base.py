@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import cache
 from typing import Any, Protocol
 
@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from qstore.backends.database.errors import ERRORS
 from qstore.backends.postgresql.isolation import has_snapshot
 from qstore.backends.zope import current_transaction
-from qstore.commit_writes import has_pending
+from qstore.commit_writes import has_pending, surroundings
 from qstore.worker.delivery import Delivery, Write
 
 NO_TRANSACTIONS = (
@@ -29,6 +29,9 @@ class LeaseOfSession(Protocol):
 
     def renew(self, delivery: Delivery, connection: Connection | None, write: Write | None = None) -> None:
         """Renew the lease in a transaction, or with None on the worker's own connection. `write` runs with it."""
+
+    def as_worker(self, connection: Connection) -> AbstractContextManager[object]:
+        """On PostgreSQL, let a block use the worker's role, and also its `search_path`."""
 
     def hold_until_timeout(self, delivery: Delivery) -> None:
         """Renew the lease for the last time, before a transaction with snapshot isolation."""
@@ -51,6 +54,10 @@ class HandlerSession(ABC):
         self.reopened: Any = None
         """An explicit transaction manager of zope, for which the worker has begun another transaction."""
         _open[self._session] = self
+        if engine.name == "postgresql":
+            surroundings[self._session] = lambda: lease.as_worker(
+                self._session.connection(bind_arguments={"bind": engine})
+            )
 
     @property
     @abstractmethod
@@ -82,6 +89,7 @@ class HandlerSession(ABC):
     def detach(self) -> None:
         """Follow the session no longer."""
         del _open[self._session]
+        surroundings.pop(self._session, None)
 
     @abstractmethod
     def _after_begin(self, transaction: SessionTransaction, connection: Connection) -> None: ...

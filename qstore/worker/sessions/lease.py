@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import cached_property
 
 from sqlalchemy import Connection
@@ -52,6 +52,10 @@ class SessionLease:
         # On PostgreSQL, the renewal could otherwise change the lease again and again. SQLite's lock keeps it out.
         with delivery.lock if self._engine.name == "postgresql" else nullcontext():
             self._run(delivery, connection, renew)
+
+    def as_worker(self, connection: Connection) -> AbstractContextManager[object]:
+        """On PostgreSQL, let a block use the worker's role, and also its `search_path`."""
+        return acting_as(connection, self._identity, keeps_path=True)
 
     def _run(self, delivery: Delivery, connection: Connection | None, operation: Callable[[], None]) -> None:
         try:
