@@ -107,6 +107,11 @@ class StoreContext:
     def _write_to_store(self) -> Delete:
         """Return a DELETE on the store. A session with several engines or a replica chooses the engine by it."""
         naming, store = self.names.naming, self.names.store
+        writes: dict[str | None, Delete] = (
+            {} if naming.metadata is None else naming.metadata.info.get("qstore_writes", {})
+        )
+        if naming.prefix in writes:  # `binds=` finds the base of a mapped class, but not that of a table
+            return writes[naming.prefix]
         name = naming.name(store, ALL_FORMATS[store].tables[-1])
         key = name if naming.schema is None else f"{naming.schema}.{name}"
         mapped = None if naming.metadata is None else naming.metadata.tables.get(key)
