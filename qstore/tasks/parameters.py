@@ -43,13 +43,16 @@ RESULT = "return"
 
 _names_session = re.compile(r"(Optional\[|Annotated\[)*[\w.]*Session\b(?!\.)").match
 
+_is_in_class = re.compile(r"[^>]\.[^.]*$").search
+"""Whether a qualified name is that of a method. Other scopes have names such as `<locals>` and `<genexpr>`."""
+
 
 class Parameters:
     """Reads annotations only when they are needed, so they can name classes that the module defines later."""
 
     def __init__(self, function: Callable[..., Any], *, takes_context: bool) -> None:
         inner = inspect.unwrap(function)
-        if not inspect.isfunction(inner) or inner.__qualname__.split(".")[-2:-1] not in ([], ["<locals>"]):
+        if not inspect.isfunction(inner) or _is_in_class(inner.__qualname__):
             raise InvalidType.of("function", function, "a function, and no method or class. Call it from a function")
         if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
             raise InvalidType(

@@ -132,6 +132,12 @@ def test_variable_arguments_methods_and_generators_are_refused(app: Application)
             app.tasks.task(function)
 
 
+def test_a_lambda_in_a_comprehension_is_no_method(app: Application) -> None:
+    functions = [*((lambda region=each: region) for each in "ab"), *[(lambda region=each: region) for each in "cd"]]
+    made = [app.tasks.task(name=f"report {number}")(function) for number, function in enumerate(functions)]
+    assert [task() for task in made] == list("abcd")
+
+
 def test_annotations_are_resolved_at_first_use_and_that_of_the_result_never(
     app: Application, monkeypatch: pytest.MonkeyPatch
 ) -> None:
