@@ -24,9 +24,12 @@ from sqlalchemy import (
     type_coerce,
     union_all,
 )
+from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.orm import Mapped, registry
+from sqlalchemy.sql.functions import FunctionElement
 from typing_extensions import override
 
+from qstore.backends.binds import write_for
 from qstore.calls import sql
 from qstore.calls.places import Tables, rows_in
 from qstore.calls.rows import Sql, constant
@@ -101,11 +104,43 @@ def _in_utc(time: datetime) -> datetime:
     return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
 
 
+class _Mention(FunctionElement[Any]):
+    """A condition that is always true. A session finds the tables of its argument, which the database never sees."""
+
+    inherit_cache = True
+
+
+@compiles(_Mention)
+def _compile_mention(*_: object, **__: object) -> str:
+    return "1 = 1"
+
+
+def _new_class(stored: type) -> Any:
+    """Return a class that counts as a subclass of the base classes of a store's class.
+
+    A real subclass would be in `__subclasses__()` of the application's base, and so get its `with_loader_criteria`.
+    """
+
+    class WithBases(type):
+        @override
+        def mro(cls) -> list[type]:
+            return [cls, Call, *stored.__mro__[1:]]
+
+    return WithBases("Call", (Call,), {"__eq__": object.__eq__, "__hash__": object.__hash__})
+
+
 def mapped_class(queues: Sequence[Tables], clock: Clock | None) -> type[Call]:
-    """Map the calls of these queues. The class has a registry of its own, so Alembic does not see it."""
-    calls = union_all(*(part for queue in queues for part in _selects(queue, clock, for_view=False))).subquery("calls")
-    mapped = type("Call", (Call,), {})
-    registry().map_imperatively(mapped, calls, primary_key=[calls.c.queue, calls.c.id])
+    """Map the calls of these queues. The class has a registry of its own, so Alembic does not see it.
+
+    A session with several engines chooses the one of the stores: by their base class, or by their table.
+    """
+    write: Any = write_for(queues[0].mount)
+    first, *others = (part for queue in queues for part in _selects(queue, clock, for_view=False))
+    mention = _Mention(select(write.table).exists())
+    calls = union_all(first.where(mention), *others).subquery("calls")
+    mapped: type[Call] = _new_class(write.entity_description["type"])
+    columns = dict(calls.c.items())  # otherwise, an attribute of the base would hide the column of its name
+    registry().map_imperatively(mapped, calls, primary_key=[calls.c.queue, calls.c.id], properties=columns)
     return mapped
 
 
