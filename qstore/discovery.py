@@ -12,6 +12,7 @@ from sqlalchemy import URL, Connection, Engine, inspect
 
 from qstore import deprecated
 from qstore.backends.binds import Bind, engine_of, reading
+from qstore.backends.database.dialects import has_one_writer
 from qstore.backends.database.errors import display_name, translating_errors, without_passwords
 from qstore.backends.database.inspection import StoreState, inspect_activity, inspect_store
 from qstore.backends.engines import open_application, open_engine
@@ -223,7 +224,9 @@ def find_stores(bind: Bind, naming: Naming | None = None) -> list[StoreLocation]
 
 def _search_database(bind: Bind, naming: Naming | None) -> tuple[list[StoreLocation], list[FormatError]]:
     """Return the stores in a database. If there are none, also return why the database is not a native store."""
-    target = display_name(engine_of(bind, naming))
+    engine = engine_of(bind, naming)
+    has_one_writer(engine.dialect)  # refuses other databases
+    target = display_name(engine)
     refusals: list[FormatError] = []
     with translating_errors(target), reading(bind, naming) as connection:
         places = [] if naming is not None and naming.native else list(_mounted_stores(bind, connection, naming))

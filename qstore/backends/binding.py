@@ -159,9 +159,10 @@ class CallerTransactionDatabase(Database):
     @override
     def dialect(self) -> str:
         bind = self._bind
-        return (
-            bind if isinstance(bind, Connection) else bind.get_bind(clause=self.context.write_to_store)
-        ).dialect.name
+        dialect = (bind if isinstance(bind, Connection) else bind.get_bind(clause=self.context.write_to_store)).dialect
+        if dialect is not self.context.checked_dialect:
+            has_one_writer(dialect)  # refuses other databases
+        return dialect.name
 
     @override
     def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:

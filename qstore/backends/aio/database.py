@@ -249,7 +249,7 @@ class CallerSessionDatabase(Database):
     @property
     @override
     def dialect(self) -> str:
-        return self.engine.dialect.name
+        return database_for(self._bind(), self.context).dialect
 
     @override
     def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
