@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Protocol, TypeVar
 
-from sqlalchemy import URL, Connection, Engine, inspect
+from sqlalchemy import URL, Connection, Engine, inspect, text
 
 from qstore import deprecated
 from qstore.backends.binds import Bind, engine_of, reading
@@ -22,7 +22,7 @@ from qstore.errors import FormatError, InvalidInput, InvalidType, QstoreError, s
 from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
 from qstore.mounting import mount
-from qstore.naming import NATIVE, Naming
+from qstore.naming import NATIVE, SERVER, Naming
 from qstore.queue_names import (
     ListedStore,
     mounts_of,
@@ -33,6 +33,14 @@ from qstore.queue_names import (
     unique_names,
 )
 from qstore.stores import ACTIVITY, ALL_STORES, QUEUES, Store
+
+_IN_OTHER_SCHEMAS = text("""
+    SELECT nspname::text, array_agg(relname::text) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE relkind = 'r' AND relname ~ :pattern AND coalesce(nspname::text <> :schema, NOT pg_table_is_visible(c.oid))
+    GROUP BY nspname ORDER BY nspname
+""")
+
+SHOWN_SCHEMAS = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +187,8 @@ def open_stores(
     """Open all stores of a target, in files of their own or mounted. InvalidInput if there are none."""
     places = stores_at(target, closing, read_only=read_only, naming=naming)
     if not places:
-        raise InvalidInput(field, f"expected a place with stores, found none in {display_target(target)}")
+        advice = advice_on_schemas(target, naming)
+        raise InvalidInput(field, f"expected a place with stores, found none in {display_target(target)}{advice}")
     return places
 
 
@@ -218,8 +227,38 @@ def find_stores(bind: Bind, naming: Naming | None = None) -> list[StoreLocation]
     """
     places, refusals = _search_database(bind, naming)
     if not places:
-        raise _no_store_error(naming, refusals, display_name(engine_of(bind, naming)))
+        raise _no_store_error(naming, refusals, display_name(engine_of(bind, naming)), _other_schemas(bind, naming))
     return places
+
+
+def advice_on_schemas(target: Target, naming: Naming | None) -> str:
+    """Return the end of an error about a missing store, if the server of a target has stores in other schemas."""
+    if is_directory(target) or (url := of_file(target)).get_backend_name() == "sqlite":
+        return ""
+    engine = open_engine(url, read_only=True)
+    try:
+        return _other_schemas(engine, naming)
+    finally:
+        engine.dispose()
+
+
+def _other_schemas(bind: Bind, naming: Naming | None) -> str:
+    engine = engine_of(bind, naming)
+    if has_one_writer(engine.dialect):
+        return ""
+    values = {"pattern": f"({'|'.join(FORMATS)})_", "schema": naming.schema if naming else None}
+    with translating_errors(engine), reading(bind, naming) as connection:
+        rows = connection.execute(_IN_OTHER_SCHEMAS, values).all()
+    prefixes = {schema: mount.prefix for schema, tables in rows for mount in reversed(mounts_of(tables))}
+    if not prefixes:
+        return ""
+    schema, prefix = next(iter(prefixes.items()))
+    names = ", ".join(map(repr, list(prefixes)[:SHOWN_SCHEMAS])) + (", …" if len(prefixes) > SHOWN_SCHEMAS else "")
+    return (
+        f". There are stores in the schema{'s' if len(prefixes) > 1 else ''} {names}. Pass naming=Naming({prefix!r},"
+        f" schema={schema!r}), or on the command line {'' if prefix == SERVER.prefix else f'--prefix {prefix} '}"
+        f"--schema {schema}"
+    )
 
 
 def _search_database(bind: Bind, naming: Naming | None) -> tuple[list[StoreLocation], list[FormatError]]:
@@ -306,18 +345,18 @@ def only_mount(mounts: Iterable[Naming], target: str) -> Naming | None:
     return mounted[0] if mounted else None
 
 
-def _no_store_error(naming: Naming | None, refusals: list[FormatError], target: str) -> FormatError:
+def _no_store_error(naming: Naming | None, refusals: list[FormatError], target: str, advice: str = "") -> FormatError:
     stem = os.path.splitext(os.path.basename(target))[0].rpartition(".")[2]
     for store, refusal in zip(FORMATS, refusals, strict=False):
         if store == stem and len(refusals) == len(FORMATS):
             return refusal
-    if refusals:
+    if refusals and not advice:
         return refusals[0]
     mounted = "" if naming is None or naming.native else f" with the prefix {naming.prefix!r}"
     if naming is not None and naming.schema is not None:
         mounted += f" in the schema {naming.schema!r}"
     return FormatError(
-        f"there is no store{mounted}",
+        f"there is no store{mounted}{advice}",
         found="no table of a store",
         supported=", ".join(fmt.marker for fmt in FORMATS.values()),
         target=target,

@@ -16,7 +16,15 @@ from qstore.backends.engines import open_application, open_engine
 from qstore.backends.targets import read_target
 from qstore.backends.urls import Target, of_file
 from qstore.cli.output import naming_of, shell_commands
-from qstore.discovery import Found, StoreLocation, choose_queue, display_target, list_stores, mounted_in
+from qstore.discovery import (
+    Found,
+    StoreLocation,
+    advice_on_schemas,
+    choose_queue,
+    display_target,
+    list_stores,
+    mounted_in,
+)
 from qstore.errors import FormatError, InvalidInput, StoreBusy
 from qstore.formats import FORMATS
 from qstore.naming import NATIVE, Naming, check_queue_name
@@ -87,8 +95,9 @@ def open_repository(
             except FormatError as error:
                 if create or not error.is_absent:
                     raise
+                advice = "; pass --create to create it" if create is False else ""
                 raise FormatError(
-                    "the store does not exist" + ("; pass --create to create it" if create is False else ""),
+                    f"the store does not exist{advice}{advice_on_schemas(place, naming)}",
                     found=error.found,
                     supported=error.supported,
                     target=error.target,
@@ -116,8 +125,9 @@ def _require_mounted(location: StoreLocation, place: str, *, create: bool) -> No
     if location.state().exists:
         return
     if not create:
+        advice = advice_on_schemas(place, location.naming)
         raise FormatError(
-            "the store does not exist. Run your migrations, or pass --create to create it",
+            f"the store does not exist. Run your migrations, or pass --create to create it{advice}",
             found=f"no {location.store} with the prefix {location.naming.prefix!r}",
             supported=FORMATS[location.store].marker,
             target=display_target(place),
