@@ -225,6 +225,8 @@ def test_the_verdict_waits_for_doctor_and_hints_do_not_spoil_it(shop):
     assert "All is well" in page.text
     assert "1 attempt failed in the last hour with: Timeout" in page.text
     shop.add_failures(2, "Timeout")
+    assert "needs attention" not in shop.overview(None).text  # these messages are no longer in the queue
+    shop.mails.send_many(["a", "b"])
     assert "1 thing needs attention" in shop.overview(None).text
 
 

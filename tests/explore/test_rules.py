@@ -164,3 +164,28 @@ def test_a_killed_worker_is_a_problem_until_another_one_replaces_it(tmp_path):
     with qstore.LocalQueueRepository.open(tmp_path) as queue:
         qstore.Worker(queue, lambda message: None).drain()
     assert found(tmp_path)["killed worker"].is_hint
+
+
+@pytest.mark.parametrize("queue", ["plain", "ordered"])
+def test_failures_that_a_retry_has_healed_are_a_hint(empty_engine, queue):
+    class Base(DeclarativeBase):
+        pass
+
+    tasks = qstore.Tasks(Base, queues=["plain"], ordered_queues=["ordered"])
+
+    @tasks.task(name="deliver", queue=queue, retry_delay=0, max_attempts=3)
+    def deliver(failures: int) -> None:
+        if (message := qstore.current_message()) and message.attempt <= failures:
+            raise ConnectionError
+
+    Base.metadata.create_all(empty_engine)
+    worker = tasks.worker(sessionmaker(empty_engine))
+    deliver.send_many(empty_engine, [{"failures": 2}] * 2)
+    worker.drain()
+    assert found(empty_engine)["failures"].is_hint
+    sent = deliver.send(empty_engine, 0)  # other messages change nothing
+    assert found(empty_engine)["failures"].is_hint
+    tasks.cancel(empty_engine, sent)
+    deliver.send(empty_engine, 3)
+    worker.drain()
+    assert not found(empty_engine)["failures"].is_hint

@@ -18,7 +18,7 @@ QUICK: tuple[Callable[[Facts], Iterator[Problem]], ...] = (
     workers.killed,
     messages.failures,
 )
-"""These run no statement. The dashboard applies them for each request."""
+"""The dashboard applies these for each request. They run no statement, except `failures` if there are many."""
 
 READING: tuple[Callable[[Inquiry], Iterator[Problem]], ...] = (
     messages.held_back,

@@ -7,17 +7,19 @@ from datetime import timedelta
 from typing import Any
 
 from qstore.errors import short_repr
+from qstore.explore.activity.situation import read_situation
 from qstore.explore.activity.waiting import keeps_waiting, parked_ids, waits_for
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.rows import states
 from qstore.explore.rows.aggregates import blockage
 from qstore.explore.rows.columns import to_seconds
 from qstore.explore.rows.message_kinds import SAMPLE
+from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.statements import fetch
 from qstore.explore.rules.records import Facts, Inquiry, Problem
 
 RECENT, MANY_FAILURES, LARGE_SHARE = 600, 3, 0.05
-"""Failures are a problem if the last one is recent, and they are many and a large share. Otherwise they are a hint."""
+"""Failures are a problem if the last one is recent, and those that no retry has healed are many and a large share."""
 
 LONG = timedelta(hours=1)
 """The time for which a lease or delay can block a group."""
@@ -26,6 +28,11 @@ _AFTER = "SELECT queue, message_id, witness FROM {parked} WHERE reason = 'after'
 
 _LAST_FAILED = f"""
     SELECT message_id FROM {{attempts}} WHERE queue = :queue AND outcome = 'failed' ORDER BY id DESC LIMIT {SAMPLE}
+"""
+
+_LAST_FAILURES = f"""
+    SELECT message_id FROM {{attempts}} WHERE queue = :queue AND outcome <> 'succeeded'
+    ORDER BY started_at DESC, id DESC LIMIT {SAMPLE}
 """
 
 
@@ -72,11 +79,27 @@ def failures(facts: Facts) -> Iterator[Problem]:
     if not failed:
         return
     last = max([each["last"] for each in errors] + facts.failing_minutes)
-    is_problem = facts.since(last) < RECENT and failed >= max(MANY_FAILURES, LARGE_SHARE * (failed + facts.succeeded))
+    many = max(MANY_FAILURES, LARGE_SHARE * (failed + facts.succeeded))
+    is_problem = facts.since(last) < RECENT and failed >= many and _count_unhealed(facts, failed) >= many
     what, error = f"{failed:,} attempt{'' if failed == 1 else 's'} failed in the last hour", ""
     if errors and (error := errors[0]["pattern"]):
         what += " with:" if errors[0]["count"] == failed else f", {errors[0]['count']:,} of them with:"
     yield Problem("failures", what, quote=error, is_hint=not is_problem)
+
+
+def _count_unhealed(facts: Facts, failed: int) -> float:
+    """Estimate how many of the last failures are those of a message that is still in the queue, or a dead letter."""
+    if not (_has_messages(facts) or facts.counts.dead.value):
+        return 0
+    with Reader(facts.place).connected() as reader:
+        situation = read_situation(reader)
+        if situation is None or not (sample := [int(id) for (id,) in situation.rows(_LAST_FAILURES)][:failed]):
+            return failed
+        key, ids = facts.place.kind.key, ", ".join(map(str, set(sample)))
+        tables = ["{messages}", "{dead_letters}"] if facts.counts.dead.value else ["{messages}"]
+        query = " UNION ALL ".join(f"SELECT {key} FROM {table} WHERE {key} IN ({ids})" for table in tables)
+        left = {id for (id,) in fetch(reader, query)[1]}
+    return failed * sum(id in left for id in sample) / len(sample)
 
 
 def failing_message(inquiry: Inquiry) -> Iterator[Problem]:
