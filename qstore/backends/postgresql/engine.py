@@ -121,13 +121,24 @@ def _set_read_only_after_connecting(engine: Engine, url: URL) -> None:
         connection.commit()
 
 
+def check_driver(dialect: Dialect) -> None:
+    """Refuse pg8000 where qstore needs more of a driver than to run statements in the caller's transaction."""
+    if dialect.driver == "pg8000":
+        raise BackendUnsupported(
+            "expected the driver psycopg, psycopg2 or asyncpg, found pg8000, with which qstore can only join your"
+            " transaction. Pass a Session or Connection without AUTOCOMMIT. For a worker, create an engine with"
+            " postgresql+psycopg://, after: pip install 'qstore[postgres]'"
+        )
+
+
 @contextmanager
 def connected(engine: Engine) -> Iterator[Connection]:
     """Open a connection. On PostgreSQL, the server has not closed it.
 
     StoreBusy if a server cannot be reached, but could be reached before. BackendUnsupported if the encoding of the
-    database is SQL_ASCII.
+    database is SQL_ASCII, or the driver is pg8000.
     """
+    check_driver(engine.dialect)
     if engine.dialect.is_async:
         use_running_loop(engine)
     try:
@@ -260,6 +271,7 @@ def commits_each_statement(connection: Connection) -> bool:
         return False
     if connection.dialect.driver == "asyncpg":
         return not pooled.driver_connection.is_in_transaction()
+    check_driver(connection.dialect)
     return not pooled.driver_connection.info.transaction_status  # 0 means idle
 
 

@@ -16,6 +16,7 @@ from qstore.backends.database.engine_watcher import with_new_pool
 from qstore.backends.database.errors import in_one_line
 from qstore.backends.postgresql.checkouts import Checkouts
 from qstore.backends.postgresql.connecting import limit_connecting
+from qstore.backends.postgresql.engine import check_driver
 from qstore.repository import end_silent_calls, engine_behind
 from qstore.worker.events import log
 from qstore.worker.lane import Lane
@@ -38,6 +39,7 @@ class Failover:
         engines = (engine_behind(each.queue) for each in all_settings)
         self.servers: dict[Engine, Checkouts] = {it: Checkouts.of(it) for it in engines if it.name == "postgresql"}
         for engine in self.servers:
+            check_driver(engine.dialect)
             limit_connecting(engine)
         self._looked_at = dict.fromkeys(self.servers, -math.inf)
         self._suspects: set[Engine] = set()

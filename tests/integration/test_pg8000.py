@@ -1,0 +1,56 @@
+"""With pg8000, qstore joins the application's transactions, and refuses everything else by name."""
+
+import pytest
+from sqlalchemy import MetaData, create_engine, func, select
+from sqlalchemy.orm import Session, sessionmaker
+
+import qstore
+from tests.databases import empty_database
+
+metadata = MetaData()
+tasks = qstore.Tasks(metadata, queues=["plain"], ordered_queues=["ordered"])
+
+
+@tasks.task
+def greet() -> None: ...
+
+
+@pytest.fixture
+def engines(tmp_path):
+    """An engine with pg8000, and one with psycopg."""
+    with empty_database("postgresql", tmp_path) as other:
+        url = other.url.set(drivername="postgresql+pg8000", query={})
+        if host := other.url.query.get("host"):
+            url = url.set(query={"unix_sock": f"{host}/.s.PGSQL.{url.port or 5432}"})
+        metadata.create_all(engine := create_engine(url))
+        yield engine, other
+        engine.dispose()
+
+
+def test_calls_are_sent_and_found_in_a_transaction(engines):
+    engine, other = engines
+    greet.send(engine)
+    with Session(engine) as session:
+        sent = greet.options(queue="ordered").send(session)
+        greet.send_on_commit(session)
+        session.commit()
+        assert tasks.status(session, sent) in tasks.find(session, state="queued")
+    assert tasks.worker(sessionmaker(other)).drain() == 3
+
+
+def test_the_rest_is_refused_and_the_engine_stays_sound(engines):
+    engine, _ = engines
+    for entry in (
+        lambda: tasks.worker(sessionmaker(engine)).drain(),
+        lambda: tasks.worker(sessionmaker(engine)).run(),
+        lambda: qstore.Worker(tasks.stores.transport(engine, name="ordered"), lambda message: None).drain(),
+        lambda: tasks.find(engine),
+        lambda: tasks.stores.localkv(engine).get("key"),
+        lambda: greet.send(engine.execution_options(isolation_level="AUTOCOMMIT")),
+        lambda: qstore.open_view(engine),
+    ):
+        with pytest.raises(qstore.BackendUnsupported, match="found pg8000"):
+            entry()
+    engine.dispose()
+    with engine.connect() as connection:
+        assert connection.scalar(select(func.count()).select_from(tasks.Call)) == 0
