@@ -6,6 +6,7 @@ signal. If the parent dies, the child reads the end of the stream.
 
 from __future__ import annotations
 
+import _thread
 import os
 import signal
 import socket
@@ -61,7 +62,8 @@ class Link(Process):
         self._timeout = self._beat_at = 0.0
         self._reason: Reason | None = None
         _start_keeper()
-        threading.Thread(target=self._watch, name="qstore-parent", daemon=True).start()
+        # If `threading` knew a second thread, gevent's `patch_all()` would break the import of the application.
+        _thread.start_new_thread(self._watch, ())
 
     @contextmanager
     def running(self, worker: Worker | AsyncWorker, max_messages: int | None) -> Iterator[None]:

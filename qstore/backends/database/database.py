@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
 from functools import partial
-from threading import Lock
 from typing import Never, Self, TypeVar, TypeVarTuple
 
 from sqlalchemy import Connection, Engine
@@ -172,7 +172,7 @@ class EngineDatabase(Database):
         # it with an exception, the message would be lost until its lease expires.
         if result := self.write(operation, *args, undo=undo):
             return result
-        woken = Lock()
+        woken = threading.Lock()
         woken.acquire()
         call = self.waiting_call(wait, partial(release, woken))
         try:

@@ -9,6 +9,9 @@ from __future__ import annotations
 import _thread  # unlike `threading`, it starts a thread in one C call, which a signal handler cannot interrupt
 import atexit
 import os
+import queue
+import sys
+import threading  # no `from` import of it or of `queue`: gevent can replace their classes later
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
@@ -16,8 +19,6 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
 from itertools import chain
-from queue import SimpleQueue
-from threading import Lock
 from typing import Any
 from weakref import WeakSet
 
@@ -173,14 +174,14 @@ class Watcher(ABC):
 
     def reset(self) -> None:
         """Start without a thread and without waiting calls, also in a forked child."""
-        self._new_calls: SimpleQueue[WaitingCall] = SimpleQueue()
+        self._new_calls: queue.SimpleQueue[WaitingCall] = queue.SimpleQueue()
         self.has_calls = False
         self._lingers = True
-        self._is_running = Lock()  # held by the thread, or by `stop`
+        self._is_running = threading.Lock()  # held by the thread, or by `stop`
         self._is_held = False  # by `stop`
         self._is_stopped = False
         self._rest = SHORTEST_REST
-        self._change = Lock()  # released to wake the thread
+        self._change = threading.Lock()  # released to wake the thread
         self._change.acquire()
 
     @abstractmethod
@@ -331,7 +332,13 @@ class Watcher(ABC):
             yield same, (0, due_in) if due_in > 0 else self.read(context, wait.count_available, len(same), *wait.args)
 
 
-def release(lock: Lock) -> None:
+def threads_are_greenlets() -> bool:
+    """Whether gevent has patched `threading`. A call that blocks outside of Python then stops all threads."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def release(lock: threading.Lock) -> None:
     """Release a lock, if it is not released yet."""
     if lock.locked():
         with suppress(RuntimeError):  # another thread was faster

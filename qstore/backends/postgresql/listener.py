@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from qstore.backends.database.engine_watcher import EngineWatcher
 from qstore.backends.database.transaction import Row, StoreContext
-from qstore.backends.database.watcher import Available, CountAvailable, WaitingCalls
+from qstore.backends.database.watcher import Available, CountAvailable, WaitingCalls, threads_are_greenlets
 from qstore.backends.postgresql.notifier import CHANNEL, CHECK_INTERVAL, HOLD_LOCK, NOTIFY_INTERVAL
 from qstore.backends.postgresql.silence import shut_down
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
@@ -26,7 +26,7 @@ POLL_INTERVAL = 0.05
 class Listener(EngineWatcher):
     """Looks for messages after each notification, and otherwise every two seconds: other programs send none.
 
-    Through PgBouncer and with psycopg2, it only polls.
+    Through PgBouncer, with psycopg2 and under gevent, it only polls.
     """
 
     slow_poll = 2.0
@@ -47,6 +47,9 @@ class Listener(EngineWatcher):
 
     @override
     def watch(self, calls: WaitingCalls) -> bool:
+        if not self._is_async and threads_are_greenlets():  # an event loop would also be that of all other greenlets
+            self._only_polls = True
+            return super().watch(calls)
         self._woken = asyncio.Event()
         with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
             self._loop, self._await = runner.get_loop(), runner.run
@@ -135,6 +138,9 @@ class Listener(EngineWatcher):
 
     @override
     def wait_for_change(self, timeout: float) -> None:
+        if self._loop is None:
+            super().wait_for_change(min(timeout, POLL_INTERVAL))
+            return
         # Look again soon after a notification: not every message has one of its own.
         again = max((time.monotonic() - self._notified_at) / 2, 1.2 * NOTIFY_INTERVAL)
         waiting = self._wait(min(timeout, POLL_INTERVAL if self._only_polls else again))

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import sqlite3
+import threading
 import time
 from collections.abc import Callable
 from contextlib import closing
 from contextvars import copy_context
-from threading import Lock
 from typing import Any, TypeVar, TypeVarTuple
 from weakref import WeakKeyDictionary
 
@@ -32,7 +32,7 @@ class _Connections:
 
     def __init__(self) -> None:
         self._idle: list[tuple[PoolProxiedConnection, Any]] = []
-        self.writing = Lock()
+        self.writing = threading.Lock()
         """Held by the thread that writes. The others then go on at once, and need not poll SQLite."""
 
     def run(self, engine: Engine, function: Callable[[sqlite3.Cursor], R]) -> R:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import _thread  # starts a thread in one C call. An interrupted `threading.Thread.start` may or may not have started it
 import asyncio
+import queue
 import sqlite3
 import threading
 import time
@@ -21,7 +22,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from queue import Empty, SimpleQueue
 from typing import Any
 from weakref import finalize
 
@@ -146,8 +146,11 @@ class SQLiteTransaction(Transaction):
         return self._cursor.execute(self._sql[statement], binds).lastrowid  # type: ignore[return-value]  # an INSERT
 
 
-class _CurrentThread(threading.local):
-    is_writing = False
+def _new_thread_state() -> Any:
+    class CurrentThread(threading.local):  # not at import: gevent can replace the base class later
+        is_writing = False
+
+    return CurrentThread()
 
 
 class GroupCommit:
@@ -167,10 +170,11 @@ class GroupCommit:
             self._finalizer.detach()
         self._finalizer = finalize(self, _close_all, self.idle)
         self._finalizer.atexit = False
-        self._queue: SimpleQueue[PendingWrite] = SimpleQueue()  # `put` is safe in signal handlers and `__del__`
+        # `put` is safe in signal handlers and `__del__`.
+        self._queue: queue.SimpleQueue[PendingWrite] = queue.SimpleQueue()
         self._is_sharing = False  # whether several callers write at the same time
         self._background = threading.Lock()  # held by the background thread
-        self._current_thread = _CurrentThread()
+        self._current_thread = _new_thread_state()
 
     def close(self) -> None:
         """Close the idle connections. Those in use are closed when they are released."""
@@ -287,7 +291,7 @@ class GroupCommit:
                         self._write_batch(waiting)
                     except MemoryError:  # the writes stay in `waiting`
                         time.sleep(0.01)
-            except Empty:
+            except queue.Empty:
                 self._is_sharing = False
             finally:
                 self._background.release()

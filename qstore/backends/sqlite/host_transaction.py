@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -21,6 +22,7 @@ from sqlalchemy.util import await_only
 
 from qstore.backends.database.cancellation import raise_if_cancelled
 from qstore.backends.database.errors import display_name, is_busy
+from qstore.backends.database.watcher import threads_are_greenlets
 from qstore.backends.sqlite.write_lock import WriteLock
 from qstore.errors import BackendUnsupported, StoreBusy
 
@@ -49,8 +51,8 @@ def take_write_lock(connection: Connection) -> None:
     if autocommit is True:
         raise autocommit_error(connection.engine)
     ensure_rollback(connection)
-    if is_async:
-        _take_write_lock_async(connection, statement)
+    if is_async or ("gevent" in sys.modules and threads_are_greenlets()):  # usually saves a call
+        _poll_for_write_lock(connection, statement)
         return
     file: Any = connection.engine.get_execution_options().get("qstore_file")
     if file is None or file.writer is None or statement == TAKE_WRITE_LOCK:
@@ -206,11 +208,13 @@ def total_changes(connection: Connection) -> int | None:
 
 
 _waiting: WeakKeyDictionary[Engine, list[Connection]] = WeakKeyDictionary()
-"""The async connections of each engine that wait for the write lock, in the order in which they began to wait."""
+"""The connections of each engine that poll for the write lock, in the order in which they began to wait."""
 
 
-def _take_write_lock_async(connection: Connection, statement: str) -> None:
+def _poll_for_write_lock(connection: Connection, statement: str) -> None:
     """Wait for the lock in the event loop. In SQLite, the driver's thread would wait, and could not be cancelled.
+
+    Under gevent, a wait in SQLite would also stop the greenlet that has the lock.
 
     Only the first connection in the queue asks SQLite for the lock. If all did, they would slow down the writer.
     """
@@ -230,8 +234,11 @@ def _take_write_lock_async(connection: Connection, statement: str) -> None:
                     except sqlite3.OperationalError as error:
                         if not is_busy(error) or is_late or error.sqlite_errorcode == sqlite3.SQLITE_BUSY_SNAPSHOT:
                             raise
-                await_only(asyncio.sleep(0.001))
-                raise_if_cancelled()
+                if connection.dialect.is_async:
+                    await_only(asyncio.sleep(0.001))
+                    raise_if_cancelled()
+                else:
+                    time.sleep(0.001)
                 may_ask = queue[0] is connection
         finally:
             queue.remove(connection)
