@@ -275,10 +275,11 @@ def _search_database(bind: Bind, naming: Naming | None) -> tuple[list[StoreLocat
 
 
 def _mounted_stores(bind: Bind, connection: Connection, given: Naming | None) -> Iterator[StoreLocation]:
-    tables = inspect(connection).get_table_names(schema=given.schema if given else None)
+    options = connection.get_execution_options()
+    tables = inspect(connection).get_table_names(schema=(given or SERVER).translated(options).schema)
     for mounted, queues in mounts_of(tables, given).items():
         for queue in (None, *queues):
-            naming = naming_of_queue(mounted, queue)
+            naming = naming_of_queue(mounted.translated(options), queue)
             for store in QUEUES if queue else FORMATS:
                 if _exists(connection, naming, store):
                     yield StoreLocation(bind, naming, store, queue)
