@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import gc
 import os
+import shlex
 import tempfile
 import warnings
 from collections.abc import Generator, Iterator, Sequence
@@ -122,6 +123,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="also run the slow tests")
     parser.addoption("--ci", action="store_true", help="run the slow tests that CI adds to a plain `pytest`")
     parser.addoption("--sample", action="store_true", help="run only some cases of each test")
+    parser.addoption(
+        "--rest", action="store_true", help="run the cases that are not slow, and that a plain `pytest` omits"
+    )
+    parser.addoption("--thin", action="store_true", help="run only a share of the tests of the contract")
+    parser.addoption("--rotation", default="", help="any text; it decides which cases are chosen. CI passes the commit")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -142,15 +148,20 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, A
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Select the tests for `--all`, `--ci` and `--sample`. A plain `pytest` leaves out those marked as slow."""
-    if config.option.ci:
-        chosen = selection.for_ci(items)
+    """Select the tests for `--all`, `--rest`, `--ci` and `--sample`. A plain `pytest` leaves out the slow ones."""
+    option, cases = config.option, selection.Selection(config.option.rotation)
+    if option.ci:
+        chosen = cases.for_ci(items)
+    elif option.rest:
+        chosen = cases.rest(items)
+    elif option.all or option.sample or option.file_or_dir:
+        chosen = {item for item in items if option.all or not item.get_closest_marker("slow")}
     else:
-        chosen = {item for item in items if config.option.all or not item.get_closest_marker("slow")}
-    if config.option.sample:
-        chosen = selection.sample(item for item in items if item in chosen)
-    elif not (config.option.all or config.option.ci or config.option.file_or_dir):
-        chosen = selection.quick([item for item in items if item in chosen])
+        chosen = cases.quick(items)
+    if option.sample:
+        chosen = cases.sample(item for item in items if item in chosen)
+    if option.thin:
+        chosen = cases.thin(chosen)
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = [item for item in items if item in chosen]
 
@@ -188,7 +199,10 @@ def pytest_testnodedown(node: Any) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
-    """Print which PostgreSQL server the tests used."""
+    """Print which PostgreSQL server the tests used, and the command that chooses the same cases."""
+    if config.option.rotation:
+        arguments = [*config.invocation_params.args, f"--rotation={config.option.rotation}"]
+        terminalreporter.write_line(f"To repeat these cases: python -m pytest {shlex.join(arguments)}")
     servers = config.stash[SERVERS]
     for server in sorted(servers):
         terminalreporter.write_line(server)

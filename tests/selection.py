@@ -1,12 +1,12 @@
-"""Which tests `pytest tests` runs, and which ones `pytest --ci` adds. A test that is not mentioned here runs."""
+"""Which cases a plain `pytest` runs, and which ones `--rest` and `--ci` add. A test that is not mentioned here runs."""
 
 from __future__ import annotations
 
 import re
 from collections import defaultdict
 from collections.abc import Iterable
+from hashlib import sha256
 from pathlib import Path
-from zlib import crc32
 
 import pytest
 
@@ -47,8 +47,20 @@ NOT_SAMPLED = (
 )
 """Files in these folders whose cases all run."""
 
-SESSIONS = ("session", "async session", "postgres session", "asyncpg session")
-"""The back ends in an application's session. `--ci` runs the whole contract on them."""
+ON_POSTGRESQL = ("calls/", "tasks/", "worker/")
+"""Folders in which CI runs each test on PostgreSQL, if it has such a case."""
+
+NEW_PYTHON = (
+    "tasks/test_arguments.py",
+    "tasks/test_definitions.py",
+    "tasks/test_signatures.py",
+    "unit/",
+    "worker/test_arg",
+)
+"""Tests of annotations and signatures, which differ between versions of Python. `--rest` repeats all their cases."""
+
+SHARE = 4
+"""Of the other tests, `--rest` repeats one in so many. `--thin` runs as few of the tests of the contract."""
 
 SAMPLE_SIZE = 1
 """The number of cases of one test in a sample."""
@@ -74,30 +86,59 @@ def guaranteed() -> set[str]:
     return names
 
 
-def sample(items: Iterable[pytest.Item], size: int = SAMPLE_SIZE) -> set[pytest.Item]:
-    """Return some cases of each test. They are the same in every run, and differ from test to test.
+class Selection:
+    """Chooses cases. They are the same in each run with one `rotation`, and differ from test to test."""
 
-    Cases on `localkv.v2` come first, because the contract has run on the first format before.
-    """
-    cases = defaultdict(list)
-    for item in sorted(items, key=lambda item: (not _repeats_on_v2(item), crc32(item.nodeid.encode()))):
-        cases[name_of(item)].append(item)
-    return {item for of_test in cases.values() for item in of_test[:size]}
+    def __init__(self, rotation: str) -> None:
+        self._rotation = rotation
+
+    def sample(self, items: Iterable[pytest.Item], size: int = SAMPLE_SIZE) -> set[pytest.Item]:
+        """Return some cases of each test."""
+        cases = defaultdict(list)
+        for item in sorted(items, key=lambda item: self._rank(item.nodeid)):
+            cases[name_of(item)].append(item)
+        return {item for of_test in cases.values() for item in of_test[:size]}
+
+    def thin(self, items: Iterable[pytest.Item]) -> set[pytest.Item]:
+        """Leave out most tests of the contract."""
+        return {item for item in items if not name_of(item).startswith("contract/") or self._has_turn(item)}
+
+    def quick(self, items: list[pytest.Item]) -> set[pytest.Item]:
+        """Return the cases of a `pytest` without a path: some of each test, and all of a guarantee."""
+        named, default = guaranteed(), list(filter(_runs_by_default, items))
+        return self.sample(default, QUICK_SIZE) | {item for item in default if name_of(item) in named}
+
+    def rest(self, items: list[pytest.Item]) -> set[pytest.Item]:
+        """Return the cases that are not slow and not in `quick`, and some to repeat on another version of Python."""
+        default = list(filter(_runs_by_default, items))
+        quick = self.quick(default)
+        repeated = self.sample(item for item in quick if self._has_turn(item))
+        return (set(default) - quick) | repeated | {item for item in default if name_of(item).startswith(NEW_PYTHON)}
+
+    def for_ci(self, items: list[pytest.Item]) -> set[pytest.Item]:
+        """Return the slow cases that CI runs."""
+        named = guaranteed()
+        slow = [
+            item for item in items if not _runs_by_default(item) and name_of(item).split("::")[-1] not in EXHAUSTIVE
+        ]
+        slow = [item for item in slow if not OLDER_RELEASES.search(item.nodeid)]
+        whole = {item for item in slow if name_of(item) in named or not _is_sampled(item)}
+        on_server = {name_of(item) for item in items if is_on_postgresql(item.nodeid) and _runs_by_default(item)}
+        lacking = [item for item in slow if name_of(item).startswith(ON_POSTGRESQL) and name_of(item) not in on_server]
+        added = self.sample(item for item in lacking if is_on_postgresql(item.nodeid))
+        covered = {name_of(item) for item in added}
+        return whole | added | self.sample(item for item in slow if item not in whole and name_of(item) not in covered)
+
+    def _has_turn(self, item: pytest.Item) -> bool:
+        return self._rank(name_of(item))[0] % SHARE == 0
+
+    def _rank(self, text: str) -> bytes:
+        return sha256(f"{self._rotation} {text}".encode()).digest()
 
 
-def quick(items: list[pytest.Item]) -> set[pytest.Item]:
-    """Return the cases of a `pytest` without a path: some of each test, and all of a guarantee."""
-    named = guaranteed()
-    return sample(items, QUICK_SIZE) | {item for item in items if name_of(item) in named}
-
-
-def for_ci(items: Iterable[pytest.Item]) -> set[pytest.Item]:
-    """Return the cases that CI runs in addition to `pytest tests`."""
-    named = guaranteed()
-    rest = [item for item in items if not _runs_by_default(item) and name_of(item).split("::")[-1] not in EXHAUSTIVE]
-    rest = [item for item in rest if not OLDER_RELEASES.search(item.nodeid)]
-    whole = {item for item in rest if name_of(item) in named or not _is_sampled(item)}
-    return whole | sample(item for item in rest if item not in whole)
+def is_on_postgresql(case: str) -> bool:
+    """Whether the parameters in the id of a case name PostgreSQL or one of its drivers."""
+    return re.search(r"\[.*(postgres|asyncpg|psycopg)", case) is not None
 
 
 def _runs_by_default(item: pytest.Item) -> bool:
@@ -105,15 +146,6 @@ def _runs_by_default(item: pytest.Item) -> bool:
     return not item.get_closest_marker("slow") and (SLOW | NEEDS_TEST_ALL).isdisjoint(parts)
 
 
-def _repeats_on_v2(item: pytest.Item) -> bool:
-    return hasattr(item, "callspec") and item.callspec.params.get("kv_format") == "localkv.v2"
-
-
 def _is_sampled(item: pytest.Item) -> bool:
-    if _repeats_on_v2(item):
-        return True
-    name = name_of(item)
-    values = item.callspec.params.values() if hasattr(item, "callspec") else ()
-    if name.startswith("contract/") and any(isinstance(value, str) and value in SESSIONS for value in values):
-        return False
-    return name.startswith(SAMPLED) and not name.startswith(NOT_SAMPLED)
+    is_on_v2 = hasattr(item, "callspec") and item.callspec.params.get("kv_format") == "localkv.v2"
+    return is_on_v2 or (name_of(item).startswith(SAMPLED) and not name_of(item).startswith(NOT_SAMPLED))
