@@ -127,7 +127,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--rest", action="store_true", help="run the cases that are not slow, and that a plain `pytest` omits"
     )
     parser.addoption("--thin", action="store_true", help="run only a share of the tests of the contract")
-    parser.addoption("--rotation", default="", help="any text; it decides which cases are chosen. CI passes the commit")
+    rotation = os.environ.get("QSTORE_TEST_ROTATION", "")
+    parser.addoption(
+        "--rotation", default=rotation, help="any text; it decides which cases are chosen. CI passes the commit"
+    )
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
