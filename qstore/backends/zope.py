@@ -52,6 +52,16 @@ def current_transaction(manager: Any) -> Any:
         return None
 
 
+def follow_transaction(manager: Any, session: Session) -> None:
+    """Let a manager commit the session's present transaction, and not an earlier one that a task has rolled back.
+
+    zope.sqlalchemy joins a session once for each of the manager's transactions, and has no public way to do so again.
+    """
+    for resource in manager.get()._resources:
+        if getattr(resource, "session", None) is session:
+            resource.tx = session.get_transaction()
+
+
 def announce_write(bind: Connection | Session | scoped_session[Any]) -> None:
     """Tell zope.sqlalchemy that it has to commit a session, if it manages it. InvalidInput if it is read-only."""
     if MODULE not in sys.modules:

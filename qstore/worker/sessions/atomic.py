@@ -22,7 +22,7 @@ from qstore.backends.postgresql.engine import uses_autocommit
 from qstore.backends.postgresql.isolation import has_snapshot
 from qstore.backends.sqlite.host_transaction import is_in_transaction, rolled_back_if_commit_fails, take_write_lock
 from qstore.backends.writes import Writes
-from qstore.backends.zope import announce_write, current_transaction, transaction_manager
+from qstore.backends.zope import announce_write, current_transaction, follow_transaction, transaction_manager
 from qstore.errors import InvalidInput, QstoreError
 from qstore.worker.delivery import Delivery
 from qstore.worker.outcomes import LeaseLost
@@ -170,6 +170,7 @@ class AtomicSession(HandlerSession):
         if self._zope is not None and not transaction.nested:
             # zope.sqlalchemy discards changes by closing the session, which here would keep them.
             announce_write(session)
+            follow_transaction(self._zope, session)
             self._zope.get().addBeforeAbortHook(session.rollback)
         if transaction.nested or connection.engine in self._held:
             return
@@ -244,6 +245,8 @@ class AtomicSession(HandlerSession):
         if has_failed or not session.is_active:
             session.expunge_all()  # as after `close`, the objects keep their values
             session.rollback()
+        elif session.in_transaction() and self._zope is not None:  # only its manager may commit
+            session.flush()
         elif session.in_transaction():
             expires, session.expire_on_commit = session.expire_on_commit, False
             try:

@@ -22,7 +22,7 @@ from qstore.backends.postgresql.engine import uses_autocommit
 from qstore.backends.postgresql.isolation import has_snapshot
 from qstore.backends.sqlite.host_transaction import begin_if_needed, is_in_transaction, take_write_lock, will_autocommit
 from qstore.backends.writes import Writes
-from qstore.backends.zope import announce_write, current_transaction, transaction_manager
+from qstore.backends.zope import announce_write, current_transaction, follow_transaction, transaction_manager
 from qstore.errors import InvalidInput
 from qstore.worker.delivery import Delivery, Write
 from qstore.worker.events import log
@@ -32,7 +32,6 @@ from qstore.worker.sessions.base import (
     HandlerSession,
     LeaseOfSession,
     disable_writes,
-    has_uncommitted_changes,
 )
 
 
@@ -104,17 +103,17 @@ class OrdinarySession(HandlerSession):
         self._refuse_if_lost()
         self._is_committed = False
         try:
+            if manager is not None and current_transaction(manager) is None:
+                manager.begin()
+            if not session.in_transaction():
+                session.begin()
             if manager is None:
                 with translating_errors(self._engine):
-                    session.commit() if session.in_transaction() else session.begin().commit()
+                    session.commit()
                 return
-            if current_transaction(manager) is None:
-                manager.begin()
-            if has_uncommitted_changes(
-                session
-            ):  # otherwise, zope would commit a transaction that the handler has closed
-                with suppress(InvalidInput):  # it is read-only
-                    announce_write(session)
+            with suppress(InvalidInput):  # it is read-only
+                announce_write(session)
+            follow_transaction(manager, session)
             self._end_with(manager, commits=True)
         except BaseException as error:
             if not (self._is_committed and isinstance(error, Exception)):

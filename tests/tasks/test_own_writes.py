@@ -1,0 +1,158 @@
+"""What the worker writes for itself beside an application's locks, errors and isolation levels, on PostgreSQL."""
+
+import threading
+from contextlib import contextmanager
+
+import pytest
+import transaction  # type: ignore[import-untyped, unused-ignore]  # it has no marker `py.typed`
+import zope.sqlalchemy  # type: ignore[import-untyped, unused-ignore]  # the same
+from sqlalchemy import create_engine, event, func, select, text
+from sqlalchemy.orm import Session, sessionmaker
+
+import qstore
+from qstore import Limit
+from qstore.worker.store.queue import Queue
+from tests.tasks.application import BOTH_KINDS, message, wait_until
+
+CONFLICT = text("DO $$ BEGIN RAISE 'conflict' USING errcode = '40001'; END $$")
+
+
+def state(app, call):
+    return app.tasks.status(app.engine, call).state
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+@pytest.mark.parametrize(("ending", "expected"), [(Session.commit, "cancelled"), (Session.rollback, "succeeded")])
+def test_a_locked_message_holds_up_no_other_ack(on_server, queue, ending, expected):
+    app, may_end, events = on_server, threading.Event(), []
+    export, record = app.task(name="export", queue=queue)(lambda: may_end.wait(60)), app.recorder(queue=queue)
+    sent = export.send(app.engine)
+
+    with app.running(on_event=lambda it: events.append(it.name)), app.sessions() as request:
+        wait_until(lambda: events)
+        assert app.tasks.cancel(request, sent)
+        may_end.set()
+        others = record.send_many(app.engine, [{}] * 3)
+        wait_until(lambda: {state(app, each) for each in others} == {"succeeded"})
+        assert state(app, sent) == "running"
+        ending(request)
+        wait_until(lambda: len(events) == 8)
+
+    assert (state(app, sent), events[-1]) == (expected, expected)
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+@pytest.mark.parametrize("reads_again", [True, False])
+def test_retry_on_does_not_judge_a_lost_connection(on_server, atomic, reads_again):
+    app = on_server
+
+    @app.task(retry_on=KeyError, retry_delay=0, atomic=atomic)
+    def invoice(session: Session) -> None:
+        backend = session.scalar(select(func.pg_backend_pid()))
+        if message().attempt == 1:
+            with app.engine.connect() as other:
+                other.scalar(select(func.pg_terminate_backend(backend, 5000)))
+        if reads_again:
+            session.scalar(select(1))
+
+    sent = invoice.send(app.engine)
+    app.drain()
+
+    assert (state(app, sent), app.reasons()) == ("succeeded", [])
+
+
+def test_retry_on_judges_the_task_but_not_a_refused_connection(app):
+    refusing = create_engine("sqlite://", creator=lambda: 1 / 0)
+    failing = app.task(name="failing", retry_on=KeyError)(lambda: 1 / 0).send(app.engine)
+    refused = app.task(name="refused", retry_on=KeyError)(lambda: refusing.connect()).send(app.engine)  # noqa: PLW0108  a task is a function
+
+    app.drain()
+
+    assert (state(app, failing), state(app, refused)) == ("dead", "queued")
+
+
+def test_a_limit_keeps_the_long_lease_of_a_repeated_task(on_server, monkeypatch):
+    app, leases, renew = on_server, [], Queue.renew
+    monkeypatch.setattr(Queue, "renew", lambda queue, it, seconds: (leases.append(seconds), renew(queue, it, seconds)))
+
+    @app.tasks.task(limit=Limit(at_once=1), timeout=600)
+    def export(session: Session) -> None:
+        app.calls.append(message().attempt)
+        if len(app.calls) == 1:
+            session.execute(CONFLICT)
+
+    export.send(app.engine)
+    app.tasks.worker(sessionmaker(app.engine.execution_options(isolation_level="REPEATABLE READ"))).drain()
+
+    assert app.calls == [1, 1]
+    assert [each > 500 for each in leases] == [False, True, True]
+
+
+def test_results_delete_the_expired_ones(each_app):
+    app = each_app
+    render = app.task(name="render", keep_result=60)(lambda: "x" * 300_000)  # a large value always sweeps
+
+    for _ in range(2):
+        app.clock.advance(61)
+        render.send(app.engine)
+        app.drain()
+
+    assert len(app.stored_keys()) == 1
+
+
+def test_a_transaction_for_an_engine_is_read_committed_and_repeated(on_server):
+    app, levels = on_server, []
+    engine = create_engine(app.engine.url, isolation_level="SERIALIZABLE")
+    sent = app.recorder().send(engine)
+
+    @event.listens_for(engine, "before_cursor_execute")
+    def conflict_once(connection, _cursor, statement, *_):
+        if statement.lstrip().startswith("DELETE") and "_messages" in statement:
+            levels.append(connection.get_isolation_level())
+            if len(levels) == 1:
+                connection.execute(CONFLICT)
+
+    assert app.tasks.cancel(engine, sent)
+    with engine.connect() as connection:
+        assert connection.get_isolation_level() == "SERIALIZABLE"
+    engine.dispose()
+    assert (levels, state(app, sent)) == (["READ COMMITTED"] * 2, "cancelled")
+
+
+def test_an_error_of_the_activity_store_does_not_end_the_look_for_a_cancellation(app, monkeypatch):
+    def missing(*_):
+        raise qstore.FormatError("no table", found="none", supported="activity.v1", target="the database")
+
+    @app.task()
+    def book() -> None:
+        app.calls.append(message().attempt)
+        if len(app.calls) == 1:
+            raise qstore.StoreBusy("a conflict")
+
+    monkeypatch.setattr(qstore.ActivityRepository, "paused_and_cancelled", missing)
+    book.send(app.engine)
+
+    assert (app.drain(), app.calls) == (1, [1, 1])
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+@pytest.mark.parametrize("how", ["rollback", "close"])
+def test_a_task_under_zope_can_free_its_session(app, how, atomic):
+    manager = transaction.TransactionManager(explicit=True)
+    zope.sqlalchemy.register(app.sessions, transaction_manager=manager)
+
+    @contextmanager
+    def request(_message):
+        with manager:
+            yield
+
+    @app.task(atomic=atomic, max_attempts=1)
+    def rebuild_index(session: Session) -> None:
+        session.scalar(select(1))
+        getattr(session, how)()
+        app.calls.append(how)
+
+    sent = rebuild_index.send(app.engine)
+    app.drain(around=request)
+
+    assert (app.calls, state(app, sent), app.tasks.status(app.engine, sent).error) == ([how], "succeeded", None)
