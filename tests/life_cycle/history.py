@@ -1,0 +1,237 @@
+"""A random history. Each operation acts on the application and on the model, and then the two are compared."""
+
+import json
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import count
+from queue import SimpleQueue
+from typing import Any
+
+from sqlalchemy.orm import Session
+
+from tests.life_cycle.application import Release
+from tests.life_cycle.choices import DURATIONS, OWNERS, SIGNALS, Choices
+from tests.life_cycle.database import QUEUES, Database
+from tests.life_cycle.model import Model
+from tests.life_cycle.rows import Rows
+from tests.life_cycle.workers import Workers
+
+FRACTION = 1 / 32
+"""Seconds that each move of the clock adds."""
+
+
+@dataclass
+class Sweep:
+    """Whether workers may sweep. They must not need it, except to delete rows."""
+
+    is_on: bool = False
+
+
+class History:
+    """`in_test`: whether `tasks.drain` runs the calls, in place of workers."""
+
+    def __init__(self, database: Database, sweep: Sweep, seed: int, *, in_test: bool = False) -> None:
+        database.empty()
+        self.database, self.engine, self.sweep, self.seed = database, database.engine, sweep, seed
+        self.random = random = Choices(seed)
+        random.choose_features()
+        self.definitions = random.definitions()
+        reports: SimpleQueue[Any] = SimpleQueue()
+        self.releases = [Release("the present code", database, self.definitions, reports)]
+        if "old worker" in random.features and not in_test:
+            queues = ("default", "orders") if random.chance(0.6, "queues") else QUEUES
+            known = [each for each in self.definitions[random.chance(0.7) :] if each.options["queue"] in queues]
+            self.releases.append(Release("old code", database, known, reports, queues))
+        self.tasks, self.model = self.releases[0].tasks, Model(database.clock.now, in_test=in_test)
+        self.rows = Rows(self.tasks, self.engine, self.model)
+        self.tickers = {queue: self.tasks.schedules.periodic(queue) for queue in QUEUES}
+        self.numbers = count(1)
+        self.drained: set[str] = set()
+        """The queues that the present code has drained since the last other operation."""
+        self.log = [*map(str, self.definitions), *map(str, self.releases[1:])]
+        self.workers = Workers(self.model, self.rows, random, reports, self.log)
+
+    def play(self, length: int) -> None:
+        try:
+            self.tick()
+            for _ in range(length):
+                operations = self._weights()
+                [operation] = self.random.choices(list(operations), list(operations.values()))
+                if operation != self.drain:
+                    self.drained.clear()
+                operation()
+                self.rows.check()
+            self._wind_down()
+        except BaseException as error:
+            error.add_note("\n".join([f"The history of seed {self.seed}:", *self.log]))
+            raise
+        finally:
+            self.workers.stop()
+
+    def _weights(self) -> dict[Callable[[], None], float]:
+        model, has = self.model, self.random.features.__contains__
+        queued, dead = len(model.having("queued")), len(model.having("dead"))
+        is_unfinished = bool(queued or dead or self.workers.slow)
+        return {
+            self.send: 6 if queued < 6 else 2,
+            self.drain: 6 * bool(self._queues_to_drain()),
+            self.finish: 1.5 * bool(self.workers.can_finish()),
+            self.advance: 3 * bool(model.calls),
+            self.signal: 3 if any(call.wait for call in model.having("queued")) else 0.5 * has("steps"),
+            self.tick: 2 * any("every" in each.options for each in self.definitions),
+            self.cancel: (3 if model.runs else 1) * has("cancel") * is_unfinished,
+            self.delete: 1 * has("delete") * is_unfinished,
+            self.retry: 2 if dead else 0.4 * bool(queued),
+            self.pause: (2 if model.paused else 0.7) * has("pause") * (not model.in_test),
+            self.run_sweep: 0.5 * bool(self.rows.awaiting_sweep) * (not model.in_test),
+        }
+
+    # The operations
+
+    def send(self) -> None:
+        random, task = self.random, self.random.task(self.definitions, self.model)
+        how = random.choice(("send", "send", "send", "send_many", "send_on_commit"))
+        calls = [self._arguments() for _ in range(random.randint(2, 3) if how == "send_many" else 1)]
+        options = random.send_options(task, self.model, is_one_call=how != "send_many")
+        commits = random.chance(0.92)
+        self.log.append(f"{task.name}.options({options}).{how}({calls}){'' if commits else ', rolled back'}")
+        refs: dict[str, Any] = {"after": [each.ref for each in options["after"]]} if "after" in options else {}
+        sender = self.tasks[task.name].options(**options | refs)
+        with Session(self.engine) as session:
+            if how == "send_many":
+                results: list[Any] = sender.send_many(session, calls)
+            else:
+                results = [getattr(sender, how)(session, **calls[0])]
+            if not commits:
+                return
+            session.commit()
+        for arguments, sent in zip(calls, results, strict=True):
+            call = self.model.send(task, arguments, options)
+            assert sent is None or sent.is_new == (not call.ref), f"{sent}, but the earlier call is {call.ref or None}"
+            if not call.ref:
+                new = {sent.ref} if sent else self.rows.statuses().keys() - self.model.calls.keys()
+                assert len(new) == 1, f"expected one new call, found {new}"
+                self.model.add(call, new.pop())
+            assert sent is None or sent.ref == call.ref
+            self.log.append(f"  is {call}")
+
+    def drain(self) -> None:
+        queue = self.random.choice(self._queues_to_drain())
+        release = self.random.choice([each for each in self.releases if queue in each.queues])
+        self.workers.drain(release, queue)
+        if release is self.releases[0]:
+            self.drained.add(queue)
+
+    def finish(self) -> None:
+        self.workers.finish(self.random.choice(self.workers.can_finish()))
+
+    def advance(self) -> None:
+        self._advance(self.random.seconds(self.model))
+
+    def signal(self) -> None:
+        name, value, keep = self.random.choice(SIGNALS), next(self.numbers), self.random.choice((10, 10, 100))
+        self.log.append(f"signal({name!r}, {value}, keep={keep})")
+        assert self.tasks.signal(self.engine, name, value, keep=keep) == self.model.signal(name, value, keep)
+
+    def tick(self) -> None:
+        for queue, tickers in self.tickers.items():
+            scheduled = [it for it in self.definitions if it.options["queue"] == queue and "every" in it.options]
+            if not scheduled:
+                continue
+            self.log.append(f"send the ticks of {queue}")
+            for ticker in tickers:
+                ticker(self.engine)
+            for task in scheduled:
+                state = self.tasks.localkv(self.engine).get(f"qstore:schedule:{task.name}")
+                last = json.loads(state or b"{}")["last_sent"]
+                ref = last and f"{last['queue']}:{last['id']}"
+                self.model.tick(task, None if ref in self.model.calls else ref)
+
+    def cancel(self) -> None:
+        call = self.random.call(self.model)
+        if self.random.chance(0.8):
+            self.log.append(f"cancel {call}")
+            assert self.tasks.cancel(self.engine, call.ref) == self.model.cancel(call)
+            return
+        self.log.append(f"cancel_all(task={call.task.name!r})")
+        expected = sum(self.model.cancel(each) for each in self.model.calls.values() if each.task is call.task)
+        assert self.tasks.cancel_all(self.engine, task=call.task.name) == expected
+
+    def delete(self) -> None:
+        call = self.random.choice(self.model.having("queued", "running", "dead") or [self.random.call(self.model)])
+        if call.state == "dead" or call.is_live:
+            self.log.append(f"delete {call}")
+            queue = self.tasks.repository(self.engine, call.queue)
+            assert queue.delete_dead_letters([call.id]) if call.state == "dead" else queue.delete(call.id)
+            self.model.delete(call)
+            self.rows.awaiting_sweep.add(call.ref)
+
+    def retry(self) -> None:
+        call = self.random.choice(self.model.having("dead") or self.model.having("queued"))
+        if call.state == "dead" and self.random.chance(0.5):
+            self.log.append(f"redrive {call}")
+            assert self.tasks.repository(self.engine, call.queue).redrive([call.id]) == 1
+            self.model.retry(call)
+            return
+        self.log.append(f"retry_all(task={call.task.name!r})")
+        self.tasks.retry_all(self.engine, task=call.task.name)
+        for each in self.model.calls.values():
+            if each.task is call.task:
+                self.model.retry(each)
+
+    def pause(self) -> None:
+        """Pause a queue, or resume it. Not one with a worker, which would notice this by the real time."""
+        queue = min(self.model.paused, default=self.random.choice(self.random.queues))
+        if all(each.drain.queue != queue for each in self.workers.slow):
+            action = "resume" if queue in self.model.paused else "pause"
+            self.log.append(f"{action} {queue}")
+            getattr(self.tasks.repository(self.engine, queue), action)()
+            self.model.paused ^= {queue}
+
+    def run_sweep(self) -> None:
+        self.log.append("with the sweep:")
+        self.sweep.is_on = True
+        try:
+            self.workers.drain(self.releases[0], "default", is_calm=True)
+        finally:
+            self.sweep.is_on = False
+        self.rows.check_swept()
+
+    # The end
+
+    def _wind_down(self) -> None:
+        """Let all calls end without the sweep. Then it must remove whatever is left."""
+        model = self.model
+        self.log.append("the end:")
+        self.drained.clear()
+        while model.paused:
+            self.pause()
+        for _ in range(100):
+            while ready := self.workers.can_finish():
+                self.workers.finish(ready[0], is_calm=True)
+            for call in filter(model.needs_operator, model.having("queued", "dead")):
+                self.log.append(f"cancel {call}")
+                assert self.tasks.cancel(self.engine, call.ref) == model.cancel(call)
+            if not (queues := self._queues_to_drain()):
+                break
+            self._advance(2 * max(DURATIONS))
+            for queue in queues[:1] if model.in_test else queues:
+                self.workers.drain(self.releases[0], queue, is_calm=True)
+                self.rows.check()
+        assert not model.having("queued", "running", "dead"), "calls do not end"
+        self._advance(max(DURATIONS))
+        self.model.in_test = False
+        self.run_sweep()
+        self.rows.check()
+        self.rows.check_end()
+
+    def _queues_to_drain(self) -> list[str]:
+        return sorted({call.queue for call in self.model.having("queued")} - self.drained)
+
+    def _advance(self, seconds: float) -> None:
+        self.log.append(f"{seconds} s pass")
+        self.database.clock.advance(seconds + FRACTION)
+        self.model.advance(seconds + FRACTION)
+
+    def _arguments(self) -> dict[str, Any]:
+        return {"number": next(self.numbers), "owner": self.random.choice(OWNERS)}

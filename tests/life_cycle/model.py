@@ -1,0 +1,272 @@
+"""The manual as a model: what each operation does to the calls, and how each run ends. It uses no database.
+
+It does not choose the order of runs. A history tells it what has happened, and it asserts that this was allowed.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Collection
+from datetime import datetime
+from typing import Any
+
+from tests.life_cycle.application import RETRY_DELAY, TICK, Definition, Plan, Step
+from tests.life_cycle.database import ORDERED
+from tests.life_cycle.draining import LEASE
+from tests.life_cycle.records import ENDS, Call, Code, Run, Wait
+from tests.life_cycle.rules import Rules
+
+POSTPONEMENT, LONGEST_POSTPONEMENT = 5, 3600
+
+TURN = 30
+"""Seconds for which a call that was woken for a limit keeps its turn, at least."""
+
+
+class Model(Rules):
+    def __init__(self, now: float, *, in_test: bool) -> None:
+        super().__init__(now, in_test=in_test)
+        self.effects: Counter[tuple[str, str]] = Counter()
+        self.signals: dict[str, tuple[Any, float]] = {}
+        self.periods: dict[tuple[str, str], tuple[Call, float]] = {}
+        self.ticks: dict[str, tuple[float, Call | None]] = {}
+        """For each schedule: when a worker has last looked, and the call of the last tick that was sent."""
+
+    # What the application does
+
+    def send(self, task: Definition, arguments: dict[str, Any], options: dict[str, Any]) -> Call:
+        """Return the earlier call that makes a send superfluous, or a new one. That needs `add`."""
+        queue, unique = options.get("queue", task.options["queue"]), options.get("unique")
+        group = options.get("group") or (arguments.get("owner", "ada") if "group" in task.options else task.name)
+        due = max(self.now, options["at"].timestamp()) if "at" in options else self.now + options.get("delay", 0)
+        call = Call(task, arguments, queue, group if queue == ORDERED else None, due, _deadline(task, options, due))
+        call.first_due = due
+        call.despite_dead, call.listed = options.get("despite_dead", False), options.get("after", ())
+        call.awaited = {each for each in call.listed if self.holds_back(each, call)}
+        if unique is None:
+            return call
+        if "unique_for" in options:
+            if self.periods.get((task.name, unique), (call, 0))[1] < self.now:
+                self.periods[task.name, unique] = call, self.now + options["unique_for"]
+            return self.periods[task.name, unique][0]
+        for old in self.having("queued"):
+            if old.task is not task or old.unique != unique:
+                continue
+            if self.is_overdue(old):
+                old.unique = None
+            elif not options.get("replace"):
+                return old
+            elif old.group != call.group:
+                self._settle(old, "deleted")
+            else:
+                old.arguments, old.in_line_at = arguments, -math.inf
+                old.unread_since = old.surely_unread_since = math.inf
+                old.deadline = _deadline(task, options, max(self.now, old.due, old.latest))
+                return old
+        call.unique = unique
+        return call
+
+    def add(self, call: Call, ref: str) -> None:
+        assert ref not in self.calls, f"a new call has the ref of {self.calls[ref]}"
+        call.ref, self.calls[ref] = ref, call
+
+    def tick(self, task: Definition, new_ref: str | None) -> None:
+        """A worker has looked at the schedule of a task. `new_ref`: the call that it has sent."""
+        looked_at, last = self.ticks.get(task.name, (self.now, None))
+        is_held_back = last is not None and last.is_live and not self.is_overdue(last)
+        is_due = self.now // TICK > looked_at // TICK and not is_held_back
+        if new_ref is None:
+            assert not is_due or any(run.has_stub and run.call is last for run in self.runs), "a tick is missing"
+        else:
+            assert is_due, f"the tick {new_ref} was not due"
+            self.add(last := self.send(task, {}, {}), new_ref)
+        self.ticks[task.name] = self.now, last
+
+    def cancel(self, call: Call) -> bool:
+        if call.state in ENDS:
+            return False
+        for run in self.runs:
+            run.has_stub |= run.call is call and run.counts and call.group is not None
+        self._settle(call, "cancelled")
+        return True
+
+    def delete(self, call: Call) -> None:
+        self._settle(call, "deleted")
+
+    def retry(self, call: Call) -> None:
+        """`retry_all` redrives a dead letter, and makes a call due unless it is parked."""
+        if call.state == "dead":
+            call.state, call.attempts, call.due, call.latest = "queued", 0, self.now, 0
+            call.has_lost_lease = call.has_extra_attempt = False
+            for each in self.others_of_group(call):
+                each.was_overtaken |= each.id > call.id
+        elif call.state == "queued" and call.listed:  # its list can have ended without a worker having seen it
+            call.due, call.latest = min(call.due, self.now), max(call.due, call.latest)
+        elif call.state == "queued" and not self._is_asleep(call):
+            call.due = min(call.due, self.now)
+
+    def signal(self, name: str, value: Any, keep: float) -> bool:
+        if self._kept_signal(name) is not None:
+            return False
+        self.signals[name] = value, self.now + keep
+        for call in self.having("queued", "running", "dead"):
+            if (wait := call.wait) and wait.signal == name and wait.value is None:
+                if wait.until > self.now:
+                    wait.value, call.due = value, self.now
+                else:
+                    wait.late_values.append(value)
+        return True
+
+    def advance(self, seconds: float) -> None:
+        self.now += seconds
+        for run in self.runs:
+            if run.counts and run.lease_end < self.now:
+                run.counts, run.can_ack_late = False, True
+                run.call.state, run.call.has_lost_lease = "queued", True
+
+    # What a worker does
+
+    def deliver(self, call: Call, code: Code) -> None:
+        if any(run.call is call and run.has_stub and run.lease_end < self.now for run in self.runs):
+            return
+        assert not (reason := self.out_of_reach(call)), f"a worker has got {call}, but {reason}"
+        for run in self.runs:
+            run.can_ack_late &= run.call is not call
+        if call.task.name in code.tasks:
+            call.unread_since = call.surely_unread_since = math.inf
+
+    def expire(self, call: Call) -> None:
+        assert self.is_overdue(call), f"{call} has expired, but was not overdue"
+        self._settle(call, "expired")
+
+    def postpone(self, call: Call, code: Code) -> None:
+        if call.task.name not in code.tasks:
+            assert self.now < call.surely_unread_since + LONGEST_POSTPONEMENT, f"{call} is postponed for over an hour"
+            call.latest, call.unread_since = self.now + POSTPONEMENT, min(call.unread_since, self.now)
+            call.surely_unread_since = min(call.surely_unread_since, self.now)
+            call.has_extra_attempt |= call.has_lost_lease
+        elif call.limit:
+            for each in self.having("queued"):
+                if each.limit_key == call.limit_key:
+                    each.surely_unread_since = math.inf
+
+    def give_up(self, call: Call, code: Code) -> None:
+        """A worker has made a dead letter of a call without running it."""
+        if call.task.name in code.tasks:
+            assert call.has_lost_lease, f"{call} is dead without a run"
+            assert call.attempts >= call.max_attempts, f"{call} has attempts left"
+        else:
+            assert self.now >= call.unread_since + LONGEST_POSTPONEMENT, f"{call} was not postponed for an hour"
+        call.attempts += 1
+        self._settle(call, "dead")
+
+    def start(self, call: Call, arguments: dict[str, Any], attempt: int) -> Run:
+        if self.in_test:  # `tasks.drain` has no events, so only this start shows that earlier calls have expired
+            for each in (*call.awaited, *(each for each in self.others_of_group(call) if each.id < call.id)):
+                if self.is_overdue(each):
+                    self.expire(each)
+        assert not (reason := self.obstacle(call)), f"{call} has started, but {reason}"
+        assert arguments == {"number": 0, "owner": "ada"} | call.arguments, f"{call} has got {arguments}"
+        if not (call.was_overtaken and attempt == 1):
+            assert attempt == call.attempts + 1, f"{call} is at attempt {attempt} after {call.attempts} attempts"
+        assert call.has_extra_attempt or attempt <= call.max_attempts, f"{call} has no attempts left"
+        in_line = [each for each in self.having("queued") if each.in_line_at > self.now - TURN and each.id < call.id]
+        older = [each for each in in_line if (each.queue, each.limit_key) == (call.queue, call.limit_key)]
+        older = [each for each in older if not self.obstacle(each) and each.latest < self.now]
+        assert len(older) < self.free_places(call), f"{call} has started, but it is the turn of {older}"
+        self.starts[call.limit_key].append(self.now)
+        call.state, call.attempts, call.listed = "running", attempt, ()
+        call.has_lost_lease, call.in_line_at = False, -math.inf
+        self.runs.append(run := Run(call, self.now + LEASE))
+        if not (self.in_test and call.task.options["atomic"]):  # a failure undoes all of such a call
+            call.unique = None
+        return run
+
+    def end(self, run: Run, plan: Plan, passed: dict[str, Any]) -> str:
+        """The function of a task has ended. Returns how: `stale`, `returned`, `parked`, or a key of `ERRORS`."""
+        self.runs.remove(run)
+        if not run.counts:
+            return "stale"
+        call, expected = run.call, dict[str, Any]()
+        for step in call.task.steps:
+            call.has_begun_steps = True
+            if outcome := self._take(call, step, plan, passed.get(step.name)):
+                break
+            expected[step.name] = None if step.kind == "sleep" else call.steps[step.name]
+        else:
+            outcome = plan.error or "returned"
+        assert passed == expected, f"{call} has passed the steps {passed}, expected {expected}"
+        self._conclude(call, plan, outcome)
+        return outcome
+
+    def check_drained(self, queues: Collection[str], code: Code) -> None:
+        """A worker has found nothing more to do."""
+        for call in self.having("queued"):
+            if call.queue not in queues or self.out_of_reach(call) or self.may_stay(call, code):
+                continue
+            assert not self.is_overdue(call), f"{call} is past its deadline, but has not expired"
+            assert self.obstacle(call), f"{call} can start, but the worker has left it"
+            if self.obstacle(call) == "its limit is reached":
+                call.in_line_at = self.now if call.in_line_at == -math.inf else call.in_line_at
+
+    def _take(self, call: Call, step: Step, plan: Plan, seen: Any) -> str | None:
+        """Take a step. Returns how it ends the run, if it does."""
+        if step.kind == "run":
+            if step.name not in call.steps:
+                if plan.error and plan.fails_in == step.name:
+                    return plan.error
+                call.steps[step.name] = plan.token
+                self.effects[call.ref, step.name] += call.task.has_session
+            return None
+        if step.kind == "sleep":
+            if self.in_test or call.steps.setdefault(step.name, self.now + step.seconds) < self.now:
+                return None
+            call.due = call.steps[step.name]
+            return "parked"
+        wait = call.steps.setdefault(step.name, Wait(step.signal, self.now + step.seconds))
+        if isinstance(wait, Wait):
+            value = wait.value or (seen if seen in wait.late_values else self._kept_signal(step.signal))
+            if value is None and wait.until > self.now:
+                call.due = wait.until
+                return "parked"
+            call.steps[step.name] = value
+        return "reject" if call.steps[step.name] is None and not step.catches else None
+
+    def _conclude(self, call: Call, plan: Plan, outcome: str) -> None:
+        options = call.task.options
+        is_retried = outcome != "reject" and not (outcome == "other error" and "retry_on" in options)
+        if outcome == "returned":
+            call.result = plan.token
+            self.effects[call.ref, "end"] += call.task.has_session
+            self._settle(call, "succeeded")
+            for other in self.calls.values():
+                if plan.cancels and other.arguments.get("owner") == plan.cancels:
+                    self.cancel(other)
+        elif outcome in ("parked", "postpone") or self.in_test:
+            call.state, call.attempts = "queued", call.attempts - 1
+            call.due = call.due if outcome == "parked" else self.now + RETRY_DELAY
+        elif is_retried and call.attempts < call.max_attempts:
+            call.state, call.due = "queued", self.now + (RETRY_DELAY if outcome == "retry" else options["retry_delay"])
+        else:
+            self._settle(call, "dead")
+
+    def _settle(self, call: Call, state: str) -> None:
+        call.state, call.unique, call.in_line_at = state, None, -math.inf
+        call.unread_since = call.surely_unread_since = math.inf
+        for run in self.runs:
+            if run.call is call:
+                run.counts = run.can_ack_late = False
+        for each in self.calls.values():
+            if not self.holds_back(call, each):
+                each.awaited.discard(call)
+
+    def _is_asleep(self, call: Call) -> bool:
+        sleeps = [call.steps.get(step.name) for step in call.task.steps if step.kind == "sleep"]
+        return call.wait is not None or call.due in sleeps
+
+    def _kept_signal(self, name: str) -> Any:
+        value, until = self.signals.get(name, (None, 0))
+        return value if until > self.now else None
+
+
+def _deadline(task: Definition, options: dict[str, Any], due: float) -> float:
+    expires = options.get("expires", task.options.get("expires", math.inf))
+    return expires.timestamp() if isinstance(expires, datetime) else float(due + expires)

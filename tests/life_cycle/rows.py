@@ -1,0 +1,112 @@
+"""Compares the statuses and the stored rows with the model."""
+
+from collections import Counter, defaultdict
+from typing import Any
+
+from sqlalchemy import Engine, select
+
+import qstore
+from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES
+from tests.life_cycle.model import Model
+from tests.life_cycle.records import ENDS, Call
+
+
+class Rows:
+    def __init__(self, tasks: qstore.Tasks, engine: Engine, model: Model) -> None:
+        self._tasks, self._engine, self._model = tasks, engine, model
+        self.awaiting_sweep: set[str] = set()
+        """The calls that were deleted since the last sweep. Their rows may stay."""
+
+    def statuses(self) -> dict[str, qstore.CallStatus]:
+        return {each.ref: each for each in self._tasks.find(self._engine, limit=10_000)}
+
+    def check(self) -> None:
+        self._check_statuses()
+        refs = self._refs_by_table()
+        self._check_messages(refs)
+        self._check_leftovers(refs)
+
+    def check_swept(self) -> None:
+        """After a sweep, only rows that still count are left."""
+        self.awaiting_sweep.clear()
+        is_over = f"kept_until <= {self._model.now}"
+        assert not self._read(f"SELECT * FROM {self._table('signals')} WHERE {is_over}")
+        assert not self._read(f"SELECT * FROM {self._table('starts')} WHERE {is_over} AND NOT has_place")
+
+    def check_end(self) -> None:
+        """When all calls have ended: their effects, their results and the keys."""
+        with self._engine.connect() as connection:
+            assert Counter(map(tuple, connection.execute(select(EFFECTS)))) == self._model.effects
+        for call in self._model.having("succeeded"):
+            if "keep_result" in call.task.options:
+                assert self._tasks[call.task.name].result(self._engine, call.ref) == call.result
+        assert not self._read(f"SELECT * FROM {self._table('starts')}")
+        assert not self._read(f"SELECT * FROM {self._table('signals')}")
+        results = {key.removeprefix("qstore:result:") for key in self._keys("result")}
+        assert results == {call.ref for call in self._model.having("succeeded") if "keep_result" in call.task.options}
+
+    def _check_statuses(self) -> None:
+        found = self.statuses()
+        for call in self._model.calls.values():
+            status = found.pop(call.ref, None)
+            assert (state := status.state if status else "deleted") == call.state, f"{call} is {state}: {status}"
+            if status is None:
+                continue
+            is_forgotten = call.state in ENDS and not call.task.options.get("keep_arguments", True)
+            if call.state != "dead":
+                assert status.arguments == (None if is_forgotten else call.arguments), f"{call}: {status}"
+            assert status.group == call.group, f"{call}: {status}"
+            assert status.attempts == call.attempts or call.was_overtaken, f"{call}: {status}"
+            assert status.waits_for is None or call.state == "queued", f"{call}: {status}"
+        assert not found, "there are calls that nobody has sent"
+
+    def _check_messages(self, refs: dict[str, set[str]]) -> None:
+        model = self._model
+        stubs = {run.call.ref for run in model.runs if run.has_stub}
+        assert refs["messages"] - stubs == {call.ref for call in model.having("queued", "running")}
+        assert refs["dead_letters"] == {call.ref for call in model.having("dead")}
+
+    def _check_leftovers(self, refs: dict[str, set[str]]) -> None:
+        calls = self._model.calls
+        refs["places"] -= {run.call.ref for run in self._model.runs if run.has_stub}
+        may_have = {
+            "parked": lambda call: call.is_live or (call.state == "dead" and call.listed),
+            "steps": lambda call: call.state not in ENDS and call.has_begun_steps,
+            "places": lambda call: call.state == "running" or (call.state == "queued" and call.has_lost_lease),
+        }
+        for table, is_allowed in may_have.items():
+            for ref in refs[table] - self.awaiting_sweep:
+                assert is_allowed(calls[ref]), f"{calls[ref]} is {calls[ref].state}, but has a row in {table}"
+        for key, value in self._keys("unique").items():
+            *_, task, unique = key.split(":")
+            holders = [each for each in calls.values() if (each.task.name, each.id) == (task, int(value))]
+            assert any(self._may_have_key(each, unique) for each in holders), f"{key} stays for {holders}"
+
+    def _may_have_key(self, call: Call, unique: str) -> bool:
+        """The key of a deleted call holds back no send, and expires by itself."""
+        return call.unique == unique or call.state == "deleted"
+
+    def _refs_by_table(self) -> dict[str, set[str]]:
+        parts = [f"SELECT '{each}', queue, message_id FROM {self._table(each)}" for each in ("parked", "steps")]
+        parts.append(f"SELECT 'places', queue, message_id FROM {self._table('starts')} WHERE has_place")
+        for name in QUEUES:
+            queue, id = self._tasks.stores.queue(name), "seq" if name == ORDERED else "id"
+            for table in ("messages", "dead_letters"):
+                parts.append(f"SELECT '{table}', '{name}', {id} FROM {queue.naming.name(queue.store, table)}")
+        refs = defaultdict(set)
+        for table, name, id in self._read(" UNION ALL ".join(parts)):
+            refs[table].add(f"{name}:{id}")
+        return refs
+
+    def _keys(self, kind: str) -> dict[str, bytes]:
+        entry = self._tasks.stores.KvEntry
+        with self._engine.connect() as connection:
+            found = connection.execute(select(entry.key, entry.value).where(entry.key.like(f"qstore:{kind}:%")))
+            return {key: bytes(value) for key, value in found}
+
+    def _table(self, name: str) -> str:
+        return self._tasks.stores.naming.name("activity", name)
+
+    def _read(self, sql: str) -> list[Any]:
+        with self._engine.connect() as connection:
+            return list(connection.exec_driver_sql(sql))

@@ -1,0 +1,106 @@
+"""The questions that the model answers: whether a call may start, and whether it must."""
+
+import math
+from collections import defaultdict
+
+from tests.life_cycle.records import Call, Code, Run
+
+
+class Rules:
+    """`in_test`: whether `tasks.drain` runs the calls, in place of workers."""
+
+    def __init__(self, now: float, *, in_test: bool) -> None:
+        self.now, self.in_test = now, in_test
+        self.calls: dict[str, Call] = {}
+        self.runs: list[Run] = []
+        self.paused: set[str] = set()
+        self.starts: defaultdict[object, list[float]] = defaultdict(list)
+        """The times at which runs have started, by the key of their limit."""
+
+    def having(self, *states: str) -> list[Call]:
+        return [call for call in self.calls.values() if call.state in states]
+
+    def is_overdue(self, call: Call) -> bool:
+        return call.state == "queued" and self.now > call.deadline and not call.has_begun_steps
+
+    def out_of_reach(self, call: Call) -> str | None:
+        """Return why no worker may get the message of a call."""
+        if call.state != "queued":
+            return f"it is {call.state}"
+        if call.queue in self.paused:
+            return "its queue is paused"
+        if any(each.id < call.id or each.state == "running" for each in self.others_of_group(call)):
+            return "it waits for its group"
+        if any(run.lease_end > self.now for run in self._stubs_in_group(call)):
+            return "a cancelled task of its group still runs"
+        return None
+
+    def obstacle(self, call: Call) -> str | None:
+        """Return why a call must not start now."""
+        if reason := self.out_of_reach(call):
+            return reason
+        if self.is_overdue(call):
+            return "its deadline has passed"
+        if call.awaited:
+            return f"it waits for {call.awaited}"
+        if call.due > self.now and not self.in_test:
+            return "it is not due"
+        return None if self.free_places(call) > 0 else "its limit is reached"
+
+    def may_stay(self, call: Call, code: Code) -> bool:
+        """Whether a worker may leave a call alone although it has no obstacle, or is overdue."""
+        if call.latest > self.now or self._stubs_in_group(call):
+            return True
+        if any(each.was_overtaken and each.id > call.id for each in self.others_of_group(call)):
+            return True  # the later call can be delayed, and with it the group
+        if self.is_overdue(call):
+            is_in_first_delay = call.due == call.first_due > self.now and not call.listed and not self.in_test
+            return is_in_first_delay or call.task.name not in code.tasks
+        if call.wait and call.due > self.now:
+            return True
+        if any(self.holds_back(each, call) or each.queue not in code.queues for each in call.listed):
+            return True
+        if any(run.has_stub and run.call in call.listed for run in self.runs):
+            return True
+        return bool(call.limit) and self._may_stay_in_line(call, code)
+
+    def needs_operator(self, call: Call) -> bool:
+        """Whether a call never ends by itself. `tasks.drain` raises `NoSignal` again each time."""
+        waits = [step for step in call.task.steps if step.kind == "wait" and not step.catches]
+        return call.state == "dead" or (self.in_test and any(call.steps.get(it.name, 0) is None for it in waits))
+
+    def _may_stay_in_line(self, call: Call, code: Code) -> bool:
+        if call.task.name not in code.tasks:
+            return True
+        if any(run.has_stub and run.call.limit_key == call.limit_key for run in self.runs if run.lease_end < self.now):
+            return True  # its worker can have renewed the lease
+        for other in self.calls.values():
+            if other.limit_key != call.limit_key:
+                continue
+            if other.queue not in code.queues and (other.has_lost_lease or other.state == "deleted"):
+                return True  # this worker cannot see that the place is free
+            is_older = other.state == "queued" and other.queue == call.queue and other.id < call.id
+            if is_older and (other.task.name not in code.tasks or other.latest > self.now or other.was_overtaken):
+                return True  # the older call can have the turn, without being able to use it
+        return False
+
+    def free_places(self, call: Call) -> float:
+        if not (limit := call.limit) or self.in_test:
+            return math.inf
+        placed = [run.call for run in self.runs if (run.counts or run.has_stub) and run.lease_end > self.now]
+        running = sum(each.limit_key == call.limit_key for each in placed)
+        recent = sum(time > self.now - limit.period for time in self.starts[call.limit_key])
+        return float(min((limit.at_once or math.inf) - running, (limit.rate or math.inf) - recent))
+
+    def others_of_group(self, call: Call) -> list[Call]:
+        return [each for each in self.having("queued", "running") if each is not call and _is_same_group(each, call)]
+
+    def _stubs_in_group(self, call: Call) -> list[Run]:
+        return [run for run in self.runs if run.has_stub and _is_same_group(run.call, call)]
+
+    def holds_back(self, listed: Call, call: Call) -> bool:
+        return listed.is_live or (listed.state == "dead" and not call.despite_dead)
+
+
+def _is_same_group(one: Call, other: Call) -> bool:
+    return one.group is not None and one.group == other.group

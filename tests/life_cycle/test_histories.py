@@ -1,0 +1,59 @@
+"""Random histories of calls agree with the model. A failure shows the seed and the operations of its history.
+
+`QSTORE_TEST_HISTORIES=300` raises the number of long histories in each case, and `QSTORE_TEST_FIRST_SEED` chooses them.
+"""
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from qstore.tasks.waking import Waker
+from tests.life_cycle.database import open_database
+from tests.life_cycle.history import History, Sweep
+
+SHORT, LONG = 30, 80
+"""The number of operations."""
+
+HISTORIES = int(os.environ.get("QSTORE_TEST_HISTORIES", "2"))
+FIRST_SEED = os.environ.get("QSTORE_TEST_FIRST_SEED")
+
+KINDS = ("sqlite", "async sqlite", "postgresql", "async postgresql")
+
+
+@pytest.fixture
+def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    sweep, original = Sweep(), Waker.sweep
+    monkeypatch.setattr(Waker, "sweep", lambda *args, **kwargs: original(*args, **kwargs) if sweep.is_on else set())
+
+    def play(kind: str, seeds: range, length: int, *, in_test: bool = False) -> None:
+        with open_database(kind, tmp_path) as database:
+            for seed in seeds:
+                History(database, sweep, seed, in_test=in_test).play(length)
+
+    return play
+
+
+@pytest.mark.parametrize(("kind", "seeds"), [("sqlite", range(8)), ("async sqlite", range(8, 10))])
+def test_workers_on_sqlite_agree_with_the_model(play, kind, seeds):
+    play(kind, seeds, SHORT)
+
+
+@pytest.mark.parametrize(("kind", "seeds"), [("postgresql", range(10, 11)), ("async postgresql", range(11, 12))])
+def test_workers_on_postgresql_agree_with_the_model(play, kind, seeds):
+    play(kind, seeds, SHORT)
+
+
+@pytest.mark.parametrize(("kind", "seeds"), [("sqlite", range(12, 14)), ("async postgresql", range(14, 15))])
+def test_tasks_drain_agrees_with_the_model(play, kind, seeds):
+    play(kind, seeds, SHORT, in_test=True)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120 + 20 * HISTORIES)
+@pytest.mark.parametrize("runner", ["workers", "tasks.drain"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_long_histories_agree_with_the_model(play, kind, runner):
+    first = int(FIRST_SEED or 1000 * (1 + KINDS.index(kind)))
+    play(kind, range(first, first + HISTORIES), LONG, in_test=runner == "tasks.drain")
