@@ -84,7 +84,8 @@ class Model(Rules):
         if call.state in ENDS:
             return False
         for run in self.runs:
-            run.has_stub |= run.call is call and run.counts and call.group is not None
+            if run.call is call and run.counts and call.group is not None:
+                run.has_stub, call.stub_until = True, run.lease_end
         self._settle(call, "cancelled")
         return True
 
@@ -125,7 +126,7 @@ class Model(Rules):
     # What a worker does
 
     def deliver(self, call: Call, code: Code) -> None:
-        if any(run.call is call and run.has_stub and run.lease_end < self.now for run in self.runs):
+        if call.stub_until < self.now:
             return
         assert not (reason := self.out_of_reach(call)), f"a worker has got {call}, but {reason}"
         for run in self.runs:
@@ -180,10 +181,11 @@ class Model(Rules):
             call.unique = None
         return run
 
-    def end(self, run: Run, plan: Plan, passed: dict[str, Any]) -> str:
+    def end(self, run: Run, plan: Plan, passed: dict[str, Any], code: Code) -> str:
         """The function of a task has ended. Returns how: `stale`, `returned`, `parked`, or a key of `ERRORS`."""
         self.runs.remove(run)
         if not run.counts:
+            run.call.surely_unread_since = math.inf
             return "stale"
         call, expected = run.call, dict[str, Any]()
         for step in call.task.steps:
@@ -194,7 +196,7 @@ class Model(Rules):
         else:
             outcome = plan.error or "returned"
         assert passed == expected, f"{call} has passed the steps {passed}, expected {expected}"
-        self._conclude(call, plan, outcome)
+        self._conclude(call, plan, outcome, code)
         return outcome
 
     def check_drained(self, queues: Collection[str], code: Code) -> None:
@@ -230,7 +232,7 @@ class Model(Rules):
             call.steps[step.name] = value
         return "reject" if call.steps[step.name] is None and not step.catches else None
 
-    def _conclude(self, call: Call, plan: Plan, outcome: str) -> None:
+    def _conclude(self, call: Call, plan: Plan, outcome: str, code: Code) -> None:
         options = call.task.options
         is_retried = outcome != "reject" and not (outcome == "other error" and "retry_on" in options)
         if outcome == "returned":
@@ -238,7 +240,7 @@ class Model(Rules):
             self.effects[call.ref, "end"] += call.task.has_session
             self._settle(call, "succeeded")
             for other in self.calls.values():
-                if plan.cancels and other.arguments.get("owner") == plan.cancels:
+                if plan.cancels and other.arguments.get("owner") == plan.cancels and other.queue in code.queues:
                     self.cancel(other)
         elif outcome in ("parked", "postpone") or self.in_test:
             call.state, call.attempts = "queued", call.attempts - 1

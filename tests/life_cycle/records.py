@@ -63,7 +63,9 @@ class Call:
     unread_since: float = math.inf
     """When the first of the workers that cannot read the call has postponed it."""
     surely_unread_since: float = math.inf
-    """The same, or later if a worker can have read the call in a batch, of which it reports nothing."""
+    """The same, or later if a worker can have noted since that it could read the call, without an event."""
+    stub_until: float = math.inf
+    """The end of the lease of its stub. After that, a worker gets the stub, and drops it."""
     in_line_at: float = -math.inf
     """When a worker has last left the call waiting for its limit."""
 

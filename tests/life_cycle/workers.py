@@ -86,12 +86,14 @@ class Workers:
 
     def _let_run(self, drain: Drain, started: Started, run: Run, *, is_calm: bool) -> str:
         token, may_cancel = next(self._tokens), run.counts and len(drain.deliveries) < BEFORE_PREFETCH
+        if self.model.in_test and any(map(self.model.is_overdue, self.model.calls.values())):
+            may_cancel = False  # `tasks.drain` does not report whether such a call has expired before
         plan = Plan(token) if is_calm else self.random.plan(run.call.task, token, may_cancel=may_cancel)
         started.plan.set_result(plan)
         ended = self._next_report()
         assert isinstance(ended, Ended), ended
         self.log.append(f"    {plan} passes {ended.passed}")
-        outcome = self.model.end(run, plan, ended.passed)
+        outcome = self.model.end(run, plan, ended.passed, _code(drain.release))
         self.log.append(f"    {outcome}")
         return outcome
 
