@@ -1,0 +1,95 @@
+"""Each feature of tasks works in each set-up of an application."""
+
+import asyncio
+import logging
+import re
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from sqlalchemy import func, select, table
+from sqlalchemy.util import greenlet_spawn
+
+from tests.setups import databases, sessions
+from tests.setups.application import BOTH, Planned
+from tests.setups.tour import FEATURES
+
+SETUPS = [*databases.SETUPS, *sessions.SETUPS]
+
+QUICK = (databases.Schema, databases.Aiosqlite)
+"""The set-ups of a plain `pytest`: a sync one on PostgreSQL, and an async one on SQLite."""
+
+CASES = [
+    pytest.param(setup, database, id=f"{setup.__name__}-{database}", marks=() if setup in QUICK else pytest.mark.slow)
+    for setup in SETUPS
+    for database in setup.databases
+]
+
+
+SLOW_MACHINE = re.compile(r"has held SQLite's write lock for|the event loop was blocked")
+"""Advice that the worker gives about any task if the machine is busy enough."""
+
+KEPT_TABLES = re.compile(
+    r"notes|.*_(meta|version|localkv_kv)"
+    r"|.*_activity_(attempts|calls|totals|workers)"  # the history
+    r"|.*_transport_group\w+|.*_localqueue_(given_back|redeliver\w+)"  # the queues tidy these during later calls
+)
+KEPT_KEYS = re.compile(r"qstore:(result|schedule|schedule-message):.*")
+
+
+def surprises(app, caplog):
+    """Return the failures and warnings that the tour has not planned."""
+    failures = [each for each in app.events if each.name in ("failed", "dead-lettered", "lost")]
+    warnings = [
+        record.getMessage()
+        for record in caplog.records
+        if record.levelno >= logging.WARNING
+        and not (record.exc_info and isinstance(record.exc_info[1], app.logged_errors))
+    ]
+    return [
+        *(f"{each.name}: {each.error!r}" for each in failures if not isinstance(each.error, Planned)),
+        *(each for each in warnings if not SLOW_MACHINE.search(each)),
+    ]
+
+
+def leftovers(app):
+    """Return the number of rows in each table that is not kept, and the keys that are not."""
+    names = [name for name in app.tables_in(app.schema) if not KEPT_TABLES.fullmatch(name)]
+    with app.owner.connect() as connection:
+        left = Counter(
+            key for key in connection.scalars(select(app.tasks.stores.KvEntry.key)) if not KEPT_KEYS.fullmatch(key)
+        )
+        for name in names:
+            count = select(func.count()).select_from(table(name, schema=app.schema))
+            left[name.rpartition("_activity_")[2]] += connection.scalar(count)
+    return dict(+left)
+
+
+def take_tour(setup, database, folder, caplog):
+    with ExitStack() as cleanup:
+        app = setup(database, folder, cleanup)
+        for feature in FEATURES:
+            feature(app)
+            assert surprises(app, caplog) == [], feature.__name__
+        app.verify()
+        app.expect()
+        assert surprises(app, caplog) == []
+        assert leftovers(app) == {"starts": 2, "signals": 2 + (setup is databases.TwoTasks)}  # until their time is over
+
+
+@pytest.mark.parametrize(("setup", "database"), CASES)
+def test_each_feature_works(setup, database, tmp_path, caplog):
+    if setup.is_async:
+        asyncio.run(greenlet_spawn(take_tour, setup, database, tmp_path, caplog))
+    else:
+        take_tour(setup, database, tmp_path, caplog)
+
+
+def test_the_manual_names_the_setups_of_the_tour():
+    page = (Path(__file__).parents[2] / "docs" / "sqlalchemy.md").read_text(encoding="utf-8")
+    section = page.partition("\n## Tested set-ups\n")[2].partition("\n## ")[0]
+    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in section.splitlines() if line.startswith("|")]
+    assert [row[:3] for row in rows[2:]] == [
+        [setup.title, *("works" if database in setup.databases else "" for database in BOTH)] for setup in SETUPS
+    ]

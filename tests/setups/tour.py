@@ -1,0 +1,360 @@
+"""The tour through all features of tasks. To add a feature, write a function and add it to `FEATURES`.
+
+A feature registers its own tasks, uses only the public API, and leaves no unfinished call.
+"""
+
+from datetime import UTC, datetime
+from decimal import Decimal
+
+import pytest
+from sqlalchemy import select, text
+from sqlalchemy.orm import Session
+
+import qstore
+from tests import command
+from tests.setups.application import Planned, done, entered
+from tests.tasks.application import message
+
+
+def writer(app, name, **options):
+    """Register an atomic task that does the work that its argument names."""
+
+    @app.task(name=name, **options)
+    def write(session: Session, what: str) -> None:
+        app.work(session, what)
+
+    return write
+
+
+def states(app, *calls):
+    return [app.status(call).state for call in calls]
+
+
+def sending(app):
+    write = writer(app, "sent")
+    with app.request() as session:
+        app.add(session, "request")
+        done(write.send(session, "session"))
+        write.send_on_commit(session, "on commit")
+        done(write.send_many(session, [{"what": "many 1"}, {"what": "many 2"}]))
+    with app.request() as session:
+        write.send_on_commit(session, "only on commit")
+    with app.session() as session:
+        app.add(session, "rolled back")
+        done(write.send(session, "rolled back"))
+        write.send_on_commit(session, "rolled back")
+    with entered(app.engine.begin()) as connection:
+        done(write.send(connection, "connection"))
+    done(write.send(app.engine, "engine"))
+    app.send_with_sessionmaker(write, "sessionmaker")
+    assert app.drain() == 8
+    sent = "session", "on commit", "many 1", "many 2", "only on commit", "connection", "engine", "sessionmaker"
+    app.expect(*sent, rows=["request"])
+
+
+def sending_from_tasks(app):
+    write = writer(app, "child")
+
+    def parent(session: Session, kind: str) -> None:
+        app.begin(session)
+        done(write.send(session, f"child of {kind}"))
+        write.send_on_commit(session, f"child of the commit of {kind}")
+        app.work(session, kind)
+
+    for kind, atomic in (("atomic", True), ("ordinary", False)):
+        done(app.task(name=f"{kind} parent", atomic=atomic)(parent).send(app.engine, kind))
+    assert app.drain() == 6
+    app.expect(*(of + kind for kind in ("atomic", "ordinary") for of in ("", "child of ", "child of the commit of ")))
+
+
+def kinds_of_session(app):
+    def commit_between(session: Session, kind: str) -> None:
+        app.work(session, f"{kind} commit")
+        app.commit(session)
+        app.work(session, f"{kind} rest")
+
+    @app.task()
+    def unused_session(session: Session) -> None:
+        app.effects.append("unused session")
+
+    @app.tasks.task  # sync also in an async application
+    def no_session() -> None:
+        app.effects.append("no session")
+
+    for kind, atomic in (("atomic", True), ("real", False)):
+        done(app.task(name=f"{kind} commits", atomic=atomic)(commit_between).send(app.engine, kind))
+    done(unused_session.send(app.engine))
+    done(no_session.send(app.engine))
+    assert app.drain() == 4
+    app.expect("atomic commit", "atomic rest", "real commit", "real rest", effects=["unused session", "no session"])
+
+
+def ordered_queues(app):
+    @app.task(queue="orders", group="order")
+    def advance(session: Session, order: int, to: str) -> None:
+        app.work(session, to)
+
+    with app.request() as session:
+        done(advance.send_many(session, [{"order": 17, "to": "placed"}, {"order": 17, "to": "paid"}]))
+        advance.send_on_commit(session, 17, "shipped")
+    assert app.drain("orders") == 3
+    app.expect("placed", "paid", "shipped")
+    assert app.rows()[-3:] == ["placed", "paid", "shipped"]
+
+
+def results(app):
+    @app.task(keep_result=3600)
+    def total(session: Session, net: Decimal) -> Decimal:
+        app.work(session, "total")
+        return net * 2
+
+    @app.task(keep_result=3600)
+    def months() -> list[int]:
+        return [1, 2]
+
+    first, second = done(total.send(app.engine, Decimal("1.25"))), done(months.send(app.engine))
+    with pytest.raises(qstore.NotFinished):
+        done(total.result(app.engine, first))
+    assert app.drain() == 2
+    assert done(total.result(app.engine, first, timeout=60)) == Decimal("2.50")
+    with app.session() as session:
+        assert done(months.result(session, second.ref)) == [1, 2]
+    app.expect("total")
+
+
+def retries(app):
+    @app.task(max_attempts=2, retry_delay=0)
+    def flaky(session: Session) -> None:
+        app.work(session, "flaky")
+        if app.effects.count("flaky") <= 2:
+            raise Planned
+
+    call = done(flaky.send(app.engine))
+    app.drain()
+    assert (app.status(call).state, app.status(call).attempts) == ("dead", 2)
+    app.expect(effects=["flaky", "flaky"])
+    assert done(app.tasks.retry_all(app.engine, task=flaky)) == 1
+    assert app.drain() == 1
+    app.expect("flaky")
+
+
+def conflicts(app):
+    """A deadlock repeats the task without an attempt, whatever `retry_on` says."""
+    if app.database != "postgresql":
+        return
+
+    @app.task(retry_on=OSError)
+    def deadlocked(session: Session) -> None:
+        app.work(session, "deadlocked")
+        if app.effects.count("deadlocked") == 1:
+            deadlock = text("DO $$ BEGIN RAISE 'deadlock detected' USING errcode = '40P01'; END $$")
+            done(session.execute(deadlock, bind_arguments={"mapper": app.Note}))
+
+    call = done(deadlocked.send(app.engine))
+    assert app.drain() == 1
+    assert (app.status(call).state, app.status(call).attempts) == ("succeeded", 1)
+    app.expect("deadlocked", effects=["deadlocked"])
+
+
+def cancelling(app):
+    write = writer(app, "cancelled")
+    calls = done(write.send_many(app.engine, [{"what": what} for what in ("engine", "session", "all", "stays")]))
+    assert done(app.tasks.cancel(app.engine, calls[0]))
+    with app.request() as session:
+        assert done(app.tasks.cancel(session, calls[1]))
+    with app.session() as session:
+        assert done(app.tasks.cancel(session, calls[3]))
+    assert done(app.tasks.cancel_all(app.engine, task=write, arguments={"what": "all"})) == 1
+    assert app.drain() == 1
+    assert states(app, *calls) == ["cancelled", "cancelled", "cancelled", "succeeded"]
+    app.expect("stays")
+
+
+def deadlines(app):
+    write = writer(app, "expiring", expires=3600)
+    late = done(write.options(expires=datetime(2020, 1, 1, tzinfo=UTC)).send(app.engine, "late"))
+    with app.request() as session:
+        early = done(write.send(session, "in time"))
+    app.drain()
+    assert states(app, late, early) == ["expired", "succeeded"]
+    app.expect("in time")
+
+
+def unique_calls(app):
+    write = writer(app, "unique")
+    first, replacing = write.options(unique="first"), write.options(unique="last", replace=True)
+    assert [done(first.send(app.engine, what)).is_new for what in ("first", "skipped")] == [True, False]
+    with app.request() as session:
+        assert done(replacing.send(session, "replaced")).is_new
+    with app.request() as session:
+        replacing.send_on_commit(session, "last")
+    assert app.drain() == 2
+    app.expect("first", "last")
+
+
+def concurrency_limits(app):
+    inside = []
+
+    @app.task(limit=qstore.Limit(at_once=1))
+    def alone(session: Session, what: str) -> None:
+        inside.append(what)
+        if len(inside) == 1:
+            app.wait_until(lambda: len(inside) > 1 or any(call.waits_for for call in app.find(task="alone")))
+            assert inside == [what]
+        app.work(session, what)
+
+    done(alone.send_many(app.engine, [{"what": "alone 1"}, {"what": "alone 2"}]))
+    assert app.drain(concurrency=2) == 2
+    app.expect("alone 1", "alone 2")
+
+
+def rate_limits(app):
+    write = writer(app, "rated", limit=qstore.Limit(rate=1, period=3600, by="what"))
+    calls = done(write.send_many(app.engine, [{"what": "ada"}, {"what": "ada"}, {"what": "grace"}]))
+    assert app.drain() == 2
+    assert "limit" in app.status(calls[1]).waits_for
+    assert done(app.tasks.cancel(app.engine, calls[1]))
+    app.expect("ada", "grace")
+
+
+def dependencies(app):
+    write = writer(app, "dependent")
+    with app.request() as session:
+        part = done(write.options(delay=3600).send(session, "part"))
+        whole = done(write.options(after=[part]).send(session, "whole"))
+    assert app.drain() == 0
+    assert part.ref in app.status(whole).waits_for
+    assert done(app.tasks.retry_all(app.engine, task=write, arguments={"what": "part"})) == 1
+    assert app.drain() == 2
+    app.expect("part", "whole")
+    assert app.rows()[-2:] == ["part", "whole"]
+
+
+def steps_and_signals(app):
+    def book(session: Session, what: str) -> str:
+        app.work(session, what)
+        return what.upper()
+
+    def pay() -> Decimal:
+        app.effects.append("paid outside")
+        return Decimal("9.90")
+
+    @app.task(atomic=False, keep_result=3600)
+    def refund(session: Session) -> str:
+        booked = app.step("book", book, session, "booked")
+        paid = app.step("pay", pay)
+        early = app.wait_step("early", "checked")
+        late = app.wait_step("late", "approved")
+        app.step("close", book, session, "closed")
+        app.sleep_step("cool off", 0.01)
+        app.work(session, "refunded")
+        return f"{booked} {paid} {early} {late}"
+
+    call = done(refund.send(app.engine))
+    assert done(app.tasks.signal(app.engine, "checked", "ada"))
+    assert app.drain() == 0
+    assert "approved" in str(app.status(call).waits_for)
+    app.expect("booked", effects=["paid outside"])
+    with app.request() as session:
+        assert done(app.tasks.signal(session, "approved", "grace"))
+    app.wait_until(app.drain)
+    assert done(refund.result(app.engine, call)) == "BOOKED 9.90 ada grace"
+    app.expect("closed", "refunded")
+
+
+def finding(app):
+    write, Call, Note = writer(app, "found"), app.tasks.Call, app.Note  # noqa: N806  they are classes
+    ended = done(write.send(app.engine, "joined"))
+    assert app.drain() == 1
+    queued = done(write.send(app.engine, "never"))
+    assert [call.ref for call in app.find(task=write, state="succeeded", since="1h")] == [ended.ref]
+    with app.session() as session:
+        assert [call.ref for call in done(app.tasks.find(session, arguments={"what": "never"}))] == [queued.ref]
+        query = select(Call.ref, Call.state).where(Call.task == "found").order_by(Call.id)
+        assert done(session.execute(query)).all() == [(ended.ref, "succeeded"), (queued.ref, "queued")]
+        join = select(Call).join(Note, Call.arguments["what"].as_string() == Note.text).where(Call.task == "found")
+        assert [call.ref for call in done(session.scalars(join))] == [ended.ref]
+    assert done(app.tasks.cancel(app.engine, queued))
+    app.expect("joined")
+
+
+def draining_in_tests(app):
+    write = writer(app, "tested")
+
+    @app.task(atomic=False)
+    def tested_steps(session: Session) -> None:
+        app.step("only", app.work, session, "tested step")
+
+    for is_committed in (False, True):
+        with app.request() if is_committed else app.session() as session:
+            first = done(write.options(delay=3600).send(session, "tested"))
+            tested_steps.options(after=[first]).send_on_commit(session)
+            assert [call.name for call in done(app.tasks.sent(session))] == ["tested", "tested_steps"]
+            assert done(app.tasks.drain(session, around=app.around)) == 2
+        work = ["tested", "tested step"]
+        app.expect(rows=work if is_committed else [], effects=work)
+
+
+def views_and_exports(app):
+    call = done(writer(app, "shown").send(app.engine, "shown in the export"))
+    with qstore.open_view(app.command_url() if app.is_async else app.engine, naming=app.tasks.stores.naming) as view:
+        [summary] = view.summary(queue="default")
+        assert summary.count("ready") == 1
+        assert [row["id"] for row in view.browse.messages("default").rows] == [call.id]
+        with view.engine.connect() as connection:
+            query = text("SELECT ref, state FROM qstore_calls_view WHERE task = 'shown'")
+            assert [tuple(row) for row in connection.execute(query)] == [(call.ref, "queued")]
+        assert {row["kind"] for row in view.activity.attempts(failed=True)} == {"flaky"}
+    url = app.command_url().render_as_string(hide_password=False)
+    command.lines("export", url, "backup.jsonl", *app.command_options, cwd=app.folder)
+    exported = (app.folder / "backup.jsonl").read_text(encoding="utf-8")
+    assert exported.count("shown in the export") == 1
+    assert "approved" in exported  # a signal, from the activity store
+    assert done(app.tasks.cancel(app.engine, call))
+
+
+def progress_and_stopping(app):
+    @app.task(atomic=False)
+    def long_export(session: Session) -> None:
+        app.work(session, "first sheet")
+        app.commit(session)
+        message().report_progress(1, of=2, note="sheets")
+        try:
+            app.wait_until(lambda: message().should_stop)  # an async task gets a CancelledError here
+        finally:
+            app.effects.append("stopped")
+        app.add(session, "after the cancellation")
+        app.commit(session)
+
+    with app.running():
+        call = done(long_export.send(app.engine))
+        app.wait_until(lambda: app.status(call).progress)
+        status = app.status(call)
+        assert (status.state, status.progress.done, status.progress.of) == ("running", 1, 2)
+        assert done(app.tasks.cancel(app.engine, call))
+        app.wait_until(lambda: "stopped" in app.effects)
+    assert states(app, call) == ["cancelled"]
+    app.expect("first sheet", effects=["stopped"])
+
+
+def schedules(app):
+    ticks = []
+
+    @app.task(every=0.1)
+    def tick(session: Session) -> None:
+        ticks.append(f"tick {message().scheduled_for}")
+        app.work(session, ticks[-1])
+
+    with app.running():
+        app.wait_until(lambda: len(ticks) >= 2)
+    app.drain()  # the worker can have sent a tick while it stopped
+    assert [call.state for call in app.find(task=tick)] == ["succeeded"] * len(ticks)
+    app.expect(*set(ticks))
+
+
+FEATURES = [
+    *(sending, sending_from_tasks, kinds_of_session, ordered_queues, results, retries, conflicts, cancelling),
+    *(deadlines, unique_calls, concurrency_limits, rate_limits, dependencies, steps_and_signals, finding),
+    *(draining_in_tests, views_and_exports, progress_and_stopping),
+    schedules,  # the last one, because each later `run()` would send ticks
+]
