@@ -9,6 +9,7 @@ import qstore
 from qstore.calls import operations
 from qstore.calls.filter import CallFilter
 from tests.calls.scene import Scene
+from tests.tasks.conftest import no_statements, only_sqlite
 
 
 def test_cancel_all_counts_the_calls_that_it_has_cancelled(scene, monkeypatch):
@@ -43,6 +44,7 @@ def test_actions_by_ref_leave_other_messages_alone(sync_scene):
     assert scene.app.reasons(scene.name) == ["no kind"]
 
 
+@no_statements
 @pytest.mark.parametrize("action", ["cancel_all", "retry_all"])
 @pytest.mark.parametrize("conditions", [{}, {"task": None}, {"arguments": {}}])
 def test_an_action_needs_a_condition(app, action, conditions):
@@ -105,6 +107,7 @@ def test_the_json_of_a_result(each_database):
     assert scene.calls.result_json(sent.ref) is None
 
 
+@only_sqlite
 def test_asking_does_not_make_a_later_write_of_the_session_fail(app):
     scene = Scene(app, "default")
     with app.engine.connect() as connection:

@@ -18,6 +18,7 @@ from qstore.calls.filter import CallFilter
 from qstore.calls.operations import Calls
 from qstore.calls.records import CallCount
 from tests.calls.scene import Scene
+from tests.tasks.conftest import no_statements
 
 
 def test_each_condition(scene):
@@ -127,6 +128,7 @@ def test_calls_in_a_native_file(tmp_path):
     assert (call.ref, call.state) == (f"mails:{ids[1]}", "queued")
 
 
+@no_statements
 @pytest.mark.parametrize(
     ("conditions", "message"),
     [

@@ -8,7 +8,9 @@ from sqlalchemy import select, text
 
 import qstore
 from qstore.calls.stored import progress_key
+from tests.backends import ManualClock
 from tests.calls.scene import Scene, id_of
+from tests.tasks.application import Application
 
 
 def test_each_state(scene):
@@ -151,7 +153,9 @@ def test_a_session_sees_its_own_calls(each_database):
         assert app.tasks.status(app.engine, sent) is None
 
 
-def test_without_the_revision_the_error_names_the_command(app):
+def test_without_the_revision_the_error_names_the_command(new_engine):
+    app = Application(new_engine, ManualClock())
+    app.base.metadata.create_all(new_engine)
     with app.engine.begin() as connection:
         connection.execute(text("DROP TABLE qstore_activity_calls"))
     for ask in (app.tasks.status, app.tasks.cancel):

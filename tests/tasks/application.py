@@ -163,6 +163,23 @@ def message() -> qstore.CurrentMessage:
     return found
 
 
+@contextmanager
+def refusing(engine: Engine, action: str, table: object) -> Iterator[None]:
+    """Let each INSERT or DELETE of a row fail."""
+    trigger = f"CREATE TRIGGER refuse BEFORE {action} ON {table} FOR EACH ROW"
+    create, drop = f"{trigger} BEGIN SELECT raise(ABORT, 'no'); END", "DROP TRIGGER refuse"
+    if engine.name == "postgresql":
+        function = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no'; END $$"
+        create, drop = f"{function}; {trigger} EXECUTE FUNCTION refuse()", "DROP FUNCTION refuse CASCADE"
+    with engine.begin() as connection:
+        connection.exec_driver_sql(create)
+    try:
+        yield
+    finally:
+        with engine.begin() as connection:
+            connection.exec_driver_sql(drop)
+
+
 def notes_in(session: Session) -> list[str]:
     return list(session.scalars(select(Note.text).order_by(Note.id)))
 

@@ -7,10 +7,11 @@ from shutil import copyfile
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, create_engine, delete
+from sqlalchemy import URL, Engine, create_engine, delete
 
 from tests import postgres
 from tests.backends import ManualClock
+from tests.databases import empty_database
 from tests.tasks.application import QUEUES, Application, Note, Own
 
 
@@ -35,6 +36,13 @@ def tasks_database() -> Iterator[URL]:
     _create_tables(url)
     yield url
     postgres.drop(url)
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
+def new_engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
+    """An engine on a database without tables. Unlike with `empty_engine`, the case on PostgreSQL is slow."""
+    with empty_database(request.param, tmp_path / "app.sqlite") as engine:
+        yield engine
 
 
 @contextmanager
@@ -65,6 +73,9 @@ def _empty(application: Application) -> None:
             connection.execute(delete(mapped))
         for table in ("attempts", "calls", "parked", "starts", "steps", "signals"):
             connection.exec_driver_sql(f"DELETE FROM {stores.naming.name('activity', table)}")
+        connection.exec_driver_sql(
+            "SELECT setval(oid, 1, false) FROM pg_class WHERE relkind = 'S' AND relname ~ 'messages'"
+        )
 
 
 def _applications(default: list[str], slow: list[str], meaning: str) -> Any:
@@ -76,7 +87,12 @@ def _applications(default: list[str], slow: list[str], meaning: str) -> Any:
     return pytest.fixture(params=[*default, *(pytest.param(kind, marks=pytest.mark.slow) for kind in slow)])(each)
 
 
-app = _applications(["sqlite"], [], "For what does not depend on the database.")
-each_database = _applications(["sqlite"], ["postgresql"], "Both databases, with sync workers.")
+app = _applications(["sqlite"], ["postgresql"], "Both databases, with sync workers.")
+each_database = _applications(["sqlite"], ["postgresql"], "The same as `app`.")
 each_app = _applications(["sqlite"], ["postgresql", "async sqlite", "async postgresql"], "Also with async workers.")
 on_server = _applications(["postgresql"], ["async postgresql"], "For transactions that are open at the same time.")
+
+only_sqlite = pytest.mark.parametrize("app", ["sqlite"], indirect=True)
+"""For what only SQLite has, such as its write lock."""
+no_statements = only_sqlite
+"""For tests that do not reach the database, such as those of argument checks."""

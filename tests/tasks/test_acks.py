@@ -60,7 +60,8 @@ def test_a_scoped_session_joins_the_ack_only_if_the_task_has_touched_it(app, bat
 
     perhaps_write.send_many(app.engine, [{"number": number} for number in range(10)])
     assert app.tasks.worker(scoped).drain() == 10
-    assert (batches, app.notes()) == ([1, 9], ["three"])
+    single = [1] if app.engine.name == "sqlite" else []  # PostgreSQL has `ack_and_record` for it
+    assert (batches, app.notes(), app.waiting()) == ([*single, 9], ["three"], [])
 
 
 def test_on_event_gets_each_success_after_its_ack_in_the_context_of_its_task(each_app, batches):

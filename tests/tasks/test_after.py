@@ -5,6 +5,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from tests.tasks.application import Note, notes_in, wait_until
+from tests.tasks.conftest import no_statements
 
 
 def test_a_call_starts_after_those_of_all_queues_and_sees_their_rows(each_app):
@@ -122,6 +123,7 @@ def test_a_long_list_is_read_in_parts(each_database):
     assert (app.drain(), app.calls) == (2, ["first", "last"])
 
 
+@no_statements
 @pytest.mark.parametrize(
     ("options", "text"),
     [

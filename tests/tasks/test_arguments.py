@@ -15,6 +15,7 @@ from pydantic import BaseModel, Field, SecretStr
 import qstore
 from qstore import InvalidInput
 from tests.tasks.application import BOTH_KINDS, Application, Note, new_base
+from tests.tasks.conftest import no_statements
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
@@ -116,6 +117,7 @@ def test_what_would_arrive_as_something_else_is_refused(app: Application) -> Non
     assert app.waiting() == []
 
 
+@no_statements
 def test_an_orm_object_is_refused_with_the_advice_to_pass_its_id(app: Application) -> None:
     note = Note(id=1, text="a")
     for annotation, value in [(Note, note), (None, note), (int, note), (list[Note], [note]), (None, {"a": note})]:
@@ -123,6 +125,7 @@ def test_an_orm_object_is_refused_with_the_advice_to_pass_its_id(app: Applicatio
             task_of(app, annotation).send(app.engine, value)
 
 
+@no_statements
 def test_a_call_that_does_not_fit_the_signature_is_refused(app: Application) -> None:
     write = app.writer()
     calls: list[tuple[tuple[Any, ...], dict[str, Any]]] = [

@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session, sessionmaker
 import qstore
 from qstore.worker.background.renewal import INTERVAL
 from tests.tasks.application import BOTH_KINDS, Note, message, wait_until
+from tests.tasks.conftest import no_statements
 
 
 def state(app, call):
@@ -250,6 +251,7 @@ def test_the_deadline_counts_from_the_end_of_a_delay_and_holds_for_retries_and_r
     assert (sorted(app.calls), [state(app, each) for each in calls]) == ([1, 2], ["expired", "expired"])
 
 
+@no_statements
 @pytest.mark.parametrize("expires", [0, -1, "soon", datetime(2030, 1, 1)])  # noqa: DTZ001  it must be refused
 def test_expires_is_checked(app, expires):
     with pytest.raises(qstore.InvalidInput, match="expires"):

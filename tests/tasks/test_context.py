@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import asynccontextmanager, contextmanager, suppress
 
 import pytest
-from sqlalchemy import ForeignKey, delete
+from sqlalchemy import Engine, ForeignKey, delete
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
 from sqlalchemy.util import await_only
@@ -128,7 +128,7 @@ def test_in_drain_the_commits_of_a_task_that_is_not_atomic_survive_it(each_app: 
     assert app.notes() == []
 
 
-def test_after_an_async_drain_the_test_can_read_its_objects() -> None:
+def test_after_an_async_drain_the_test_can_read_its_objects(new_engine: Engine) -> None:
     tasks = qstore.Tasks(Base)
 
     @tasks.task(atomic=False)
@@ -139,7 +139,7 @@ def test_after_an_async_drain_the_test_can_read_its_objects() -> None:
         await session.execute(delete(Order).where(Order.id == 2), execution_options={"synchronize_session": False})
 
     async def test() -> None:
-        engine = create_async_engine("sqlite+aiosqlite://")
+        engine = create_async_engine("sqlite+aiosqlite://" if new_engine.name == "sqlite" else new_engine.url)
         try:
             async with AsyncSession(engine) as session:
                 await (await session.connection()).run_sync(Base.metadata.create_all)

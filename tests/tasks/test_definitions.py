@@ -2,17 +2,17 @@
 
 from collections.abc import Callable
 from functools import wraps
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from sqlalchemy import create_engine, inspect
+from sqlalchemy import Engine, inspect
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
 from qstore import InvalidInput
 from tests.tasks.application import Application, Note, new_base, notes_in
+from tests.tasks.conftest import no_statements
 
 if TYPE_CHECKING:
     from decimal import Context
@@ -30,8 +30,8 @@ def nothing() -> None:
     pass
 
 
-def test_the_only_queue_is_a_named_one_called_default(tmp_path: Path) -> None:
-    base, engine = new_base(), create_engine(f"sqlite:///{tmp_path}/app.sqlite")
+def test_the_only_queue_is_a_named_one_called_default(new_engine: Engine) -> None:
+    base, engine = new_base(), new_engine
     mounted = qstore.mount(base)
     tasks = qstore.Tasks(base)
     base.metadata.create_all(engine)
@@ -39,16 +39,14 @@ def test_the_only_queue_is_a_named_one_called_default(tmp_path: Path) -> None:
     assert tasks.task(nothing).send(engine).queue == "default"
     assert mounted.localqueue(engine).receive() == []
     assert len(tasks.stores.localqueue(engine, name="default").receive()) == 1
-    engine.dispose()
 
 
-def test_the_first_queue_is_the_default_and_the_prefix_names_its_tables(tmp_path: Path) -> None:
-    base, engine = new_base(), create_engine(f"sqlite:///{tmp_path}/app.sqlite")
+def test_the_first_queue_is_the_default_and_the_prefix_names_its_tables(new_engine: Engine) -> None:
+    base, engine = new_base(), new_engine
     tasks = qstore.Tasks(base, queues=["mails", "default"], prefix="shop_")
     base.metadata.create_all(engine)
     assert tasks.task(nothing).send(engine).queue == "mails"
     assert "shop_mails_localqueue_messages" in inspect(engine).get_table_names()
-    engine.dispose()
 
 
 def test_the_schema_is_passed_to_mount() -> None:
@@ -91,6 +89,7 @@ def test_a_task_is_named_after_its_function_and_the_name_is_unique(app: Applicat
         app.recorder(name="shop.other")
 
 
+@no_statements
 def test_wrong_options_are_refused_at_the_decorator(app: Application) -> None:
     wrong: list[tuple[dict[str, Any], str]] = [
         ({"queue": "mails"}, "default.*reports.*orders"),
@@ -113,11 +112,13 @@ def test_wrong_options_are_refused_at_the_decorator(app: Application) -> None:
     app.recorder()  # no refused task has taken the name
 
 
+@no_statements
 def test_the_session_is_no_group(app: Application) -> None:
     with pytest.raises(InvalidInput, match="session"):
         app.writer(queue="orders", group="session")
 
 
+@no_statements
 def test_variable_arguments_methods_and_generators_are_refused(app: Application) -> None:
     def positional(*numbers: int) -> None: ...
     def generator() -> Any:
@@ -132,6 +133,7 @@ def test_variable_arguments_methods_and_generators_are_refused(app: Application)
             app.tasks.task(function)
 
 
+@no_statements
 def test_a_lambda_in_a_comprehension_is_no_method(app: Application) -> None:
     functions = [*((lambda region=each: region) for each in "ab"), *[(lambda region=each: region) for each in "cd"]]
     made = [app.tasks.task(name=f"report {number}")(function) for number, function in enumerate(functions)]
@@ -210,6 +212,7 @@ def test_a_decorated_function_keeps_its_signature(app: Application) -> None:
     assert (app.calls, app.notes()) == (["logged"], ["a"])
 
 
+@no_statements
 def test_a_session_of_the_wrong_kind_is_refused(app: Application) -> None:
     async def awaited(session: Session) -> None: ...
     def blocking(session: AsyncSession) -> None: ...

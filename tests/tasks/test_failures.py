@@ -3,10 +3,7 @@
 import asyncio
 import gc
 import logging
-import sqlite3
 import weakref
-from contextlib import closing
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -45,13 +42,11 @@ def test_an_async_worker_frees_the_variables_of_a_failed_sync_task(
     assert max(app.calls) <= 1
 
 
-def test_reject_without_a_reason_takes_that_of_its_cause(tmp_path: Path) -> None:
+def test_reject_without_a_reason_takes_that_of_its_cause(app: Application) -> None:
     def handle(message: Any) -> None:
         raise qstore.Reject(message.payload) from KeyError("customer")
 
-    with qstore.LocalQueueRepository.open(tmp_path) as queue:
-        queue.send_many(["", "no customer"])
-        qstore.Worker(queue, handle).drain()
-    with closing(sqlite3.connect(tmp_path / "localqueue.sqlite")) as connection:
-        reasons = {reason for (reason,) in connection.execute("SELECT reason FROM dead_letters")}
-    assert reasons == {"KeyError: 'customer'", "no customer"}
+    queue = app.queue("default")
+    queue.send_many(["", "no customer"])
+    qstore.Worker(queue, handle).drain()
+    assert set(app.reasons()) == {"KeyError: 'customer'", "no customer"}

@@ -8,6 +8,7 @@ import qstore
 from qstore import Limit
 from qstore.calls.limits import Starts
 from tests.tasks.application import BOTH_KINDS, wait_until
+from tests.tasks.conftest import no_statements
 
 
 def blocking(app, limit, name="export", **options):
@@ -36,6 +37,7 @@ def test_a_limit_is_checked(arguments, field):
         Limit(**arguments)
 
 
+@no_statements
 def test_an_unknown_parameter_and_two_limits_of_one_name_are_refused(app):
     blocking(app, Limit(at_once=1, name="smtp"))
     blocking(app, Limit(at_once=1, name="smtp"), name="same")

@@ -7,8 +7,10 @@ import pytest
 
 from qstore import InvalidInput, Tasks
 from tests.tasks.application import Application, new_base
+from tests.tasks.conftest import no_statements
 
 
+@no_statements
 def test_a_task_is_found_by_its_name(app: Application) -> None:
     record = app.recorder(former_names=["old"])
     assert app.tasks["record"] is app.tasks["old"] is record
@@ -31,6 +33,7 @@ def test_a_task_receives_the_messages_of_its_former_names(each_app: Application)
     assert (app.calls, len(app.reasons())) == ([1], 1)
 
 
+@no_statements
 def test_a_name_belongs_to_one_task(app: Application) -> None:
     app.recorder(former_names=["old"])
     wrong: list[dict[str, Any]] = [{"name": "old"}, *({"former_names": each} for each in (["old"], ["record"], "a"))]
@@ -59,6 +62,7 @@ def test_wrong_defaults_are_refused() -> None:
     Tasks(base)  # no refused one has taken the queue
 
 
+@no_statements
 def test_the_same_schedule_again_changes_nothing(app: Application) -> None:
     record = app.recorder()
     for _ in range(2):
@@ -68,6 +72,7 @@ def test_the_same_schedule_again_changes_nothing(app: Application) -> None:
         app.tasks.schedule(record, cron="@daily", timezone="Europe/Berlin", arguments={"value": 2})
 
 
+@no_statements
 def test_the_nicknames_of_cron(app: Application) -> None:
     following = {
         "@hourly": "2030-03-13T11",

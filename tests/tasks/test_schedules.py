@@ -23,24 +23,24 @@ from sqlalchemy.orm import Session, sessionmaker
 from qstore import InvalidInput, Tasks, current_message, open_view
 from qstore.discovery import choose_queue
 from qstore.explore.schedules import run_now
-from tests import command
+from tests import command, postgres
+from tests.backends import ManualClock
 from tests.concurrency.processes import Child, Ready
 from tests.databases import empty_database
+from tests.tasks.application import refusing
 
 BOTH_DATABASES = pytest.mark.parametrize("dialect", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
 
 HANDLED = Table("handled", MetaData(), Column("tick", String))
 
 
-class SetClock:
+class SetClock(ManualClock):
     def __init__(self) -> None:
+        super().__init__()
         self.set("2027-01-04 00:00:30")
 
     def set(self, utc: str) -> None:
         self.now = datetime.fromisoformat(utc).replace(tzinfo=UTC).timestamp()
-
-    def __call__(self) -> float:
-        return self.now
 
 
 class Version:
@@ -48,7 +48,7 @@ class Version:
 
     def __init__(self, engine: Engine, clock: SetClock | None, **options: Any) -> None:
         self.engine, self.clock, metadata = engine, clock, MetaData()
-        self.tasks = Tasks(metadata, ordered_queues=["ordered"], clock=clock)
+        self.tasks = Tasks(metadata, ordered_queues=["ordered"], clock=clock if engine.name == "sqlite" else None)
         self.handled: list[str] = []
 
         @self.tasks.task(**options)
@@ -92,18 +92,28 @@ def clock() -> SetClock:
 
 
 @pytest.fixture
-def deploy(clock: SetClock, tmp_path: Path) -> Iterator[Deploy]:
+def engine(new_engine: Engine, clock: SetClock) -> Iterator[Engine]:
+    """An engine on each database. PostgreSQL follows the clock."""
+    if new_engine.name == "sqlite":
+        event.listen(new_engine, "connect", lambda connection, _: connection.execute("PRAGMA synchronous = OFF"))
+        yield new_engine
+    else:
+        postgres.use_manual_clock(new_engine.url)
+        with postgres.connect(new_engine.url) as connection:
+            clock.control(connection)
+            yield new_engine
+
+
+@pytest.fixture
+def deploy(clock: SetClock, engine: Engine) -> Deploy:
     """Start versions of an application on one database."""
-    engine = create_engine(f"sqlite:///{tmp_path / 'app.db'}")
-    event.listen(engine, "connect", lambda connection, _: connection.execute("PRAGMA synchronous = OFF"))
 
     def start(**options: Any) -> Version:
         version = Version(engine, clock, **options)
         version.look()
         return version
 
-    yield start
-    engine.dispose()
+    return start
 
 
 def wait_until(condition: Callable[[], object]) -> None:
@@ -267,23 +277,23 @@ def test_damaged_state_is_logged_and_stops_no_other_schedule(
 
 def test_tick_is_not_lost_if_its_message_cannot_be_sent(deploy: Deploy) -> None:
     app = deploy(every=60)
-    with app.engine.begin() as connection:
-        table = app.tasks.stores.queue("default").Message.__table__
-        connection.exec_driver_sql(f"CREATE TRIGGER refuse BEFORE INSERT ON {table} BEGIN SELECT RAISE(ABORT, ''); END")
-    assert app.ticks("2027-01-04 00:01") == []
-    with app.engine.begin() as connection:
-        connection.exec_driver_sql("DROP TRIGGER refuse")
+    with refusing(app.engine, "INSERT", app.tasks.stores.queue("default").Message.__table__):
+        assert app.ticks("2027-01-04 00:01") == []
     assert app.ticks("2027-01-04 00:01:10") == ["04 00:01"]
 
 
-def test_idle_worker_looks_rarely_and_only_reads(tmp_path: Path) -> None:
-    with empty_database("sqlite", tmp_path / "app.db") as engine:
+@BOTH_DATABASES
+def test_idle_worker_looks_rarely_and_only_reads(dialect: str, tmp_path: Path) -> None:
+    with empty_database(dialect, tmp_path / "app.db") as engine:
         options = {"every": timedelta(days=36_500)}
         Version(engine, None, **options).look()
         restarted, without_schedule = Version(engine, None, **options), Version(engine, None)
         engine.dispose()
         statements: list[str] = []
-        event.listen(engine, "connect", lambda connection, _: connection.set_trace_callback(statements.append))
+        if dialect == "sqlite":
+            event.listen(engine, "connect", lambda connection, _: connection.set_trace_callback(statements.append))
+        else:
+            event.listen(engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
         without_schedule.look()
         assert statements == []
         assert 10 < restarted.look() <= 60
@@ -313,29 +323,32 @@ def running(worker: Any) -> Iterator[None]:
         thread.join()
 
 
-def test_worker_sends_ticks_while_its_handlers_are_busy_and_not_in_drain(tmp_path: Path, clock: SetClock) -> None:
-    with empty_database("sqlite", tmp_path / "app.db") as engine:
-        app, is_busy, may_end = Version(engine, clock, every=60), threading.Event(), threading.Event()
-        worker = app.tasks.worker(sessionmaker(engine), visibility=3600, handle_signals=False)
+def test_worker_sends_ticks_while_its_handlers_are_busy_and_not_in_drain(
+    engine: Engine, clock: SetClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if engine.name == "postgresql":  # the worker does not know that a test sets this clock
+        monkeypatch.setattr("qstore.tasks.schedules.LONGEST_PAUSE", 0.05)
+    app, is_busy, may_end = Version(engine, clock, every=60), threading.Event(), threading.Event()
+    worker = app.tasks.worker(sessionmaker(engine), visibility=3600, handle_signals=False)
 
-        @app.tasks.task
-        def block() -> None:
-            is_busy.set()
-            may_end.wait(60)
+    @app.tasks.task
+    def block() -> None:
+        is_busy.set()
+        may_end.wait(60)
 
-        app.look()
-        clock.set("2027-01-04 00:01")
-        assert (worker.drain(), app.handle()) == (0, [])
-        with running(worker):
-            try:
-                wait_until(lambda: app.handled == ["04 00:01"])
-                block.send(engine)
-                wait_until(is_busy.is_set)
-                clock.set("2027-01-04 00:02")
-                wait_until(lambda: app.stored()["last_sent"]["tick"] == "2027-01-04T00:02:00Z")
-            finally:
-                may_end.set()
-            wait_until(lambda: app.handled == ["04 00:01", "04 00:02"])
+    app.look()
+    clock.set("2027-01-04 00:01")
+    assert (worker.drain(), app.handle()) == (0, [])
+    with running(worker):
+        try:
+            wait_until(lambda: app.handled == ["04 00:01"])
+            block.send(engine)
+            wait_until(is_busy.is_set)
+            clock.set("2027-01-04 00:02")
+            wait_until(lambda: app.stored()["last_sent"]["tick"] == "2027-01-04T00:02:00Z")
+        finally:
+            may_end.set()
+        wait_until(lambda: app.handled == ["04 00:01", "04 00:02"])
 
 
 @BOTH_DATABASES
@@ -443,42 +456,45 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 import qstore
 
-tasks = qstore.Tasks(MetaData(), ordered_queues=["ordered"], clock=lambda: {now})
+tasks = qstore.Tasks(MetaData(), ordered_queues=["ordered"], clock={clock})
 report = tasks.task(name="report", every=60)(lambda: None)
 tasks.schedule(report, name="nightly", cron="0 4 * * *", timezone="Europe/Berlin")
-worker = tasks.worker(sessionmaker(create_engine("sqlite:///app.db")))
-async_worker = tasks.worker(async_sessionmaker(create_async_engine("sqlite+aiosqlite:///app.db")))
+worker = tasks.worker(sessionmaker(create_engine({url!r})))
+async_worker = tasks.worker(async_sessionmaker(create_async_engine({async_url!r})))
 other = worker.only(["ordered"])
 """
 
 
 @pytest.mark.slow
-def test_command_lists_the_last_and_the_next_tick(tmp_path: Path, clock: SetClock) -> None:
-    with empty_database("sqlite", tmp_path / "app.db") as engine:
-        app = Version(engine, clock, every=60)
-        for minute in range(3):
-            app.look(f"2027-01-04 00:0{minute}:30")
-        (tmp_path / "shop.py").write_text(APPLICATION.format(now=clock.now + 120))
-        stored = app.stored()
-        nightly, report = command.lines("schedules", "shop:async_worker", cwd=tmp_path)
-        assert nightly == {
-            "name": "nightly",
-            "task": "report",
-            "queue": "default",
-            "definition": "0 4 * * * in Europe/Berlin",
-            "last_tick": None,
-            "last_sent": None,
-            "next_tick": "2027-01-04T03:00:00+00:00",
-        }
-        assert [report[key][11:16] for key in ("last_sent", "last_tick", "next_tick")] == ["00:01", "00:02", "00:04"]
-        shown = command.qstore("schedules", "shop:worker", cwd=tmp_path).stdout.splitlines()
-        assert "never" in shown[1]
-        assert "2027-01-04 00:02:00 (skipped)" in shown[2]
-        assert command.qstore("schedules", "shop:other", cwd=tmp_path).stdout == "shop:other has no schedules\n"
-        assert command.lines("schedules", "shop:async_worker", "--run", "nightly", cwd=tmp_path) == [
-            {"name": "nightly", "ref": "default:2"}
-        ]
-        ran = command.qstore("schedules", "shop:worker", "--run", "report", cwd=tmp_path)
-        assert ran.stdout == "report: sent the call default:3\n"
-        assert app.handle() == ["04 00:01", "04 00:04", "04 00:04"]
-        assert app.stored() == stored
+def test_command_lists_the_last_and_the_next_tick(tmp_path: Path, engine: Engine, clock: SetClock) -> None:
+    app = Version(engine, clock, every=60)
+    for minute in range(3):
+        app.look(f"2027-01-04 00:0{minute}:30")
+    clock.advance(120)
+    url = engine.url.render_as_string(hide_password=False)
+    own_clock = f"lambda: {clock.now}" if engine.name == "sqlite" else None
+    code = APPLICATION.format(clock=own_clock, url=url, async_url=url.replace("sqlite:", "sqlite+aiosqlite:"))
+    (tmp_path / "shop.py").write_text(code)
+    stored = app.stored()
+    nightly, report = command.lines("schedules", "shop:async_worker", cwd=tmp_path)
+    assert nightly == {
+        "name": "nightly",
+        "task": "report",
+        "queue": "default",
+        "definition": "0 4 * * * in Europe/Berlin",
+        "last_tick": None,
+        "last_sent": None,
+        "next_tick": "2027-01-04T03:00:00+00:00",
+    }
+    assert [report[key][11:16] for key in ("last_sent", "last_tick", "next_tick")] == ["00:01", "00:02", "00:04"]
+    shown = command.qstore("schedules", "shop:worker", cwd=tmp_path).stdout.splitlines()
+    assert "never" in shown[1]
+    assert "2027-01-04 00:02:00 (skipped)" in shown[2]
+    assert command.qstore("schedules", "shop:other", cwd=tmp_path).stdout == "shop:other has no schedules\n"
+    assert command.lines("schedules", "shop:async_worker", "--run", "nightly", cwd=tmp_path) == [
+        {"name": "nightly", "ref": "default:2"}
+    ]
+    ran = command.qstore("schedules", "shop:worker", "--run", "report", cwd=tmp_path)
+    assert ran.stdout == "report: sent the call default:3\n"
+    assert app.handle() == ["04 00:01", "04 00:04", "04 00:04"]
+    assert app.stored() == stored

@@ -11,6 +11,7 @@ from sqlalchemy.orm import scoped_session
 
 from qstore import InvalidInput
 from tests.tasks.application import BOTH_KINDS, QUEUES, Application, Note
+from tests.tasks.conftest import no_statements
 
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)
@@ -65,6 +66,7 @@ def test_a_message_commits_with_the_applications_rows(each_database: Application
     assert (app.notes(), len(app.waiting())) == (["order"], 1)
 
 
+@no_statements
 def test_a_forgotten_bind_is_refused(app: Application) -> None:
     record = app.recorder()
     for bind in (17, None, "sqlite://"):
@@ -158,6 +160,7 @@ def test_wrong_options_are_refused(app: Application) -> None:
     assert (app.tasks.sent(app.engine), app.stored_keys()) == ([], [])
 
 
+@no_statements
 def test_the_errors_of_a_first_send_say_what_to_do(app: Application) -> None:
     @app.tasks.task
     def count(number: int) -> None: ...

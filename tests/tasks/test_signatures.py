@@ -17,6 +17,7 @@ from typing_extensions import TypeAliasType, TypedDict
 
 from qstore import InvalidInput, Worker
 from tests.tasks.application import BOTH_KINDS, Application
+from tests.tasks.conftest import no_statements
 from tests.tasks.test_arguments import task_of
 
 if TYPE_CHECKING:
@@ -196,6 +197,7 @@ def test_a_decorator_can_supply_an_argument(app: Application) -> None:
     assert app.calls == [(Crm, UUID(int=1))] * 2
 
 
+@no_statements
 def test_the_error_names_the_decorator(app: Application) -> None:
     @app.task()
     @with_crm
@@ -213,6 +215,7 @@ def _without_wraps() -> Any:
     return call
 
 
+@no_statements
 def test_check_lists_each_task_that_cannot_be_sent(app: Application) -> None:
     app.writer()
     app.tasks.check()

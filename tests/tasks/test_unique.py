@@ -6,12 +6,13 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 import qstore
 from tests import postgres
-from tests.tasks.application import BOTH_KINDS, Application, Note, notes_in, wait_until
+from tests.backends import ManualClock
+from tests.tasks.application import BOTH_KINDS, Application, Note, notes_in, refusing, wait_until
 
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 
@@ -210,8 +211,9 @@ def test_a_period_goes_on_after_its_task_has_moved_to_another_queue(app: Applica
     assert moved.options(unique="key", unique_for=60).send(app.engine) == qstore.Sent("default", first.id, is_new=False)
 
 
-def test_tasks_of_the_same_name_in_two_registries_do_not_share_keys(app: Application) -> None:
-    other = qstore.Tasks(app.base, queues=["mails"], clock=app.clock)
+def test_tasks_of_the_same_name_in_two_registries_do_not_share_keys(new_engine: Engine) -> None:
+    app = Application(new_engine, ManualClock())
+    other = qstore.Tasks(app.base, queues=["mails"], clock=app.tasks.clock)
     app.base.metadata.create_all(app.engine)
     record = app.recorder()
     for task in (record, other.task(record.function)):
@@ -220,13 +222,9 @@ def test_tasks_of_the_same_name_in_two_registries_do_not_share_keys(app: Applica
 
 def test_an_error_in_freeing_the_key_is_no_attempt(app: Application, caplog: pytest.LogCaptureFixture) -> None:
     app.recorder(max_attempts=1).options(unique="key").send(app.engine, "called")
-    table = app.tasks.stores.KvEntry.__table__
-    with app.engine.begin() as connection:
-        connection.execute(text(f"CREATE TRIGGER broken BEFORE DELETE ON {table} BEGIN SELECT raise(ABORT, 'no'); END"))
-    assert app.drain() == 0
+    with refusing(app.engine, "DELETE", app.tasks.stores.KvEntry.__table__):
+        assert app.drain() == 0
     assert "record" in caplog.text
-    with app.engine.begin() as connection:
-        connection.execute(text("DROP TRIGGER broken"))
     app.clock.advance(60)
     app.drain()
     assert app.calls == ["called"]

@@ -16,6 +16,7 @@ import qstore
 from qstore import InvalidInput
 from tests import programs
 from tests.tasks.application import QUEUES, Application, Note, wait_until
+from tests.tasks.conftest import no_statements
 
 
 def test_a_worker_handles_all_queues_or_the_named_ones(each_app: Application) -> None:
@@ -63,6 +64,7 @@ def test_a_busy_queue_does_not_delay_another_one(each_app: Application) -> None:
         wait_until(lambda: not app.waiting("reports"))
 
 
+@no_statements
 def test_concurrency_is_one_number_or_one_for_each_queue(app: Application) -> None:
     def of(concurrency: Any) -> list[int]:
         worker = app.tasks.worker(app.sessions, concurrency=concurrency)
@@ -73,6 +75,7 @@ def test_concurrency_is_one_number_or_one_for_each_queue(app: Application) -> No
     assert of({"reports": 4}) == [1, 4, 1]
 
 
+@no_statements
 def test_wrong_arguments_of_a_worker_are_refused(app: Application) -> None:
     wrong: list[tuple[dict[str, Any], str]] = [
         ({"queues": ["mails"]}, "default.*reports.*orders"),
@@ -92,10 +95,12 @@ def test_wrong_arguments_of_a_worker_are_refused(app: Application) -> None:
         app.tasks.worker(engine)
 
 
+@no_statements
 def test_all_queues_of_a_worker_have_the_same_worker_id(app: Application) -> None:
     assert len({each.worker_id for each in app.tasks.worker(app.sessions, worker_id=None).all_settings}) == 1
 
 
+@no_statements
 def test_the_log_names_the_tasks_of_each_queue(app: Application) -> None:
     worker = app.tasks.worker(app.sessions, worker_id="w", queues=["reports", "orders"])
     assert str(worker) == "worker w: tasks, 1 at a time from reports; w: tasks, 1 at a time from orders"
@@ -113,6 +118,7 @@ def test_retry_delay_can_be_a_duration(app: Application, delay: Any) -> None:
     assert events[-1].retry_delay == 60
 
 
+@no_statements
 def test_periodic_functions_run_once_whichever_queues_are_chosen(app: Application) -> None:
     def note(name: str, _engine: object) -> float:
         app.calls.append(name)
@@ -142,6 +148,7 @@ def test_a_failure_of_options_for_is_only_logged(
     assert caplog.text.count("options_for failed") == 1
 
 
+@no_statements
 def test_sessions_that_need_an_application_context_are_refused_with_advice(app: Application) -> None:
     class FlaskSession(Session):
         def __init__(self, **_: Any) -> None:
@@ -151,6 +158,7 @@ def test_sessions_that_need_an_application_context_are_refused_with_advice(app: 
         app.tasks.worker(scoped_session(sessionmaker(class_=FlaskSession)))
 
 
+@no_statements
 def test_a_task_that_a_worker_cannot_run_is_refused_when_the_worker_is_created(app: Application) -> None:
     @app.task(queue="reports")
     async def awaited() -> None: ...
@@ -254,13 +262,13 @@ def record(value):
     print(value, flush=True)
     os.kill(os.getpid(), signal.SIGTERM)
 
-worker = tasks.worker(orm.sessionmaker(sa.create_engine("sqlite:///app.sqlite", poolclass=sa.NullPool)))
+worker = tasks.worker(orm.sessionmaker(sa.create_engine({url!r}, poolclass=sa.NullPool)))
 """
 
 
 @pytest.mark.slow
 def test_qstore_work_runs_the_chosen_queues(app: Application, tmp_path: Path) -> None:
-    (tmp_path / "shop.py").write_text(SHOP)
+    (tmp_path / "shop.py").write_text(SHOP.format(url=app.engine.url.render_as_string(hide_password=False)))
     record = app.recorder()
     for queue in ("default", "reports"):
         record.options(queue=queue).send(app.engine, queue)
