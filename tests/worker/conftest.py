@@ -4,10 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from tests.worker.shop import DATABASES, Shop, shop_on
+from tests import postgres
+from tests.tasks.conftest import new_engine
+from tests.worker.shop import DATABASES, EMPTIED, Shop, also_on_server, shop_on
+
+__all__ = ["new_engine"]
 
 
 @pytest.fixture(params=["threads", "tasks"])
@@ -30,11 +35,46 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path, store: str, awaited: bo
         yield shop
 
 
+def cases_of_file_shop(server: str) -> list[Any]:
+    """`server`: `EMPTIED`, or "postgresql" for a test that changes the tables."""
+    on_file = [("open_engine", store, kind) for store in ("transport", "localqueue") for kind in ("threads", "tasks")]
+    on_server = [(server, "transport", "tasks"), (server, "localqueue", "threads")]
+    return [
+        *(pytest.param(case, id="-".join(case[1:])) for case in on_file),
+        *(pytest.param(case, id="-".join(["postgresql", *case[1:]]), marks=pytest.mark.slow) for case in on_server),
+    ]
+
+
+@pytest.fixture(params=cases_of_file_shop(EMPTIED))
+def file_shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
+    """An application on a file, with each queue and kind of worker. Two slow cases are on PostgreSQL."""
+    database, store, kind = request.param
+    with shop_on(database, tmp_path, store, awaited=kind == "tasks") as shop:
+        yield shop
+
+
 @pytest.fixture
-def file_shop(tmp_path: Path, store: str, awaited: bool) -> Iterator[Shop]:
-    """An application on SQLite. For tests of what does not depend on the database."""
+def sqlite_shop(tmp_path: Path, store: str, awaited: bool) -> Iterator[Shop]:
+    """For what only SQLite has, such as its write lock."""
     with shop_on("open_engine", tmp_path, store, awaited=awaited) as shop:
         yield shop
+
+
+@pytest.fixture(params=also_on_server("sqlite"))
+def database(request: pytest.FixtureRequest) -> str:
+    """Each database, for `shop_on`."""
+    return str(request.param)
+
+
+@pytest.fixture(params=also_on_server("sqlite"))
+def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
+    """What `open` takes: a directory, or the URL of a database with empty stores."""
+    if request.param == "sqlite":
+        yield str(tmp_path)
+    else:
+        url = postgres.emptied_database()
+        yield url.render_as_string(hide_password=False)
+        postgres.reuse(url)
 
 
 @pytest.fixture(autouse=True)

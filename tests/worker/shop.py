@@ -8,9 +8,11 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any
 
+import pytest
 from sqlalchemy import URL, Engine, create_engine, select, text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
@@ -19,10 +21,13 @@ from qstore import AsyncWorker, Event, Worker, migrate, mount, open_async_engine
 from tests import postgres
 from tests.integration.situations import host_engine, recipe_engine
 
-__all__ = ["DATABASES", "STORES", "Effect", "Shop", "id_of", "join_handlers", "shop_on"]
+__all__ = ["DATABASES", "EMPTIED", "STORES", "Effect", "Shop", "also_on_server", "id_of", "join_handlers", "shop_on"]
 
 DATABASES = ("sqlite", "recipe", "open_engine", "postgresql")
 """SQLite with SQLAlchemy's default engine, with its BEGIN recipe, with `open_engine`, and PostgreSQL."""
+
+EMPTIED = "emptied postgresql"
+"""A database that the tests share, and that each finds empty. For tests that change no table or setting."""
 
 
 class Base(DeclarativeBase):
@@ -180,6 +185,29 @@ def join_handlers(at_most: float) -> None:
             thread.join(at_most)
 
 
+def also_on_server(database: str) -> list[Any]:
+    """Return the parameters for a kind of SQLite database, and for a slow case on PostgreSQL."""
+    return [database, pytest.param(EMPTIED, id="postgresql", marks=pytest.mark.slow)]
+
+
+@cache
+def _shared_database() -> tuple[URL, str]:
+    """Create the database of `EMPTIED`. Returns its URL, and the statements that empty it."""
+    engine = create_engine(url := postgres.empty_database())
+    with engine.begin() as connection:
+        Base.metadata.create_all(connection)
+        tables = [it for it in reversed(Base.metadata.sorted_tables) if not connection.execute(select(it)).first()]
+    engine.dispose()
+    others = "pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+    return url, ";".join(
+        [
+            f"SELECT pg_terminate_backend(pid) FROM {others}",  # a handler of an earlier test may still hang
+            *(f"DELETE FROM {table.name}" for table in tables),
+            "SELECT setval(oid, 1, false) FROM pg_class WHERE relkind = 'S'",
+        ]
+    )
+
+
 @contextmanager
 def shop_on(database: str, directory: Path, store: str, *, awaited: bool = False) -> Iterator[Shop]:
     """Create the application's database."""
@@ -187,13 +215,19 @@ def shop_on(database: str, directory: Path, store: str, *, awaited: bool = False
     url = postgres.empty_database() if database == "postgresql" else None
     if url is not None:
         engine = create_engine(url)
+    elif database == EMPTIED:
+        shared, emptying = _shared_database()
+        with postgres.connect(shared) as server:
+            server.execute(emptying.encode())
+        engine = create_engine(shared)
     else:
         with closing(sqlite3.connect(path)) as connection:
             connection.execute("PRAGMA journal_mode = WAL")
         engine = ENGINES[database](path)
     try:
-        Base.metadata.create_all(engine)
-        yield Shop(engine, database, store, awaited=awaited)
+        if database != EMPTIED:
+            Base.metadata.create_all(engine)
+        yield Shop(engine, "postgresql" if database == EMPTIED else database, store, awaited=awaited)
     finally:
         join_handlers(1)
         engine.dispose()

@@ -32,6 +32,7 @@ CASES = [
     pytest.param(("postgresql", "localqueue", False), id="postgresql", marks=SLOW),
 ]
 only_sqlite = pytest.mark.parametrize("app", CASES[:1], indirect=True)
+only_threads = pytest.mark.parametrize("app", [CASES[0], CASES[3]], indirect=True)
 both_ways = pytest.mark.parametrize("in_session", [True, False], ids=["session", "batch"])
 
 
@@ -165,7 +166,7 @@ def test_row_and_ack_or_nack_share_a_transaction(app: Shop, has_failed: bool, mo
     assert (app.waiting(), len(attempts(app, "id"))) == (0, 1)
 
 
-@only_sqlite
+@only_threads
 def test_success_has_no_statement_of_its_own_without_history(app: Shop) -> None:
     statements: list[str] = []
     event.listen(app.engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
@@ -189,7 +190,7 @@ def test_crashed_attempts_are_recorded_once(app: Shop) -> None:
     ]
 
 
-@only_sqlite
+@only_threads
 @pytest.mark.parametrize("limit", ["timeout", "grace"])
 def test_handler_that_takes_too_long_is_a_failed_attempt(app: Shop, limit: str) -> None:
     release = threading.Event()
@@ -257,9 +258,10 @@ def test_locked_table_does_not_hold_up_a_dead_letter(app: Shop) -> None:
             other.rollback()
 
 
+@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgresql", marks=SLOW)])
 @pytest.mark.usefixtures("quick")
-def test_worker_notices_a_store_that_appears(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    with shop_on("sqlite", tmp_path, "localqueue") as app, running(app.worker(add_effect, history=60)):
+def test_worker_notices_a_store_that_appears(tmp_path: Path, database: str, caplog: pytest.LogCaptureFixture) -> None:
+    with shop_on(database, tmp_path, "localqueue") as app, running(app.worker(add_effect, history=60)):
         send(app, "before")
         until(app.effects)
         app.add_activity()
@@ -285,26 +287,25 @@ def test_presence_and_backlog_while_all_handlers_are_busy(app: Shop) -> None:
     assert [row[-1] for row in app.rows(workers)] == [False]
 
 
-def test_worker_of_tasks_keeps_successes_and_says_what_it_knows(tmp_path: Path) -> None:
+def test_worker_of_tasks_keeps_successes_and_says_what_it_knows(new_engine: Engine) -> None:
     class Base(DeclarativeBase):
         pass
 
     tasks = Tasks(Base)
     greet = tasks.task(name="greet")(lambda: None)
     tasks.schedules.add(greet, name="hourly", every=3600)
-    engine = create_engine(f"sqlite:///{tmp_path / 'app.sqlite'}")
+    engine = new_engine
     Base.metadata.create_all(engine)
-    app, sessions = Shop(engine, "sqlite", "localqueue", awaited=False), sessionmaker(engine)
+    app, sessions = Shop(engine, engine.name, "localqueue", awaited=False), sessionmaker(engine)
     for worker in (tasks.worker(sessions, worker_id="w"), tasks.worker(sessions, worker_id="w", history=None)):
         with sessions.begin() as session:
             greet.send(session)
         assert worker.drain() == 1
     assert attempts(app, "kind, outcome") == [("greet", "succeeded")]
     assert app.rows("SELECT kinds, schedules FROM qstore_activity_workers") == [('["greet"]', '["hourly"]')]
-    engine.dispose()
 
 
-@only_sqlite
+@only_threads
 @pytest.mark.usefixtures("quick")
 def test_worker_deletes_old_successes_in_several_batches(app: Shop) -> None:
     old = [qstore.activity.records.Attempt(app.store, id, None, None, 1, "succeeded", "w", 120) for id in range(2500)]
@@ -344,10 +345,14 @@ def test_pause_ends_a_waiting_claim_and_the_worker_stays_healthy(app: Shop) -> N
         until(lambda: app.effects() == ids)
 
 
-def test_pause_returns_claimed_messages_without_an_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pause_returns_claimed_messages_without_an_attempt(
+    tmp_path: Path, new_engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("qstore.worker.claiming.Claiming._batch_size", lambda _: 10)
     monkeypatch.setattr("qstore.worker.store.pauses.OUTDATED_AFTER", 0)
-    with LocalQueueRepository.open(tmp_path) as queue:
+    if new_engine.name == "postgresql":  # only a file gets this store from `open`
+        qstore.migrate.upgrade(new_engine, stores=["activity"])
+    with LocalQueueRepository.open(tmp_path if new_engine.name == "sqlite" else new_engine.url) as queue:
         queue.send_many(range(5))
         assert Worker(queue, lambda _: queue.pause()).drain() == 1
         assert [each.attempt for each in queue.receive(10)] == [1] * 4
@@ -369,7 +374,7 @@ def test_async_worker_on_a_native_file(tmp_path: Path) -> None:
     engine.dispose()
 
 
-def test_kind_is_the_field_of_a_json_object(tmp_path: Path) -> None:
+def test_kind_is_the_field_of_a_json_object(place: str) -> None:
     kinds = [
         ({"kind": "a", "data": 1}, "a"),
         ({"data": {"kind": "inner"}, "kind": 'ü"'}, 'ü"'),
@@ -380,7 +385,7 @@ def test_kind_is_the_field_of_a_json_object(tmp_path: Path) -> None:
         (["kind"], None),
         ('{"kind": "text"}', None),
     ]
-    with LocalQueueRepository.open(tmp_path) as queue:
+    with LocalQueueRepository.open(place) as queue:
         queue.send_many(payload for payload, _ in kinds)  # type: ignore[misc]  # mypy joins the payloads to object
         assert [Message(each).kind for each in queue.receive(10)] == [kind for _, kind in kinds]
         with pytest.raises(InvalidInput, match="history"):

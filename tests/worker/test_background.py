@@ -4,26 +4,25 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import MetaData
-from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy import Engine, MetaData
 
 from qstore import AsyncTransportRepository, AsyncWorker, Event, FormatError, QstoreError, WorkerEvent, mount
 from tests import postgres
+from tests.worker.shop import async_engine
 from tests.worker.test_leases import PATIENCE
 
 
 def test_worker_in_the_background_goes_on_when_its_tables_exist(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    new_engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A web application can start a moment before its migration has run."""
 
     async def main() -> None:
         handled: asyncio.Queue[str] = asyncio.Queue()
-        engine, metadata = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.sqlite"), MetaData()
+        engine, metadata = async_engine(new_engine.url, new_engine.name), MetaData()
         queue = mount(metadata, stores="localqueue").localqueue(engine)
         worker = AsyncWorker(queue, lambda message: handled.put(message.payload))
         with pytest.raises(FormatError):
@@ -75,7 +74,7 @@ def test_worker_continues_when_the_server_accepts_writes_again(caplog: pytest.Lo
     asyncio.run(main())
 
 
-def test_worker_whose_handlers_ignore_their_cancellation_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_whose_handlers_ignore_their_cancellation_fails(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """For example a loop with a bare `except:`. Otherwise, the worker would handle no more messages, and not say so."""
 
     async def main() -> None:
@@ -88,7 +87,7 @@ def test_worker_whose_handlers_ignore_their_cancellation_fails(tmp_path: Path, m
                 with suppress(asyncio.CancelledError):
                     await may_end.wait()
 
-        async with AsyncTransportRepository.open(tmp_path) as transport, asyncio.timeout(PATIENCE):
+        async with AsyncTransportRepository.open(place) as transport, asyncio.timeout(PATIENCE):
             await transport.publish("a", Event(kind="placed"))
             try:
                 with pytest.raises(QstoreError, match="ignore their cancellation"):

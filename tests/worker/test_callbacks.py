@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -99,7 +98,7 @@ def test_handler_is_not_repeated_if_its_message_was_returned_during_the_pause(
     assert file_shop.waiting() == 1
 
 
-def test_async_handler_that_returns_a_coroutine_has_failed(tmp_path: Path) -> None:
+def test_async_handler_that_returns_a_coroutine_has_failed(place: str) -> None:
     """For example because of a decorator that does not await the function. The message was not handled."""
 
     async def greet(_lease: Lease) -> None:
@@ -109,7 +108,7 @@ def test_async_handler_that_returns_a_coroutine_has_failed(tmp_path: Path) -> No
         return greet(lease)
 
     async def drain() -> None:
-        async with AsyncTransportRepository.open(tmp_path) as events:
+        async with AsyncTransportRepository.open(place) as events:
             await events.publish("a", Event(kind="a"))
             assert await AsyncWorker(events, forget_to_await).drain() == 0
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from sqlalchemy import Engine
 
 from qstore import LocalQueueRepository
 from tests.programs import run
@@ -93,18 +95,26 @@ async_worker = AsyncWorker(stores.localqueue(open_async_engine("shop.db")), hand
 """
 
 
+def on(place: str | Engine, code: str) -> str:
+    """Let the code of an application use another database."""
+    if isinstance(place, str):
+        return code.replace('"data"', repr(place))
+    url = place.url.render_as_string(hide_password=False)
+    return code if place.name == "sqlite" else re.sub(r'"(sqlite:///\w+\.\w+|shop\.db)"', repr(url), code)
+
+
 @pytest.fixture
-def directory(tmp_path: Path) -> Path:
-    (tmp_path / "jobs.py").write_text(JOBS)
+def directory(tmp_path: Path, place: str) -> Path:
+    (tmp_path / "jobs.py").write_text(on(place, JOBS))
     return tmp_path
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_worker_runs_until_a_signal_and_exits_with_code_0(directory: Path, number: signal.Signals) -> None:
+def test_worker_runs_until_a_signal_and_exits_with_code_0(directory: Path, place: str, number: signal.Signals) -> None:
     command = [sys.executable, "-m", "qstore", "work", "jobs:worker", "--concurrency", "2"]
     with (
         subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process,
-        LocalQueueRepository.open(directory / "data") as queue,
+        LocalQueueRepository.open(place) as queue,
     ):
         queue.send("one")
         assert process.stdout is not None
@@ -118,8 +128,10 @@ def test_worker_runs_until_a_signal_and_exits_with_code_0(directory: Path, numbe
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("options", "name"), [([], "shop"), (["--processes=1"], "shop-1")])
-def test_queues_can_be_chosen_and_each_gets_the_concurrency(tmp_path: Path, options: list[str], name: str) -> None:
-    (tmp_path / "shop.py").write_text(SEVERAL)
+def test_queues_can_be_chosen_and_each_gets_the_concurrency(
+    tmp_path: Path, new_engine: Engine, options: list[str], name: str
+) -> None:
+    (tmp_path / "shop.py").write_text(on(new_engine, SEVERAL))
     command = [sys.executable, "-m", "qstore", "work", "shop:worker", "--queues=bills, mails", "--concurrency=3"]
     with subprocess.Popen([*command, *options], cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
@@ -138,8 +150,8 @@ def test_unknown_queue_ends_the_command_and_its_processes(tmp_path: Path) -> Non
     assert done.stderr.count("(mails, reports, bills), found 'mail'") == 1
 
 
-def test_worker_whose_handlers_all_hang_exits_with_an_error(directory: Path) -> None:
-    with LocalQueueRepository.open(directory / "data") as queue:
+def test_worker_whose_handlers_all_hang_exits_with_an_error(directory: Path, place: str) -> None:
+    with LocalQueueRepository.open(place) as queue:
         queue.send("one")
         done = run("-m", "qstore", "work", "jobs:hanging", cwd=directory, timeout=PATIENCE)
         assert done.returncode == 2, done.stderr
@@ -148,8 +160,8 @@ def test_worker_whose_handlers_all_hang_exits_with_an_error(directory: Path) -> 
 
 
 @pytest.mark.parametrize("name", ["worker", "async_worker"])
-def test_missing_tables_are_reported_in_one_line(tmp_path: Path, name: str) -> None:
-    (tmp_path / "shop.py").write_text(SHOP)
+def test_missing_tables_are_reported_in_one_line(tmp_path: Path, new_engine: Engine, name: str) -> None:
+    (tmp_path / "shop.py").write_text(on(new_engine, SHOP))
     done = run("-m", "qstore", "work", f"shop:{name}", cwd=tmp_path)
     assert done.returncode == 2
     [line] = [line for line in done.stderr.splitlines() if " INFO " not in line]
@@ -157,13 +169,14 @@ def test_missing_tables_are_reported_in_one_line(tmp_path: Path, name: str) -> N
     assert "Run your migrations" in line
 
 
-def test_a_queue_of_tasks_without_tables_is_reported_without_a_traceback(tmp_path: Path) -> None:
-    (tmp_path / "albums.py").write_text(NEW_QUEUE)
+def test_a_queue_of_tasks_without_tables_is_reported_without_a_traceback(tmp_path: Path, new_engine: Engine) -> None:
+    (tmp_path / "albums.py").write_text(on(new_engine, NEW_QUEUE))
     done = run("-m", "qstore", "work", "albums:worker", cwd=tmp_path)
     assert (done.returncode, "Traceback" in done.stderr) == (2, False)
     assert "env.py" in done.stderr.splitlines()[-1]
 
 
+@pytest.mark.parametrize("place", ["sqlite"], indirect=True)
 @pytest.mark.parametrize(
     ("target", "reason"),
     [
@@ -187,8 +200,8 @@ def test_wrong_name_of_a_worker_is_explained(directory: Path, target: str, reaso
 
 
 @pytest.mark.parametrize("name", ["create", "create_async"])
-def test_function_may_return_the_worker(tmp_path: Path, name: str) -> None:
-    (tmp_path / "once.py").write_text(ONCE)
+def test_function_may_return_the_worker(tmp_path: Path, place: str, name: str) -> None:
+    (tmp_path / "once.py").write_text(on(place, ONCE))
     done = run("-m", "qstore", "work", f"once:{name}", cwd=tmp_path, warnings_as="default")
     assert done.returncode == 0, done.stderr
     assert "INFO qstore.worker: started worker" in done.stderr

@@ -9,7 +9,6 @@ import signal
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from functools import wraps
-from pathlib import Path
 from typing import Any
 from weakref import WeakSet
 
@@ -41,8 +40,8 @@ def raising(error: BaseException) -> Callable[..., None]:
 
 
 @pytest.fixture
-def queue(tmp_path: Path) -> Iterator[LocalQueueRepository]:
-    with LocalQueueRepository.open(tmp_path) as queue:
+def queue(place: str) -> Iterator[LocalQueueRepository]:
+    with LocalQueueRepository.open(place) as queue:
         queue.send("order 17")
         yield queue
 
@@ -58,7 +57,7 @@ def test_each_message_has_context_variables_of_its_own(file_shop: Shop) -> None:
     assert (file_shop.worker(handle).drain(), seen) == (2, [None, None])
 
 
-def test_a_decorated_handler_is_judged_by_its_outermost_function(queue: LocalQueueRepository, tmp_path: Path) -> None:
+def test_a_decorated_handler_is_judged_by_its_outermost_function(queue: LocalQueueRepository, place: str) -> None:
     seen: list[str] = []
 
     def send(mailer: str, _message: Any) -> None:
@@ -75,7 +74,7 @@ def test_a_decorated_handler_is_judged_by_its_outermost_function(queue: LocalQue
         seen.append(event.name)
 
     async def main() -> None:
-        async with AsyncLocalQueueRepository.open(tmp_path) as twin:
+        async with AsyncLocalQueueRepository.open(place) as twin:
             await AsyncWorker(twin, in_thread, on_event=alert).drain()
 
     for handler in (wraps(send)(lambda it: send("mailer", it)), wraps(fetch)(lambda it: asyncio.run(fetch(it)))):
@@ -201,8 +200,8 @@ def test_the_setup_of_logging_neither_hides_failures_nor_ends_the_worker(
     assert Worker(queue, raising(Reject())).drain() == 1
 
 
-def test_min_priority_leaves_the_other_groups(tmp_path: Path, queue: LocalQueueRepository) -> None:
-    with TransportRepository.open(tmp_path) as transport:
+def test_min_priority_leaves_the_other_groups(place: str, queue: LocalQueueRepository) -> None:
+    with TransportRepository.open(place) as transport:
         transport.publish_many([("low", Event(kind="a"), 0), ("high", Event(kind="a"), 3)])
         groups: list[str] = []
         Worker(transport, lambda lease: groups.append(lease.group_id), min_priority=2).drain()

@@ -87,9 +87,9 @@ def test_handler_that_reads_works_for_long_and_then_writes_succeeds_at_the_first
     assert (attempts, shop.effects()) == ([1], sent)
 
 
-def test_other_writers_do_not_wait_before_the_handler_uses_its_session(file_shop: Shop) -> None:
+def test_other_writers_do_not_wait_before_the_handler_uses_its_session(sqlite_shop: Shop) -> None:
     """So a handler that first sends a mail does not block the application."""
-    path = Path(str(file_shop.engine.url.database))
+    path = Path(str(sqlite_shop.engine.url.database))
     free: list[bool] = []
 
     def work(session: Session, _message: Any) -> None:
@@ -97,8 +97,8 @@ def test_other_writers_do_not_wait_before_the_handler_uses_its_session(file_shop
         session.scalars(select(Effect)).all()
         free.append(is_free(path))
 
-    file_shop.send("a")
-    assert file_shop.worker(work).drain() == 1
+    sqlite_shop.send("a")
+    assert sqlite_shop.worker(work).drain() == 1
     assert free == [True, False]
 
 
@@ -160,7 +160,7 @@ def test_dead_letter_names_the_error_that_led_to_a_retry(file_shop: Shop) -> Non
     assert file_shop.dead_letters() == [(1, "ConnectionError: no mail server")]
 
 
-def test_message_is_not_acked_if_the_handler_ignores_an_error_that_rolled_back_its_changes(file_shop: Shop) -> None:
+def test_message_is_not_acked_if_the_handler_ignores_an_error_that_rolled_back_its_changes(sqlite_shop: Shop) -> None:
     """SQLite rolls back the whole transaction after some errors, such as a full disk."""
     attempts: list[int] = []
 
@@ -174,9 +174,9 @@ def test_message_is_not_acked_if_the_handler_ignores_an_error_that_rolled_back_i
                     text(f"INSERT OR ROLLBACK INTO {Effect.__tablename__} SELECT * FROM {Effect.__tablename__}")
                 )
 
-    sent = file_shop.send("a")
-    assert file_shop.worker(ignore_error, retry_delay=at_once).drain() == 1
-    assert (attempts, file_shop.effects()) == ([1, 2], sent)
+    sent = sqlite_shop.send("a")
+    assert sqlite_shop.worker(ignore_error, retry_delay=at_once).drain() == 1
+    assert (attempts, sqlite_shop.effects()) == ([1, 2], sent)
 
 
 def test_without_max_attempts_the_message_is_tried_until_it_succeeds(file_shop: Shop) -> None:
@@ -231,16 +231,16 @@ def test_other_messages_of_the_batch_are_handled_if_one_fails(file_shop: Shop) -
     assert file_shop.effects() == [sent[0], sent[2]]
 
 
-def test_handler_that_waits_for_its_own_session_gets_advice(file_shop: Shop) -> None:
+def test_handler_that_waits_for_its_own_session_gets_advice(sqlite_shop: Shop) -> None:
     """On SQLite, only the session can write from its first statement on."""
 
     def send_outside(session: Session, _message: Any) -> None:
         session.scalars(select(Effect)).all()
         raise StoreBusy("the write lock was not free")
 
-    file_shop.send("a")
-    file_shop.worker(send_outside, max_attempts=1).drain()
-    [(_, reason)] = file_shop.dead_letters()
+    sqlite_shop.send("a")
+    sqlite_shop.worker(send_outside, max_attempts=1).drain()
+    [(_, reason)] = sqlite_shop.dead_letters()
     assert "repository.within(session)" in reason
 
 
@@ -267,7 +267,7 @@ def test_events_and_log_tell_what_happened(file_shop: Shop, caplog: pytest.LogCa
     assert all("\n" not in record.getMessage() and record.exc_info for record in records)
 
 
-def test_child_that_an_async_handler_forks_does_not_run_the_other_handlers(tmp_path: Path) -> None:
+def test_child_that_an_async_handler_forks_does_not_run_the_other_handlers(tmp_path: Path, place: str) -> None:
     """It would write to the connections of its parent."""
     processes = tmp_path / "processes"
     has_forked = False
@@ -285,7 +285,7 @@ def test_child_that_an_async_handler_forks_does_not_run_the_other_handlers(tmp_p
             await asyncio.sleep(0)
 
     async def drain() -> int:
-        async with AsyncTransportRepository.open(tmp_path / "transport.sqlite") as events:
+        async with AsyncTransportRepository.open(place) as events:
             await events.publish_many([("other", Event(kind="a")), ("fork", Event(kind="a"))])
             return await AsyncWorker(events, handle, concurrency=2).drain()
 

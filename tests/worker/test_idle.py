@@ -77,7 +77,7 @@ def test_ten_idle_queues_need_one_statement_for_each_look_and_one_for_their_paus
             assert sum("pg_advisory_lock_shared" in statement for _, statement in statements) == 1
 
 
-@pytest.mark.parametrize("url", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("url", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)], indirect=True)
 def test_worker_claims_by_itself_while_the_watcher_gets_no_answer(
     url: URL, awaited: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

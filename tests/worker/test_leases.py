@@ -190,10 +190,10 @@ def test_message_whose_lease_has_expired_before_its_last_attempt_is_handled_alon
     assert file_shop.dead_letters() == []
 
 
-def test_worker_ends_if_a_message_that_is_handled_alone_hangs(tmp_path: Path) -> None:
+def test_worker_ends_if_a_message_that_is_handled_alone_hangs(tmp_path: Path, database: str) -> None:
     """The other threads claim nothing until that handler ends."""
     may_end = threading.Event()
-    with shop_on("sqlite", tmp_path, "localqueue") as shop:
+    with shop_on(database, tmp_path, "localqueue") as shop:
         shop.send("a")
         shop.lose(1)
         worker = shop.worker(lambda _: may_end.wait(10), in_session=False, concurrency=2, timeout=0.1, max_attempts=2)

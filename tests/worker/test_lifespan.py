@@ -7,11 +7,13 @@ from contextlib import asynccontextmanager, contextmanager, nullcontext, suppres
 from contextvars import ContextVar
 
 import pytest
-from sqlalchemy import MetaData, create_engine
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy import MetaData
+from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import sessionmaker
 
 from qstore import AsyncLocalQueueRepository, AsyncWorker, InvalidType, LocalQueueRepository, Tasks, Worker
+from tests.worker.conftest import cases_of_file_shop
+from tests.worker.shop import async_engine
 
 CLIENT = ContextVar("client", default="no client")
 
@@ -78,6 +80,7 @@ def test_after_its_failure_no_message_is_claimed_and_the_worker_can_start_again(
     assert worker.drain() == 1
 
 
+@pytest.mark.parametrize("file_shop", cases_of_file_shop("postgresql"), indirect=True)
 def test_it_cannot_suppress_an_error_of_the_worker(file_shop):
     with file_shop.engine.begin() as connection:
         connection.exec_driver_sql(f"DROP TABLE qstore_{file_shop.store}_messages")
@@ -85,12 +88,13 @@ def test_it_cannot_suppress_an_error_of_the_worker(file_shop):
         file_shop.worker(lambda *_: None, lifespan=lambda: suppress(Exception)).drain()
 
 
-def test_combined_workers_enter_each_function_once(tmp_path, app):
+def test_combined_workers_enter_each_function_once(tmp_path, new_engine, app):
+    place = tmp_path if new_engine.name == "sqlite" else new_engine.url
     other = Application()
     with (
-        LocalQueueRepository.open(tmp_path) as queue,
-        LocalQueueRepository.open(tmp_path, name="mails") as mails,
-        LocalQueueRepository.open(tmp_path, name="reports") as reports,
+        LocalQueueRepository.open(place) as queue,
+        LocalQueueRepository.open(place, name="mails") as mails,
+        LocalQueueRepository.open(place, name="reports") as reports,
     ):
         parts = (queue, app.lifespan), (mails, app.lifespan), (reports, other.lifespan)
         mails.send("a")
@@ -98,8 +102,8 @@ def test_combined_workers_enter_each_function_once(tmp_path, app):
     assert (app.seen, other.seen) == (["enter", "client", "leave"], ["enter", "leave"])
 
 
-def test_worker_of_tasks_enters_it_once_for_all_queues(tmp_path, app, awaited):
-    metadata, engine = MetaData(), create_engine(f"sqlite:///{tmp_path}/shop.db")
+def test_worker_of_tasks_enters_it_once_for_all_queues(new_engine, app, awaited):
+    metadata, engine = MetaData(), new_engine
     tasks = Tasks(metadata, queues=["mails", "reports"])
     metadata.create_all(engine)
 
@@ -108,20 +112,19 @@ def test_worker_of_tasks_enters_it_once_for_all_queues(tmp_path, app, awaited):
         app.handle()
 
     async def drain():
-        async_engine = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
-        await tasks.worker(async_sessionmaker(async_engine), lifespan=app.async_lifespan).drain()
-        await async_engine.dispose()
+        twin = async_engine(engine.url, engine.name)
+        await tasks.worker(async_sessionmaker(twin), lifespan=app.async_lifespan).drain()
+        await twin.dispose()
 
     report.send(engine)
     if awaited:
         asyncio.run(drain())
     else:
         tasks.worker(sessionmaker(engine), lifespan=app.lifespan).drain()
-    engine.dispose()
     assert app.seen == ["enter", "client", "leave"]
 
 
-def test_async_with_enters_it_before_its_block(tmp_path, app):
+def test_async_with_enters_it_before_its_block(place, app):
     async def main():
         handled = asyncio.Event()
 
@@ -129,7 +132,7 @@ def test_async_with_enters_it_before_its_block(tmp_path, app):
             app.handle()
             handled.set()
 
-        async with AsyncLocalQueueRepository.open(tmp_path) as queue:
+        async with AsyncLocalQueueRepository.open(place) as queue:
             with pytest.raises(ZeroDivisionError):
                 async with AsyncWorker(queue, handle, lifespan=lambda: nullcontext(1 / 0)):
                     app.seen.append("block")

@@ -12,13 +12,13 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session
 
 from qstore import InvalidInput, Retry, StoreBusy, WorkerEvent
-from tests.worker.shop import Shop, id_of, shop_on
+from tests.worker.shop import Shop, also_on_server, id_of, shop_on
 from tests.worker.test_leases import PATIENCE
 
 
-@pytest.fixture
-def one_shop(tmp_path: Path) -> Iterator[Shop]:
-    with shop_on("open_engine", tmp_path, "localqueue") as shop:
+@pytest.fixture(params=also_on_server("open_engine"))
+def one_shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
+    with shop_on(request.param, tmp_path, "localqueue") as shop:
         yield shop
 
 
@@ -125,6 +125,7 @@ def test_settings_of_the_worker_apply_if_options_for_fails(
     assert reason in caplog.messages[0]
 
 
+@pytest.mark.parametrize("one_shop", ["open_engine"], indirect=True)
 def test_options_for_must_be_a_sync_function(one_shop: Shop) -> None:
     async def options_for(_message: Any) -> None: ...
 

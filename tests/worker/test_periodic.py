@@ -14,13 +14,13 @@ import pytest
 from sqlalchemy import Engine, QueuePool
 
 from qstore import AsyncLocalQueueRepository, AsyncWorker, InvalidInput, write_session
-from tests.worker.shop import STORES, Shop, shop_on
+from tests.worker.shop import STORES, Shop, also_on_server, shop_on
 from tests.worker.test_leases import PATIENCE, lock_ends, until
 
 
-@pytest.fixture
-def one_shop(tmp_path: Path, awaited: bool) -> Iterator[Shop]:
-    with shop_on("open_engine", tmp_path, "localqueue", awaited=awaited) as shop:
+@pytest.fixture(params=also_on_server("open_engine"))
+def one_shop(request: pytest.FixtureRequest, tmp_path: Path, awaited: bool) -> Iterator[Shop]:
+    with shop_on(request.param, tmp_path, "localqueue", awaited=awaited) as shop:
         yield shop
 
 
@@ -54,7 +54,8 @@ def test_function_is_called_when_due_while_all_handlers_are_busy(tmp_path: Path,
         assert not isinstance(engine.pool, QueuePool) or engine.pool.checkedin() == 0
 
 
-def test_slow_function_does_not_delay_the_renewal_of_leases(tmp_path: Path) -> None:
+@pytest.mark.parametrize("database", also_on_server("open_engine"))
+def test_slow_function_does_not_delay_the_renewal_of_leases(tmp_path: Path, database: str) -> None:
     renewed, ends = threading.Event(), set[str]()
 
     def wait_for_renewal(_engine: Engine) -> float:
@@ -68,7 +69,7 @@ def test_slow_function_does_not_delay_the_renewal_of_leases(tmp_path: Path) -> N
             worker.stop()
         return 3600
 
-    with shop_on("open_engine", tmp_path, "localqueue") as shop:
+    with shop_on(database, tmp_path, "localqueue") as shop:
         shop.send("a")
         worker = shop.worker(lambda _: renewed.wait(), in_session=False, visibility=0.6, periodic=[wait_for_renewal])
         worker.run()

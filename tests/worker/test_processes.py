@@ -19,6 +19,8 @@ from qstore import LocalQueueRepository
 pytestmark = pytest.mark.slow
 
 PATIENCE = 60
+without_server = pytest.mark.parametrize("place", ["sqlite"], indirect=True)
+"""For commands that handle no message."""
 
 SHOP = """
 import asyncio, os, signal, subprocess, time
@@ -112,9 +114,10 @@ def runs(pid: int) -> bool:
 class Command:
     """The command in a process group of its own, as in a terminal."""
 
-    def __init__(self, directory: Path, queue: LocalQueueRepository) -> None:
+    def __init__(self, directory: Path, place: str, queue: LocalQueueRepository) -> None:
         self.directory, self.queue = directory, queue
-        (directory / "shop.py").write_text(SHOP)
+        self.code = SHOP.replace('"data"', repr(place))
+        (directory / "shop.py").write_text(self.code)
 
     def start(self, name: str, processes: int | None, *options: str) -> None:
         command = [sys.executable, "-m", "qstore", "work", f"shop:{name}", *options]
@@ -160,9 +163,9 @@ class Command:
 
 
 @pytest.fixture
-def command(tmp_path: Path) -> Iterator[Command]:
-    with LocalQueueRepository.open(tmp_path / "data") as queue:
-        command = Command(tmp_path, queue)
+def command(tmp_path: Path, place: str) -> Iterator[Command]:
+    with LocalQueueRepository.open(place) as queue:
+        command = Command(tmp_path, place, queue)
         yield command
         if command.process.returncode is None:
             with suppress(ProcessLookupError):
@@ -217,6 +220,7 @@ def test_children_of_a_killed_parent_finish_their_messages_and_end(command: Comm
     assert command.log.count("stopped worker") == 4
 
 
+@without_server
 def test_child_that_is_still_loading_ends_with_its_parent(command: Command) -> None:
     command.start("slow", 4)
     command.until(lambda: command.pids("imports"))
@@ -236,6 +240,7 @@ def test_process_whose_handler_never_returns_is_replaced(command: Command, proce
     command.assert_is_done(3)
 
 
+@without_server
 @pytest.mark.parametrize(
     ("name", "code", "reason"),
     [
@@ -287,6 +292,7 @@ def test_programs_end_if_parent_and_child_are_killed(command: Command) -> None:
     command.end()
 
 
+@without_server
 def test_missing_tables_end_the_command(command: Command) -> None:
     command.start("without_tables", 2)
     assert command.end() == 2
@@ -350,7 +356,7 @@ def test_reload_runs_the_new_code_and_waits_after_a_syntax_error(command: Comman
     command.release()
     command.until(lambda: "Waiting for a change" in command.log)
     assert command.log.count("SyntaxError") == 1
-    source.write_text(SHOP.replace('note("done"', 'note("new"'))
+    source.write_text(command.code.replace('note("done"', 'note("new"'))
     command.queue.send("quick")
     command.until(lambda: command.pids("new"))
     command.process.terminate()
@@ -359,6 +365,7 @@ def test_reload_runs_the_new_code_and_waits_after_a_syntax_error(command: Comman
     assert len(command.pids("imports")) == 2  # the other files that have changed are no reason
 
 
+@without_server
 def test_reload_ends_at_a_signal_while_it_waits(command: Command) -> None:
     command.start("broken", 2, "--reload")
     command.until(lambda: "Waiting for a change" in command.log)
@@ -367,6 +374,7 @@ def test_reload_ends_at_a_signal_while_it_waits(command: Command) -> None:
     assert command.log.count("RuntimeError: no settings") == 1
 
 
+@without_server
 def test_max_messages_must_be_positive(command: Command) -> None:
     command.start("worker", None, "--max-messages=0")
     assert command.end() == 2

@@ -148,7 +148,7 @@ def test_commits_and_renewals_do_not_get_in_each_others_way(shop, monkeypatch):
     assert (drain(shop, handle), shop.effects()) == (["succeeded"], list(range(30)))
 
 
-def test_after_its_timeout_a_handler_holds_no_lock_and_commits_nothing(tmp_path, store):
+def test_after_its_timeout_a_handler_holds_no_lock_and_commits_nothing(tmp_path, database, store):
     errors = []
 
     def handle(session, message):
@@ -161,7 +161,7 @@ def test_after_its_timeout_a_handler_holds_no_lock_and_commits_nothing(tmp_path,
             except QstoreError as error:
                 errors.append(error)
 
-    with shop_on("sqlite", tmp_path, store) as shop:
+    with shop_on(database, tmp_path, store) as shop:
         with pytest.raises(QstoreError, match="longer than the timeout"):
             drain(shop, handle, timeout=0.5)
         shop.worker(handle, atomic=False).drain()

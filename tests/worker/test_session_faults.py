@@ -155,7 +155,7 @@ def test_an_atomic_task_that_holds_the_write_lock_for_long_gets_advice(tmp_path,
 
 
 @pytest.mark.parametrize("writes", [False, True])
-def test_a_task_with_real_commits_gets_this_advice_only_after_a_write(file_shop, writes, monkeypatch, caplog):
+def test_a_task_with_real_commits_gets_this_advice_only_after_a_write(sqlite_shop, writes, monkeypatch, caplog):
     monkeypatch.setattr("qstore.worker.sessions.attempt.LONGEST_LOCK", 0)
 
     def handle(session, _message):
@@ -165,7 +165,7 @@ def test_a_task_with_real_commits_gets_this_advice_only_after_a_write(file_shop,
         session.flush()
         session.rollback()
 
-    drain(file_shop, handle, atomic=False)
+    drain(sqlite_shop, handle, atomic=False)
     assert ["Commit before slow work" in it for it in caplog.messages] == [True] * writes
 
 

@@ -152,8 +152,8 @@ def test_listeners_see_each_transaction_of_the_handler(file_shop: Shop) -> None:
     assert seen[:5] == ["begin", "commit", "begin", "commit", "end"]
 
 
-def test_a_rollback_before_the_first_commit_releases_the_write_lock(file_shop: Shop) -> None:
-    path, free = Path(str(file_shop.engine.url.database)), []
+def test_a_rollback_before_the_first_commit_releases_the_write_lock(sqlite_shop: Shop) -> None:
+    path, free = Path(str(sqlite_shop.engine.url.database)), []
 
     def handle(session: Session, _message: Any) -> None:
         for end in (session.rollback, session.commit, session.rollback):
@@ -161,8 +161,8 @@ def test_a_rollback_before_the_first_commit_releases_the_write_lock(file_shop: S
             end()
             free.append(is_free(path))
 
-    file_shop.send("a")
-    assert file_shop.worker(handle).drain() == 1
+    sqlite_shop.send("a")
+    assert sqlite_shop.worker(handle).drain() == 1
     assert free == [True, False, False]
 
 

@@ -16,7 +16,7 @@ from qstore import AsyncWorker, Event, InvalidInput, QstoreError, Worker, Worker
 from qstore.repository import engine_behind
 from qstore.worker.run import Run
 from qstore.worker.runtime import Threads
-from tests.worker.shop import STORES, AwaitedWorker, Effect, Shop, async_engine, shop_on
+from tests.worker.shop import STORES, AwaitedWorker, Effect, Shop, also_on_server, async_engine, shop_on
 from tests.worker.test_leases import PATIENCE, lock_ends, until
 
 
@@ -44,15 +44,15 @@ class Both:
             await engine.dispose()
 
 
-@pytest.fixture
-def both(tmp_path: Path, awaited: bool) -> Iterator[Both]:
-    with shop_on("open_engine", tmp_path, "transport", awaited=awaited) as shop:
+@pytest.fixture(params=also_on_server("open_engine"))
+def both(request: pytest.FixtureRequest, tmp_path: Path, awaited: bool) -> Iterator[Both]:
+    with shop_on(request.param, tmp_path, "transport", awaited=awaited) as shop:
         yield Both(shop)
 
 
-@pytest.fixture
-def sync(tmp_path: Path) -> Iterator[Both]:
-    with shop_on("open_engine", tmp_path, "transport") as shop:
+@pytest.fixture(params=also_on_server("open_engine"))
+def sync(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Both]:
+    with shop_on(request.param, tmp_path, "transport") as shop:
         yield Both(shop)
 
 
@@ -118,6 +118,7 @@ def test_each_queue_has_its_own_grace_and_renewals(both: Both, caplog: pytest.Lo
     assert "message 1 of group 'a' in transport was returned to the queue" in caplog.text
 
 
+@pytest.mark.parametrize("sync", ["open_engine"], indirect=True)
 def test_late_handler_with_the_write_lock_does_not_block_the_return_of_another_queue(sync: Both) -> None:
     has_lock, may_end = threading.Event(), threading.Event()
 
@@ -201,6 +202,7 @@ def test_only_returns_a_worker_for_some_queues(sync: Both) -> None:
     assert (sync.events.waiting(), sync.mails.waiting()) == (1, 0)
 
 
+@pytest.mark.parametrize("sync", ["open_engine"], indirect=True)
 def test_wrong_arguments_are_refused(sync: Both) -> None:
     worker = sync.events.worker(print)
     calls: dict[str, Callable[[], object]] = {

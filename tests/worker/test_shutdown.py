@@ -91,7 +91,7 @@ def test_worker_stops_although_it_cannot_ack(file_shop: Shop, monkeypatch: pytes
     for kind in (Threads, Greenlets):
 
         def call(self: Any, method: Any, *args: Any, call: Any = kind.call, **named: Any) -> Any:
-            if method.__name__ in ("ack", "ack_many"):
+            if method.__name__ in ("ack", "ack_many", "_ack_unless_locked"):
                 worker.stop()
                 raise StoreBusy("the write lock was not free")
             return call(self, method, *args, **named)
@@ -112,7 +112,7 @@ def test_worker_that_stops_waits_only_once_for_a_store_that_is_not_available(
     for kind in (Threads, Greenlets):
 
         def call(self: Any, method: Any, *args: Any, call: Any = kind.call, **named: Any) -> Any:
-            if method.__name__ in ("extend", "nack", "ack_many", "ack"):
+            if method.__name__ in ("extend", "nack", "ack_many", "ack", "_ack_unless_locked"):
                 calls.append(method.__name__)
                 worker.stop()
                 raise StoreBusy("the write lock was not free")
@@ -125,7 +125,7 @@ def test_worker_that_stops_waits_only_once_for_a_store_that_is_not_available(
     assert calls == ["extend"]
 
 
-def test_async_handlers_are_cancelled_after_the_grace_period(tmp_path: Path) -> None:
+def test_async_handlers_are_cancelled_after_the_grace_period(place: str) -> None:
     async def main() -> None:
         has_started, cancelled = asyncio.Event(), []
 
@@ -137,7 +137,7 @@ def test_async_handlers_are_cancelled_after_the_grace_period(tmp_path: Path) -> 
                 cancelled.append(lease.seq)
                 raise
 
-        async with AsyncTransportRepository.open(tmp_path) as transport:
+        async with AsyncTransportRepository.open(place) as transport:
             seq = await transport.publish("a", Event(kind="placed"))
             async with AsyncWorker(transport, hang, grace=0.1):
                 await has_started.wait()
@@ -149,7 +149,7 @@ def test_async_handlers_are_cancelled_after_the_grace_period(tmp_path: Path) -> 
     asyncio.run(main())
 
 
-def test_cancelled_run_returns_its_messages(tmp_path: Path) -> None:
+def test_cancelled_run_returns_its_messages(place: str) -> None:
     async def main() -> None:
         has_started = asyncio.Event()
 
@@ -157,7 +157,7 @@ def test_cancelled_run_returns_its_messages(tmp_path: Path) -> None:
             has_started.set()
             await asyncio.sleep(PATIENCE)
 
-        async with AsyncTransportRepository.open(tmp_path) as transport:
+        async with AsyncTransportRepository.open(place) as transport:
             await transport.publish("a", Event(kind="placed"))
             running = asyncio.create_task(AsyncWorker(transport, hang).run())
             await has_started.wait()
@@ -169,14 +169,14 @@ def test_cancelled_run_returns_its_messages(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_worker_handles_messages_in_the_background(tmp_path: Path) -> None:
+def test_worker_handles_messages_in_the_background(place: str) -> None:
     async def main() -> None:
         handled: asyncio.Queue[str] = asyncio.Queue()
 
         async def work(lease: Any) -> None:
             await handled.put(lease.event.kind)
 
-        async with AsyncTransportRepository.open(tmp_path) as transport, AsyncWorker(transport, work):
+        async with AsyncTransportRepository.open(place) as transport, AsyncWorker(transport, work):
             await transport.publish("a", Event(kind="placed"))
             assert await handled.get() == "placed"
 
@@ -192,8 +192,8 @@ def test_stop_before_run_ends_the_run_at_once(file_shop: Shop) -> None:
     assert worker.drain() == 1
 
 
-def test_worker_runs_only_once_at_a_time(tmp_path: Path) -> None:
-    with TransportRepository.open(tmp_path) as transport:
+def test_worker_runs_only_once_at_a_time(place: str) -> None:
+    with TransportRepository.open(place) as transport:
         running = Running(Worker(transport, print))
         until(lambda: running.worker._run is not None)
         with pytest.raises(QstoreError, match="already running"):
@@ -201,7 +201,7 @@ def test_worker_runs_only_once_at_a_time(tmp_path: Path) -> None:
         running.stop()
 
 
-def test_exception_in_the_main_thread_ends_the_handlers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exception_in_the_main_thread_ends_the_handlers(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """For example a time limit that a signal handler raises."""
     supervise, has_started = Run.supervise, threading.Event()
 
@@ -215,16 +215,14 @@ def test_exception_in_the_main_thread_ends_the_handlers(tmp_path: Path, monkeypa
         time.sleep(0.5)
 
     monkeypatch.setattr(Run, "supervise", interrupted)
-    with TransportRepository.open(tmp_path) as transport:
+    with TransportRepository.open(place) as transport:
         transport.publish("a", Event(kind="placed"))
         with pytest.raises(KeyboardInterrupt):
             Worker(transport, hang).run()
         assert transport.claim("another worker") is not None
 
 
-def test_async_handlers_are_cancelled_if_leases_cannot_be_renewed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_async_handlers_are_cancelled_if_leases_cannot_be_renewed(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
     supervise = Run.supervise
 
     async def main() -> None:
@@ -240,7 +238,7 @@ def test_async_handlers_are_cancelled_if_leases_cannot_be_renewed(
             await asyncio.sleep(PATIENCE)
 
         monkeypatch.setattr(Run, "supervise", fail)
-        async with AsyncTransportRepository.open(tmp_path) as transport:
+        async with AsyncTransportRepository.open(place) as transport:
             await transport.publish("a", Event(kind="placed"))
             with pytest.raises(QstoreError, match="no tables"):
                 await AsyncWorker(transport, hang).run()

@@ -27,7 +27,9 @@ def default_handlers() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("stopped_before", [[], [0], [1]])
-def test_signal_stops_all_workers_that_still_run(tmp_path: Path, stopped_before: list[int]) -> None:
+def test_signal_stops_all_workers_that_still_run(tmp_path: Path, place: str, stopped_before: list[int]) -> None:
+    places = [place, str(tmp_path / "other.sqlite")]
+
     async def main() -> None:
         has_started = [asyncio.Event(), asyncio.Event()]
 
@@ -37,7 +39,7 @@ def test_signal_stops_all_workers_that_still_run(tmp_path: Path, stopped_before:
         async with asyncio.timeout(60), AsyncExitStack() as stack, asyncio.TaskGroup() as group:
             workers, runs = [], []
             for number in range(2):
-                queue = await stack.enter_async_context(AsyncLocalQueueRepository.open(tmp_path / f"{number}.sqlite"))
+                queue = await stack.enter_async_context(AsyncLocalQueueRepository.open(places[number]))
                 await queue.send(str(number))
                 workers.append(AsyncWorker(queue, start))
                 runs.append(group.create_task(workers[-1].run()))
@@ -90,7 +92,7 @@ def test_handler_of_the_application_is_called_also_if_the_worker_fails() -> None
     assert received == [signal.SIGTERM]
 
 
-def test_server_that_runs_a_worker_as_a_task_gets_the_signal(tmp_path: Path) -> None:
+def test_server_that_runs_a_worker_as_a_task_gets_the_signal(place: str) -> None:
     async def main() -> None:
         has_started, should_exit = asyncio.Event(), asyncio.Event()
         signal.signal(signal.SIGTERM, lambda *_: should_exit.set())  # as uvicorn does
@@ -98,7 +100,7 @@ def test_server_that_runs_a_worker_as_a_task_gets_the_signal(tmp_path: Path) -> 
         async def start(_: ReceivedMessage) -> None:
             has_started.set()
 
-        async with asyncio.timeout(20), AsyncLocalQueueRepository.open(tmp_path) as queue:
+        async with asyncio.timeout(20), AsyncLocalQueueRepository.open(place) as queue:
             await queue.send("one")
             task = asyncio.create_task(AsyncWorker(queue, start).run())
             await has_started.wait()

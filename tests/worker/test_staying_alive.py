@@ -38,7 +38,7 @@ def test_an_unknown_error_does_not_end_a_worker_that_has_started(
 
 
 def test_a_worker_stops_although_a_call_of_the_store_never_returns(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     has_begun, may_end = threading.Event(), threading.Event()
 
@@ -49,7 +49,7 @@ def test_a_worker_stops_although_a_call_of_the_store_never_returns(
 
     monkeypatch.setattr(Threads, "claim", hang)
     monkeypatch.setattr("qstore.worker.run.LONGEST_ENDING", 0.2)
-    with shop_on("sqlite", tmp_path, "localqueue") as shop:
+    with shop_on(database, tmp_path, "localqueue") as shop:
         running = Running(shop.worker(print, in_session=False, grace=0))
         assert has_begun.wait(PATIENCE)
         running.stop()
@@ -80,7 +80,9 @@ def test_leases_are_renewed_although_the_handlers_have_all_connections(tmp_path:
         small.engine.dispose()
 
 
-def test_leases_are_renewed_after_a_rollback_and_while_other_sessions_write(tmp_path: Path, store: str) -> None:
+def test_leases_are_renewed_after_a_rollback_and_while_other_sessions_write(
+    tmp_path: Path, database: str, store: str
+) -> None:
     """On SQLite, the other handlers hold the write lock nearly all the time."""
     has_ended = threading.Event()
 
@@ -94,18 +96,18 @@ def test_leases_are_renewed_after_a_rollback_and_while_other_sessions_write(tmp_
             queue = shop.queue.within(session)
             _ = queue.publish(message.group_id, message.event) if store == "transport" else queue.send("again")
 
-    with shop_on("sqlite", tmp_path, store) as shop:
+    with shop_on(database, tmp_path, store) as shop:
         first, *_ = shop.send("a", "b", "c", "d")
         shop.worker(handle, visibility=1.5, concurrency=4, max_attempts=1).drain()
         assert (has_ended.is_set(), shop.dead_letters()) == (True, [])
 
 
-def test_a_warning_names_a_blocked_event_loop(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_warning_names_a_blocked_event_loop(place: str, caplog: pytest.LogCaptureFixture) -> None:
     async def block(_message: Any) -> None:
         time.sleep(0.7)  # noqa: ASYNC251  this is the fault of the handler
 
     async def main() -> None:
-        async with AsyncLocalQueueRepository.open(tmp_path) as queue:
+        async with AsyncLocalQueueRepository.open(place) as queue:
             await queue.send("order 17")
             await AsyncWorker(queue, block, visibility=0.3).drain()
 
@@ -113,7 +115,7 @@ def test_a_warning_names_a_blocked_event_loop(tmp_path: Path, caplog: pytest.Log
     assert "event loop was blocked" in caplog.text
 
 
-def test_a_busy_worker_stays_healthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_busy_worker_stays_healthy(tmp_path: Path, database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("qstore.worker.background.renewal.CHECK_INTERVAL", 0)
 
     def handle(_message: Any) -> None:
@@ -121,7 +123,7 @@ def test_a_busy_worker_stays_healthy(tmp_path: Path, monkeypatch: pytest.MonkeyP
         until(lambda: worker._run.lanes[0].consumer.reached_at > claimed_at)
         assert worker.is_healthy
 
-    with shop_on("sqlite", tmp_path, "localqueue") as shop:
+    with shop_on(database, tmp_path, "localqueue") as shop:
         shop.send("a")
         worker = shop.worker(handle, in_session=False, visibility=3600, max_attempts=1)
         assert (worker.drain(), shop.dead_letters(), worker.is_healthy) == (1, [], False)
