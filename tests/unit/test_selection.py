@@ -3,27 +3,21 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 
 import pytest
 
-from tests.programs import run
-from tests.selection import ON_POSTGRESQL, TESTS, guaranteed, is_on_postgresql
+from tests.selection import EXHAUSTIVE, ON_POSTGRESQL, TESTS, guaranteed, is_on_postgresql
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]  # collects all tests
 
 
 def collected(*arguments: str) -> set[str]:
-    done = run(
-        "-m",
-        "pytest",
-        "--collect-only",
-        "-q",
-        "-p",
-        "no:cacheprovider",
-        "--rotation=a",
-        *arguments,
-        cwd=TESTS.parent,
-        timeout=300,
+    """In a new interpreter: pytest refuses plugins that a prepared process has imported already."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-p", "no:cacheprovider", "--rotation=a"]
+    done = subprocess.run(
+        [*command, *arguments], cwd=TESTS.parent, timeout=300, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return set(re.findall(r"^tests/(\S+::.+)$", done.stdout, re.MULTILINE))
@@ -48,7 +42,7 @@ def test_ci_selects_every_guarantee_and_every_file_and_each_test_of_tasks_on_pos
 
     on_server = set(filter(is_on_postgresql, collected("--all", *(f"tests/{each}" for each in ON_POSTGRESQL))))
     assert len(names(on_server)) > 200
-    assert names(on_server) - names(selected & on_server) == set()
+    assert {name.split("::")[-1] for name in names(on_server) - names(selected & on_server)} <= EXHAUSTIVE
 
     assert slow & (quick | rest) == set()
     assert len(quick & rest) < len(quick) / 3
