@@ -71,7 +71,9 @@ def _replace(stores: CallStores, old: StoredCall, message: Message) -> bool:
     must_wake = parked is not None and (line is None or line.key != parked.key)
     if options.expires is not None:  # the call keeps its time, from which `expires` counts
         due_at = [row.due_at or 0 for row in ([] if parked else queue._lock([old.id]))]
-        fields["expires_at"] = options.deadline(max([stores.now(), *due_at]))
+        fields["expires_at"] = deadline = options.deadline(max([stores.now(), *due_at]))
+        # A parked call is due at its old deadline. A worker parks it again until the new one.
+        must_wake |= parked is not None and (old.deadline is None or deadline < old.deadline)
     if not queue.rewrite(old.id, dict(fields)):  # a worker has claimed it since
         return False
     end_calls(stores, [old], "replaced", has_rows=must_wake or is_moved)

@@ -193,6 +193,20 @@ def test_a_replaced_call_keeps_its_time_although_its_old_deadline_was_earlier(ea
         assert app.calls == expected
 
 
+def test_a_parked_call_expires_at_the_earlier_deadline_of_its_replacement(each_database):
+    app = each_database
+    record = app.recorder(limit=Limit(rate=1, period=3000))
+    record.send(app.engine, "first")
+    sent = record.options(unique="a").send(app.engine, "old")
+    app.drain()
+    record.options(unique="a", replace=True, expires=40).send(app.engine, "new")
+
+    app.clock.advance(41)
+    app.drain()
+
+    assert state(app, sent) == "expired"
+
+
 def test_a_call_that_has_begun_its_steps_is_retried_beyond_its_deadline(each_database):
     app = each_database
 
