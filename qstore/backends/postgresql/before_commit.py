@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Transaction, event
+from sqlalchemy import Connection, Transaction
 
 from qstore.backends.database.errors import ERRORS
+from qstore.backends.database.listening import listen
 from qstore.backends.postgresql.engine import commits_each_statement
 
 Write = Callable[[Connection], object]
@@ -29,7 +30,7 @@ def run_before_commit(connection: Connection, write: Write) -> None:
 
 def expect_writes(connection: Connection) -> None:
     """Listen to the commit. Call this beforehand if an earlier listener of the commit uses a store."""
-    event.listen(connection, "commit", _run_pending)  # SQLAlchemy adds the same function only once
+    listen(connection, "commit", _run_pending)  # SQLAlchemy adds the same function only once
 
 
 def _run_pending(connection: Connection) -> None:

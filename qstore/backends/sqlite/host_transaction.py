@@ -16,12 +16,13 @@ from contextlib import closing, contextmanager
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy import Connection, Engine, Transaction, event
+from sqlalchemy import Connection, Engine, Transaction
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.util import await_only
 
 from qstore.backends.database.cancellation import raise_if_cancelled
 from qstore.backends.database.errors import display_name, is_busy
+from qstore.backends.database.listening import listen
 from qstore.backends.database.watcher import threads_are_greenlets
 from qstore.backends.sqlite.write_lock import WriteLock
 from qstore.errors import BackendUnsupported, StoreBusy
@@ -81,7 +82,7 @@ def autocommit_error(engine: Engine) -> BackendUnsupported:
 def ensure_rollback(connection: Connection) -> None:
     """Let a rollback end a transaction that qstore begins, also with AUTOCOMMIT and `skip_autocommit_rollback`."""
     if getattr(connection.dialect, "skip_autocommit_rollback", False):  # since SQLAlchemy 2.0.43
-        event.listen(connection, "rollback", _roll_back_driver)  # SQLAlchemy adds the same function only once
+        listen(connection, "rollback", _roll_back_driver)  # SQLAlchemy adds the same function only once
 
 
 def _roll_back_driver(connection: Connection) -> None:

@@ -12,11 +12,12 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import SessionTransaction
 from typing_extensions import override
 
 from qstore.backends.database.errors import ERRORS, translating_errors
+from qstore.backends.database.listening import listen
 from qstore.backends.postgresql.before_commit import expect_writes
 from qstore.backends.postgresql.engine import uses_autocommit
 from qstore.backends.postgresql.isolation import has_snapshot
@@ -152,18 +153,18 @@ class OrdinarySession(HandlerSession):
         if transaction.nested or connection in self._writes:
             return
         self._writes[connection] = Writes(connection)
-        event.listen(connection, "commit", self._before_commit)
+        listen(connection, "commit", self._before_commit)
         if self._session.twophase:
-            event.listen(connection, "prepare_twophase", self._before_commit)
+            listen(connection, "prepare_twophase", self._before_commit)
         is_sqlite = connection.dialect.name == "sqlite"
         if is_sqlite:  # with the driver's defaults, the end of a first savepoint would commit
-            event.listen(connection, "savepoint", lambda it, _name: begin_if_needed(it))
+            listen(connection, "savepoint", lambda it, _name: begin_if_needed(it))
         if not self._reaches_queue(connection):
             return
         if is_sqlite:
             self._in_file = connection
-            event.listen(connection, "after_cursor_execute", self._note_write)
-            event.listen(connection, "rollback", self._leave_file)
+            listen(connection, "after_cursor_execute", self._note_write)
+            listen(connection, "rollback", self._leave_file)
             if self._locks_first and not self._delivery.is_abandoned:
                 with translating_errors(connection.engine):
                     take_write_lock(connection)
