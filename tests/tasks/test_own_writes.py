@@ -73,7 +73,12 @@ def test_retry_on_judges_the_task_but_not_a_refused_connection(app):
 
 def test_a_limit_keeps_the_long_lease_of_a_repeated_task(on_server, monkeypatch):
     app, leases, renew = on_server, [], Queue.renew
-    monkeypatch.setattr(Queue, "renew", lambda queue, it, seconds: (leases.append(seconds), renew(queue, it, seconds)))
+
+    def noting(queue, delivery, seconds):
+        leases.append(seconds)
+        return renew(queue, delivery, seconds)
+
+    monkeypatch.setattr(Queue, "renew", noting)
 
     @app.tasks.task(limit=Limit(at_once=1), timeout=600)
     def export(session: Session) -> None:
