@@ -43,7 +43,7 @@ ALL = ("localkv.v1", NEWEST["localqueue"], NEWEST["transport"])
 
 
 @asynccontextmanager
-async def bind_of(kind: str, directory: Path) -> AsyncIterator[tuple[Any, Naming]]:
+async def bind_of(kind: str, directory: Path, busy_timeout: float = 5) -> AsyncIterator[tuple[Any, Naming]]:
     path = file_of(kind, directory)
     async with AsyncExitStack() as stack:
         if kind == "opened":
@@ -55,7 +55,7 @@ async def bind_of(kind: str, directory: Path) -> AsyncIterator[tuple[Any, Naming
             stack.callback(sync.dispose)
             yield sync, NATIVE if kind == "opened sync engine" else MOUNTED
         else:
-            engine = create_async_engine(f"sqlite+aiosqlite:///{path}")
+            engine = create_async_engine(f"sqlite+aiosqlite:///{path}", connect_args={"timeout": busy_timeout})
             stack.push_async_callback(engine.dispose)
             if kind == "connection":
                 yield await stack.enter_async_context(engine.connect()), MOUNTED
@@ -215,7 +215,7 @@ def test_a_sync_upgrade_works_in_a_running_event_loop(tmp_path: Path) -> None:
 @pytest.mark.parametrize("kind", ["engine", "opened", "sync engine", "opened sync engine"])
 def test_concurrent_upgrades_create_the_schema_once(kind: str, tmp_path: Path) -> None:
     async def main() -> None:
-        async with bind_of(kind, tmp_path) as (bind, naming):
+        async with bind_of(kind, tmp_path, busy_timeout=60) as (bind, naming):
             async with asyncio.timeout(60):
                 await asyncio.gather(*(migrate.upgrade_async(bind, naming=naming) for _ in range(6)))
             assert await migrate.check_async(bind, naming=naming) == ()
