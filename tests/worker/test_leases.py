@@ -59,7 +59,7 @@ def test_lease_that_cannot_be_renewed_does_not_prevent_the_renewal_of_others(
     for kind in (Threads, Greenlets):
 
         def call(self: Any, method: Any, *args: Any, call: Any = kind.call, **named: Any) -> Any:
-            if method.__name__ == "extend":
+            if getattr(method, "__name__", None) == "extend":  # a partial has no name
                 tried.add(id_of(args[0]))
                 raise StoreBusy("the group is locked")
             return call(self, method, *args, **named)
