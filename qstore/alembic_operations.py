@@ -137,7 +137,7 @@ def _run(operations: Operations, operation: StoresOperation) -> None:
 
 
 def _check_calls(migration: Migration, name: str) -> None:
-    """Refuse to drop what unfinished calls need. Warn about signals, of which nobody can tell who will need them."""
+    """Refuse to drop rows that unfinished calls need. Only warn about signals: any later call can wait for one."""
     log = logging.getLogger("qstore.alembic")
     if migration.connection is None:
         log.warning("%s: an SQL script cannot check that no call has steps or waits. Check before you run it", name)

@@ -53,7 +53,7 @@ FAILURES = Series(
 
 
 class Count(NamedTuple):
-    """What the last complete count has found. It holds until a tenth of the limit has been added."""
+    """The result of the last complete count. It is valid until a tenth of the limit has been added."""
 
     highest_id: int
     recent: int

@@ -1,4 +1,4 @@
-"""What workers write to the activity store and read from it, and the checks that turn these records into rows.
+"""The records of the activity store, and the checks that turn them into rows.
 
 A text that comes from a message or an exception is never refused. It is made storable, and cut to its limit.
 """

@@ -73,7 +73,7 @@ class ParkedCall(NamedTuple):
 
 
 class Look(NamedTuple):
-    """What can be due."""
+    """The result of a poll for parked calls that may be due."""
 
     has_limits: bool
     """Whether a call waits for a limit."""

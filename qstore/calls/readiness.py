@@ -13,7 +13,7 @@ from qstore.calls.stores import CallStores
 
 
 class Readiness(NamedTuple):
-    """What would happen to a call if a worker got it now, apart from its limit.
+    """The outcome for a call if a worker claimed it now, ignoring its limit.
 
     `delayed`: its dependencies have ended, but its own delay has not. `lost`: the list of its dependencies is gone.
     """

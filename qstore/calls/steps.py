@@ -21,7 +21,7 @@ _DELIVER = f"""
 
 
 class Checkpoint(NamedTuple):
-    """What a call has stored under one name. `result`: JSON. `until`: the end of a sleep, or the timeout of a wait.
+    """A stored step, sleep or wait of a call. `result`: JSON. `until`: the end of a sleep, or the timeout of a wait.
 
     A wait is `waiting` until it has its signal (`signal`) or its timeout has passed (`no signal`).
     """

@@ -56,7 +56,7 @@ _TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 _log = logging.getLogger("qstore.dashboard")
 
 Access = Literal["read", "write"] | None
-"""What `authorize` returns. None refuses the request."""
+"""The return value of `authorize`. None refuses the request."""
 
 
 @dataclass(frozen=True, kw_only=True)

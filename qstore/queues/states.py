@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 PARKED = "__parked__"
-"""What `locked_by` holds in the transport, in place of a worker id, while a message is delayed."""
+"""The value of `locked_by` in the transport, in place of a worker id, while a message is delayed."""
 
 IS_STUCK = "(locked_by IS NOT NULL AND lock_expiry IS NULL)"
 """Whether another program has locked a message of the transport without an expiry."""

@@ -56,7 +56,7 @@ class RunningCall:
     arguments: dict[str, Any]
     message: CurrentMessage
     stores: CallStores
-    """Those of the worker, or of the session of `tasks.drain`."""
+    """The stores of the worker, or of the session of `tasks.drain`."""
     has_session: bool
     """False for a sync task of an async worker."""
     is_atomic: bool = True

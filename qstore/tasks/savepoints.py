@@ -115,7 +115,7 @@ def _log(error: Exception | None) -> None:
 
 
 class _Transaction:
-    """What `session.begin()` returns in a task with `atomic=False`."""
+    """The return value of `session.begin()` in a task with `atomic=False`."""
 
     def __init__(self, savepoints: Savepoints) -> None:
         self.commit, self.rollback = savepoints.commit, savepoints.rollback

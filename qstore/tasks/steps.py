@@ -79,7 +79,7 @@ class StepLog:
     ) -> None:
         self._call, self._message, self._session, self._id = call, message, session, (call.queue, call.id)
         self._stores = stores
-        """Those of the worker, or of the session of `tasks.drain`."""
+        """The stores of the worker, or of the session of `tasks.drain`."""
         self._commit_in_test = commit_in_test
         """None in a worker."""
         self._kept: dict[str, Checkpoint] | None = None

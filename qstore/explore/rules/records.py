@@ -1,4 +1,4 @@
-"""What a rule gets and returns: the facts about a queue, and a problem."""
+"""The input and the output of a rule: the facts about a queue, and a problem."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Inquiry:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """What is wrong, in parts. `doctor` and the dashboard each join them in their own way."""
+    """The parts of a problem's description. `doctor` and the dashboard each join them in their own way."""
 
     kind: str
     what: str
