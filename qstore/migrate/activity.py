@@ -105,8 +105,8 @@ def count_unfinished_calls(connection: Connection, mount: Naming, tables: Collec
         rows, reason = mount.of(ACTIVITY.store)[table], "reason" if table == "parked" else "'steps'"
         for queue in connection.scalars(text(f"SELECT DISTINCT queue FROM {rows}")).all():  # noqa: S608  a quoted name
             if ids := _select_ids(mount, queue, existing):
-                calls = f"SELECT DISTINCT message_id, {reason} AS need FROM {rows} WHERE queue = :queue"  # noqa: S608
-                query = f"SELECT need, count(*) FROM ({calls}) AS c WHERE message_id IN ({ids}) GROUP BY need"  # noqa: S608
+                calls = f"SELECT DISTINCT message_id, {reason} AS need FROM {rows} WHERE queue = :queue"  # noqa: S608  no input
+                query = f"SELECT need, count(*) FROM ({calls}) AS c WHERE message_id IN ({ids}) GROUP BY need"  # noqa: S608  no input
                 for need, count in connection.execute(text(query), {"queue": queue}):
                     counts[f"{_NEEDS.get(need, 'waiting')} in the queue {queue}"] += count
     return counts
