@@ -53,9 +53,9 @@ class Application:
     databases: tuple[str, ...] = BOTH
     driver = ""
     is_async = False
-    engine_options: dict[str, Any] = {}  # noqa: RUF012
-    session_options: dict[str, Any] = {}  # noqa: RUF012
-    tasks_options: dict[str, Any] = {}  # noqa: RUF012
+    engine_options: dict[str, Any] = {}  # noqa: RUF012  subclasses replace it
+    session_options: dict[str, Any] = {}  # noqa: RUF012  subclasses replace it
+    tasks_options: dict[str, Any] = {}  # noqa: RUF012  subclasses replace it
     around: Any = None
     schema: str | None = None
     """The schema in which the tables of qstore are."""

@@ -16,4 +16,5 @@ def listen(connection: Connection, name: str, listener: Callable[..., object]) -
     try:
         event.listen(connection, name, listener)
     except InvalidRequestError:
+        # Private: each public way to add a listener makes the same check of the target.
         event.registry._EventKey(connection, name, listener, connection).listen()
