@@ -7,12 +7,13 @@ from shutil import copyfile
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, delete
+from sqlalchemy import URL, Engine, create_engine
 
 from tests import postgres
 from tests.backends import ManualClock
 from tests.databases import empty_database
-from tests.tasks.application import QUEUES, Application, Note, Own
+from tests.tasks.application import Application, Own
+from tests.tasks.shared_database import SharedDatabase
 
 
 def _create_tables(url: str | URL) -> None:
@@ -30,12 +31,10 @@ def tasks_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="session")
-def tasks_database() -> Iterator[URL]:
-    url = postgres.empty_database()
-    postgres.use_manual_clock(url)
-    _create_tables(url)
-    yield url
-    postgres.drop(url)
+def tasks_database() -> Iterator[SharedDatabase]:
+    database = SharedDatabase(_create_tables)
+    yield database
+    database.drop()
 
 
 @pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
@@ -53,29 +52,11 @@ def _application(request: pytest.FixtureRequest, kind: str) -> Iterator[Applicat
         engine = create_engine(f"sqlite:///{path}")
         yield Application(engine, clock, is_async=is_async)
     else:
-        engine = create_engine(request.getfixturevalue("tasks_database"))
-        application = Application(engine, clock, is_async=is_async)
-        _empty(application)
+        engine = create_engine(request.getfixturevalue("tasks_database").clean())
         with postgres.connect(engine.url) as connection:
             clock.control(connection)
-            yield application
+            yield Application(engine, clock, is_async=is_async)
     engine.dispose()
-
-
-def _empty(application: Application) -> None:
-    stores = application.tasks.stores
-    classes: list[Any] = [Note, stores.KvEntry]
-    for name in QUEUES:
-        application.queue(name).delete_dead_letters()
-        classes.append(stores.queue(name).Message)
-    with application.engine.begin() as connection:
-        for mapped in (*classes, stores.queue("orders").Group):
-            connection.execute(delete(mapped))
-        for table in ("attempts", "calls", "parked", "starts", "steps", "signals"):
-            connection.exec_driver_sql(f"DELETE FROM {stores.naming.name('activity', table)}")
-        connection.exec_driver_sql(
-            "SELECT setval(oid, 1, false) FROM pg_class WHERE relkind = 'S' AND relname ~ 'messages'"
-        )
 
 
 def _applications(default: list[str], slow: list[str], meaning: str) -> Any:
