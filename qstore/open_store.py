@@ -22,7 +22,7 @@ from qstore.backends.engines import open_file
 from qstore.backends.files import inspect_file, lacks_activity
 from qstore.backends.postgresql import engine as postgresql
 from qstore.backends.postgresql.engine import connected
-from qstore.backends.postgresql.event_loop import dispose
+from qstore.backends.postgresql.event_loop import dispose, use_running_loop
 from qstore.backends.sqlite.file import Durability
 from qstore.backends.sqlite.probe import on_turso
 from qstore.clock import Clock
@@ -156,7 +156,7 @@ async def open_async(
 
     async def close() -> None:
         await database.finish()
-        await asyncio.to_thread(engine.dispose)
+        await asyncio.to_thread(database.dispose)
 
     opened._close = lambda: asyncio.shield(run_in_background(close()))  # a cancelled task does not wait for writers
     return opened
@@ -183,7 +183,8 @@ async def _open_async_on_server(
 
     async def close() -> None:
         await database.finish()
-        await dispose(engine)
+        use_running_loop(engine.sync_engine)
+        await greenlet_spawn(database.dispose)
 
     opened._close = lambda: finish_if_cancelled(close())
     return opened

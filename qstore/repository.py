@@ -83,14 +83,15 @@ class Repository(Generic[OperationsT]):
     def close(self) -> None:
         """Close the engine that `open` created. An engine or session that you passed stays open.
 
-        Calls that wait for a message return without one. Closing twice is fine. In your own transaction, this does
-        nothing.
+        Calls that wait for a message return without one. A running operation closes its connection when it ends.
+        Closing twice is fine. In your own transaction, this does nothing.
         """
         if self._database.is_callers or self._stays_open:
             return
+        database = self._database
         self._refuse_calls(type(self).__name__)
         if self._engine is not None:
-            self._engine.dispose()
+            database.dispose()
 
     def _refuse_calls(self, closed: str) -> None:
         """End the calls that wait, and let later calls fail. `closed`: the class that their error names."""
@@ -170,8 +171,9 @@ class AsyncRepository:
     async def close(self) -> None:
         """Close the engine that `open` created. An engine or session that you passed stays open.
 
-        It waits for running operations. Calls that wait for a message return without one. Closing twice is fine. In
-        your own transaction, this does nothing.
+        Calls that wait for a message return without one. It waits for the queued writes of a SQLite file, and for
+        running claims on a server. Any other running operation closes its connection when it ends. Closing twice is
+        fine. In your own transaction, this does nothing.
         """
         if self._sync._database.is_callers or self._sync._stays_open:
             return
@@ -268,17 +270,13 @@ def with_own_pool(repository: AnyRepository, *, shared_with: AnyRepository | Non
         sync._engine = None if sync._stays_open else engine
         return cast(AnyRepository, sync)
     database = async_engine_database(engine, context)
-    in_threads = None
     if engine.driver == "aiosqlite" and not sync._stays_open:
-        in_threads = DriverThreadDatabase(engine, database.context)
-        database = GreenletDatabase(in_threads)
+        database = GreenletDatabase(DriverThreadDatabase(engine, database.context))
     sync._database = database
 
     async def close() -> None:
         await database.finish()
-        if in_threads is not None:
-            await greenlet_spawn(in_threads.close)
-        await greenlet_spawn(engine.dispose)
+        await greenlet_spawn(database.dispose)
 
     twin = copy(repository)
     twin._sync, twin._close = sync, close

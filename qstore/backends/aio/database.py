@@ -123,6 +123,10 @@ class AsyncDatabase(Database):
         self._database.end_waiting()
 
     @override
+    def dispose(self) -> None:
+        self._database.dispose()
+
+    @override
     def end_silent_calls(self, seconds: float) -> int:
         return self._database.end_silent_calls(seconds)
 
@@ -171,7 +175,7 @@ class ThreadDatabase(AsyncDatabase):
     """A store on a file that is open with turso: each operation runs in a thread."""
 
     async def finish(self) -> None:
-        """Do nothing: turso closes the file when its last user has ended."""
+        """Do nothing: an operation that is still running closes its own connection."""
 
     @override
     def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
@@ -320,7 +324,7 @@ async def _take_async(database: EngineDatabase, wait: Wait, write: Callable[[], 
     loop, woken = asyncio.get_running_loop(), asyncio.Event()
     call = database.waiting_call(wait, lambda: _call_soon(loop, woken.set))
     try:
-        while True:
+        while not call.is_closed():
             database.watcher.add(call)
             with suppress(TimeoutError):
                 async with asyncio.timeout(call.seconds_left()):
@@ -333,6 +337,7 @@ async def _take_async(database: EngineDatabase, wait: Wait, write: Callable[[], 
                     return result
             except StoreBusy:
                 continue  # for example, the server is restarting
+        return result
     finally:
         call.is_finished = True
 

@@ -11,7 +11,7 @@ from copy import copy
 from functools import partial
 from typing import Never, Self, TypeVar, TypeVarTuple
 
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection, Engine, Pool
 from typing_extensions import override
 
 from qstore.backends.database.errors import (
@@ -107,6 +107,9 @@ class Database(ABC):
         """Let the calls that wait for messages return without one. The repository was closed."""
         self._is_closed = True
 
+    def dispose(self) -> None:  # noqa: B027  only a database on an engine has connections
+        """Close the connections of an engine that the repository owns. An async driver needs a greenlet."""
+
     def end_silent_calls(self, seconds: float) -> int:  # noqa: ARG002  only a server can be silent
         """Break the connections on which a statement has had no answer for some seconds. Returns their number."""
         return 0
@@ -146,6 +149,8 @@ class EngineDatabase(Database):
         self._engine = engine
         self.context = context
         self._has_waited = False
+        self._disposed: list[Pool] = []
+        """The pools that `dispose` has replaced. If there are any, each operation ends with `_close_idle`."""
 
     def __str__(self) -> str:
         return display_name(self._engine)
@@ -176,7 +181,7 @@ class EngineDatabase(Database):
         woken.acquire()
         call = self.waiting_call(wait, partial(release, woken))
         try:
-            while True:
+            while not self._is_closed:
                 self.watcher.add(call)
                 if not woken.acquire(timeout=call.seconds_left()) or self._is_closed or call.is_ended:
                     return result
@@ -185,6 +190,7 @@ class EngineDatabase(Database):
                         return result
                 except StoreBusy:
                     continue  # for example, the server is restarting
+            return result
         finally:
             call.is_finished = True
 
@@ -198,6 +204,17 @@ class EngineDatabase(Database):
         super().end_waiting()
         if self._has_waited:
             self.watcher.end_calls()
+
+    @override
+    def dispose(self) -> None:
+        # This does not wait for running operations, because a signal handler may have interrupted one to call it.
+        self._disposed.append(self._engine.pool)
+        self._engine.dispose()
+
+    def _close_idle(self) -> None:
+        """Close the connection of an operation that has ended after `dispose`. It is in the old pool or the new one."""
+        for pool in (*self._disposed, self._engine.pool):
+            pool.dispose()
 
     def undo_interrupted(self, undo: Callable[[Transaction, R], object] | None, result: R) -> None:
         """Return the messages that an operation has taken, if a signal handler raises an exception after the commit."""

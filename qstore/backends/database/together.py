@@ -39,6 +39,10 @@ class _OnDatabase(Database):
     def take(self, wait: Wait, operation: Callable[..., R], *args: object, undo: object) -> Never:
         raise waiting_in_transaction_error(wait)
 
+    @override
+    def dispose(self) -> None:
+        self._database.dispose()
+
 
 class FollowedDatabase(_OnDatabase):
     """Calls a function after each write, before the commit. If it fails, the write is undone."""

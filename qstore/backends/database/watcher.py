@@ -284,13 +284,17 @@ class Watcher(ABC):
             return True
 
     def _update(self, calls: WaitingCalls) -> None:
-        """Add the new calls, and remove those that are finished, or whose time is over."""
+        """Add the new calls, and remove those that are finished, whose time is over, or whose repository is closed."""
         while not self._new_calls.empty():
             call = self._new_calls.get_nowait()
             calls.setdefault((call.context.names, id(call.context.clock), call.wait.args), []).append(call)
             self._lingers = True
         now = time.monotonic()
         for key, same in list(calls.items()):
+            for call in same:
+                if call.is_closed():  # it needs no connection, which would stay open
+                    call.is_finished = True
+                    call.wake()
             same[:] = [call for call in same if not call.is_finished and call.ends > now]
             if not same:
                 del calls[key]
@@ -299,10 +303,6 @@ class Watcher(ABC):
     def _look(self, calls: WaitingCalls) -> float:
         """Wake as many calls as there are messages. Returns the seconds after which to look again."""
         pause, is_woken = self.slow_poll, False
-        for call in chain(*calls.values()):
-            if call.is_closed():
-                call.wake()
-                pause = RETRY  # the call ends soon, and then the thread may end
         for same, (count, next_in) in self._count(calls):
             if count:
                 is_woken = _wake(same, count) or is_woken

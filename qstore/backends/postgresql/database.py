@@ -122,26 +122,30 @@ class PostgreSQLDatabase(EngineDatabase):
         notifies: bool,
     ) -> R:
         is_done = False
-        for delay in (*RETRY_DELAYS, None):
-            if self._renewing_until:
-                self._wait_for_new_connections()
-            try:
-                with self._transaction() as transaction:
-                    result = operation(transaction, *args)
-                    is_done = True
-                    if notifies and ALL_FORMATS[self.context.names.store].is_queue:
-                        notify_listeners(self._engine, transaction.execute, commits=True)
-                break
-            except ERRORS as error:
-                if is_done:  # committed: the connection was lost afterwards
+        try:
+            for delay in (*RETRY_DELAYS, None):
+                if self._renewing_until:
+                    self._wait_for_new_connections()
+                try:
+                    with self._transaction() as transaction:
+                        result = operation(transaction, *args)
+                        is_done = True
+                        if notifies and ALL_FORMATS[self.context.names.store].is_queue:
+                            notify_listeners(self._engine, transaction.execute, commits=True)
                     break
-                if delay is None or not is_repeatable(error):
-                    self.raise_translated(error)
-            except BaseException:
-                if is_done:
-                    self.undo_interrupted(undo, result)
-                raise
-            sleep(self._engine.dialect, random.uniform(0, delay))  # noqa: S311  avoids a second conflict
+                except ERRORS as error:
+                    if is_done:  # committed: the connection was lost afterwards
+                        break
+                    if delay is None or not is_repeatable(error):
+                        self.raise_translated(error)
+                except BaseException:
+                    if is_done:
+                        self.undo_interrupted(undo, result)
+                    raise
+                sleep(self._engine.dialect, random.uniform(0, delay))  # noqa: S311  avoids a second conflict
+        finally:
+            if self._disposed:
+                self._close_idle()
         if transaction.cleanup is not None:
             cleanup, values = transaction.cleanup
             try:

@@ -84,6 +84,11 @@ class OpenedPostgreSQLDatabase(PostgreSQLDatabase):
         self._check_in()
 
     @override
+    def _close_idle(self) -> None:
+        self._check_in()
+        super()._close_idle()
+
+    @override
     @contextmanager
     def _transaction(self) -> Iterator[PostgreSQLTransaction]:
         used = self._take()

@@ -75,8 +75,12 @@ class SQLiteDatabase(EngineDatabase):
                     writer.release(cursor)
         except ERRORS as error:
             self.raise_translated(error)
-        if transaction.cleanup is not None:
-            self._clean_up(*transaction.cleanup)
+        else:
+            if transaction.cleanup is not None:
+                self._clean_up(*transaction.cleanup)
+        finally:
+            if self._disposed:
+                self._close_idle()
         return result
 
     @override
@@ -98,6 +102,13 @@ class SQLiteDatabase(EngineDatabase):
             if isinstance(error, ERRORS):
                 self.raise_translated(error)
             raise
+        finally:
+            if self._disposed:
+                self._close_idle()
+
+    @override
+    def _close_idle(self) -> None:
+        self.writer.close()
 
     @override
     def _connect(self) -> Connection:

@@ -70,9 +70,15 @@ class DriverThreadDatabase(HostEngineDatabase):
         super().__init__(engine, context)
         self._connections = _connections.setdefault(engine, _Connections())
 
-    def close(self) -> None:
-        """Close the connections. Later operations open new ones."""
+    @override
+    def dispose(self) -> None:
+        super().dispose()
         self._connections.close()
+
+    @override
+    def _close_idle(self) -> None:
+        self._connections.close()
+        super()._close_idle()
 
     @override
     def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
@@ -84,8 +90,12 @@ class DriverThreadDatabase(HostEngineDatabase):
             transaction, result = self._connections.run(self._engine, read)
         except ERRORS as error:
             self.raise_translated(error)
-        if transaction.cleanup is not None:
-            self._clean_up(*transaction.cleanup)
+        else:
+            if transaction.cleanup is not None:
+                self._clean_up(*transaction.cleanup)
+        finally:
+            if self._disposed:
+                self._close_idle()
         return result
 
     @override
@@ -118,6 +128,9 @@ class DriverThreadDatabase(HostEngineDatabase):
             return self._connections.run(self._engine, write)
         except ERRORS as error:
             self.raise_translated(error)
+        finally:
+            if self._disposed:
+                self._close_idle()
 
 
 def _connect(engine: Engine) -> tuple[PoolProxiedConnection, Any]:

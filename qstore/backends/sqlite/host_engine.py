@@ -48,8 +48,12 @@ class HostEngineDatabase(EngineDatabase):
                 result = operation(transaction, *args)
         except ERRORS as error:
             self.raise_translated(error)
-        if transaction.cleanup is not None:
-            self._clean_up(*transaction.cleanup)
+        else:
+            if transaction.cleanup is not None:
+                self._clean_up(*transaction.cleanup)
+        finally:
+            if self._disposed:
+                self._close_idle()
         return result
 
     @override
@@ -70,6 +74,9 @@ class HostEngineDatabase(EngineDatabase):
         except BaseException:
             self.undo_interrupted(undo, result)
             raise
+        finally:
+            if self._disposed:
+                self._close_idle()
         return result  # type: ignore[no-any-return]  # it is the operation's
 
     def _complete_once(self) -> None:
