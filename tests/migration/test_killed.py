@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -22,6 +23,12 @@ from tests.migration.reference_files import STORES, make, make_complete, rows, r
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 Operation = Callable[[Path, str], None]
+
+READS = re.compile(r"SELECT|PRAGMA (encoding|\w+\.table_x?info)")
+"""Most statements only inspect the database. A kill at one of them leaves the same file as a kill at the next write."""
+
+COPIES = 150
+"""The number of prepared files. An operation has fewer writes."""
 
 
 def host_mounts(path: Path, _store: str) -> None:
@@ -49,13 +56,13 @@ def run_reference_ddl(path: Path, store: str) -> None:
             connection.exec_driver_sql(statement)
 
 
-def killed_at_every_statement(operation: Operation, path: Path, store: str, at: str) -> int:
-    """Run the function on `<path>.<n>` in a process that is killed before or after its n-th statement.
+def killed_at_every_write(operation: Operation, path: Path, store: str, at: str) -> int:
+    """Run the function on `<path>.<n>` in a process that is killed before or after its n-th write.
 
     Return the last n.
     """
     queue = CONTEXT.SimpleQueue()
-    process = CONTEXT.Process(target=_kill_at_every_statement, args=(operation, str(path), store, at, queue))
+    process = CONTEXT.Process(target=_kill_at_every_write, args=(operation, str(path), store, at, queue))
     process.start()
     process.join(250)
     assert process.exitcode == 0
@@ -64,16 +71,19 @@ def killed_at_every_statement(operation: Operation, path: Path, store: str, at: 
     return count
 
 
-def _kill_at_every_statement(operation: Operation, path: str, store: str, at: str, answer: Any) -> None:
+def _kill_at_every_write(operation: Operation, path: str, store: str, at: str, answer: Any) -> None:
     seen = 0
     dies_at = 0
 
-    def on_statement(*_: object) -> None:
+    def on_statement(_connection: object, _cursor: object, statement: str, *_: object) -> None:
         nonlocal seen
+        if READS.match(statement):
+            return
         seen += 1
         if seen == dies_at:
             os.kill(os.getpid(), signal.SIGKILL)
 
+    operation(Path(f"{path}.0"), store)  # imports and caches take most of the time of a first run
     event.listen(Engine, at, on_statement)
     while True:
         dies_at += 1
@@ -93,7 +103,7 @@ def test_native_store_is_complete_or_absent_after_its_creation_was_killed(
     tmp_path: Path, store: str, operation: Operation, at: str
 ) -> None:
     complete = schema(make_complete(tmp_path / "complete", store))
-    count = killed_at_every_statement(operation, tmp_path / "f", store, at)
+    count = killed_at_every_write(operation, tmp_path / "f", store, at)
     assert count > len(complete)
     for number in range(1, count + 1):
         path = tmp_path / f"f.{number}"
@@ -105,7 +115,7 @@ def test_native_store_is_complete_or_absent_after_its_creation_was_killed(
 @pytest.mark.parametrize("at", ["before_cursor_execute", "after_cursor_execute"])
 def test_mounted_stores_are_complete_or_absent_after_their_creation_was_killed(tmp_path: Path, at: str) -> None:
     host_mounts(tmp_path / "complete", "")
-    count = killed_at_every_statement(host_mounts, tmp_path / "f", "", at)
+    count = killed_at_every_write(host_mounts, tmp_path / "f", "", at)
     assert count > 12
     for number in range(1, count + 1):
         path = tmp_path / f"f.{number}"
@@ -117,10 +127,10 @@ def test_mounted_stores_are_complete_or_absent_after_their_creation_was_killed(t
 def test_mounted_stores_are_complete_or_absent_after_their_downgrade_was_killed(tmp_path: Path) -> None:
     host_mounts(tmp_path / "complete", "")
     run(tmp_path / "complete", "INSERT INTO qstore_localkv_kv VALUES ('k', x'00', NULL)")
-    for number in range(1, 600):
+    for number in range(COPIES + 1):
         (tmp_path / f"f.{number}").write_bytes((tmp_path / "complete").read_bytes())
-    count = killed_at_every_statement(host_unmounts, tmp_path / "f", "", "after_cursor_execute")
-    assert 10 < count < 399
+    count = killed_at_every_write(host_unmounts, tmp_path / "f", "", "after_cursor_execute")
+    assert 10 < count < COPIES
     for number in range(1, count + 1):
         path = tmp_path / f"f.{number}"
         assert dump(path) == dump(tmp_path / "complete"), number
@@ -133,10 +143,10 @@ def test_store_of_the_reference_implementation_keeps_all_rows_after_its_upgrade_
     tmp_path: Path, store: str
 ) -> None:
     reference = make(tmp_path / "reference", store, filled=True)
-    for number in range(1, 600):
+    for number in range(COPIES + 1):
         (tmp_path / f"f.{number}").write_bytes(reference.read_bytes())
-    count = killed_at_every_statement(opens, tmp_path / "f", store, "after_cursor_execute")
-    assert 3 < count < 599
+    count = killed_at_every_write(opens, tmp_path / "f", store, "after_cursor_execute")
+    assert 3 < count < COPIES
     complete = schema(make_complete(tmp_path / "complete", store))
     for number in range(1, count + 1):
         path = tmp_path / f"f.{number}"
@@ -151,7 +161,7 @@ def test_the_trap_is_real_without_a_transaction_a_kill_leaves_an_incomplete_stor
     tmp_path: Path, store: str
 ) -> None:
     """The reference implementation commits each statement, and so does plain Alembic on SQLite."""
-    count = killed_at_every_statement(run_reference_ddl, tmp_path / "f", store, "after_cursor_execute")
+    count = killed_at_every_write(run_reference_ddl, tmp_path / "f", store, "after_cursor_execute")
     assert count == len(statements(store))
     complete = make_complete(tmp_path / "complete", store)
     assert table_names(tmp_path / "f.1") != set()
