@@ -211,10 +211,16 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
         terminalreporter.write_line(server)
 
 
-def pytest_collection_finish() -> None:
-    """Exclude the imported modules from garbage collection, which runs after each test."""
-    gc.collect()
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, Any, Any]:
+    """Collect garbage only once, and exclude the imported modules from the collection that follows each test."""
+    gc.disable()  # it took a fifth of the time
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+        gc.collect()
+        gc.freeze()
 
 
 _ended = count(1)
