@@ -99,6 +99,6 @@ class CallCount:
 def parse_ref(ref: str) -> tuple[str, int] | None:
     """Return the queue and the id of a call. None for a text that is no `ref`."""
     if not isinstance(ref, str):
-        raise InvalidType.of("call", ref, "what `send` has returned, or its `ref`")
+        raise InvalidType.of("call", ref, "one call that `send` or `find` has returned, or its `ref`")
     match = _REF.fullmatch(ref)
     return (match[1], int(match[2])) if match and abs(int(match[2])) <= HIGHEST_INTEGER else None

@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Any
 
 from qstore.backends.database.transaction import max_payload_of
+from qstore.calls.records import CallStatus
 from qstore.calls.stored import Fields
 from qstore.errors import InvalidInput, InvalidType
 from qstore.localqueue.repository import LARGEST_PAYLOAD
@@ -29,6 +30,15 @@ class Sent:
     def ref(self) -> str:
         """The name of the call, `QUEUE:ID`, for a column or a URL."""
         return f"{self.queue}:{self.id}"
+
+
+AnyCall = Sent | CallStatus | str
+"""The ways to name a call: what `send`, `status` or `find` has returned, or its `ref`."""
+
+
+def ref_of(call: AnyCall) -> str:
+    """Return the `ref` of a call. `parse_ref` refuses a value that is no call."""
+    return call.ref if isinstance(call, (Sent, CallStatus)) else call
 
 
 @dataclass(kw_only=True)

@@ -24,7 +24,7 @@ from qstore.calls.signals import LONGEST_NAME, send_signal
 from qstore.errors import InvalidInput, InvalidType
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.serialization import dump_json
-from qstore.tasks.message import Sent
+from qstore.tasks.message import AnyCall, ref_of
 from qstore.tasks.running import current_call
 from qstore.tasks.sending import check_bind, in_transaction, loop_to_send_on
 from qstore.tasks.task import Catalog, Task
@@ -61,12 +61,12 @@ class CallQueries(Catalog):
         return model.mapped_class(self._tables, self.clock)
 
     @overload
-    def status(self, bind: Bind, call: Sent | str) -> CallStatus | None: ...
+    def status(self, bind: Bind, call: AnyCall) -> CallStatus | None: ...
     @overload
-    def status(self, bind: AsyncBind, call: Sent | str) -> Coroutine[Any, Any, CallStatus | None]: ...
-    def status(self, bind: Any, call: Sent | str) -> Any:
-        """Return what is known about a call, or None. `call`: what `send` has returned, or its `ref`."""
-        return self._ask(bind, lambda calls: calls.status(_ref(call)))
+    def status(self, bind: AsyncBind, call: AnyCall) -> Coroutine[Any, Any, CallStatus | None]: ...
+    def status(self, bind: Any, call: AnyCall) -> Any:
+        """Return what is known about a call, or None. `call`: a `Sent`, a `CallStatus`, or its `ref`."""
+        return self._ask(bind, lambda calls: calls.status(ref_of(call)))
 
     @overload
     def find(self, bind: Bind, *, limit: int = 100, **conditions: Unpack[Conditions]) -> list[CallStatus]: ...
@@ -85,15 +85,15 @@ class CallQueries(Catalog):
         return self._ask(bind, lambda calls: calls.find(filter, limit).calls)
 
     @overload
-    def cancel(self, bind: Bind, call: Sent | str) -> bool: ...
+    def cancel(self, bind: Bind, call: AnyCall) -> bool: ...
     @overload
-    def cancel(self, bind: AsyncBind, call: Sent | str) -> Coroutine[Any, Any, bool]: ...
-    def cancel(self, bind: Any, call: Sent | str) -> Any:
+    def cancel(self, bind: AsyncBind, call: AnyCall) -> Coroutine[Any, Any, bool]: ...
+    def cancel(self, bind: Any, call: AnyCall) -> Any:
         """Cancel a call that is queued, running or dead. Returns whether it did. The bind decides who commits."""
-        if _ref(call) == self._own_ref() and not isinstance(sync_bind(bind) if is_async(bind) else bind, ENGINES):
+        if ref_of(call) == self._own_ref() and not isinstance(sync_bind(bind) if is_async(bind) else bind, ENGINES):
             found = "found that of the running task, whose session could then commit nothing"
             raise InvalidInput("call", f"expected another call, {found}. To end the task, return, or raise Reject")
-        return self._ask(bind, lambda calls: calls.cancel([_ref(call)]) > 0)
+        return self._ask(bind, lambda calls: calls.cancel([ref_of(call)]) > 0)
 
     @overload
     def cancel_all(self, bind: Bind, **conditions: Unpack[Conditions]) -> int: ...
@@ -169,7 +169,3 @@ class CallQueries(Catalog):
         if (loop := loop_to_send_on()) is not None and isinstance(inner, Engine):
             return asyncio.run_coroutine_threadsafe(asking, loop).result()
         return asking
-
-
-def _ref(call: Sent | str) -> str:
-    return call.ref if isinstance(call, Sent) else call

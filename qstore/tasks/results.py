@@ -14,7 +14,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from qstore.backends.aio.binds import is_async, sync_bind
 from qstore.backends.binds import Bind
 from qstore.errors import CallFailed, InvalidInput, NoResult, NotFinished, short_repr
-from qstore.tasks.message import Sent
+from qstore.tasks.message import AnyCall, ref_of
 from qstore.tasks.parameters import Parameters
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sending import check_bind
@@ -37,7 +37,7 @@ class Source(Protocol):
         """The `Tasks` in which it is registered."""
 
 
-def read(task: Source, bind: Any, call: Sent | str, timeout: Seconds) -> Any:
+def read(task: Source, bind: Any, call: AnyCall, timeout: Seconds) -> Any:
     """Return the result, or a coroutine for an async bind."""
     check_bind(bind)
     sync, wait = sync_bind(bind) if is_async(bind) else bind, seconds("timeout", timeout)
@@ -49,9 +49,9 @@ def read(task: Source, bind: Any, call: Sent | str, timeout: Seconds) -> Any:
     return _wait(task, sync, call, wait, time.sleep)
 
 
-def _wait(task: Source, bind: Bind, call: Sent | str, wait: float, sleep: Callable[[float], None]) -> Any:
+def _wait(task: Source, bind: Bind, call: AnyCall, wait: float, sleep: Callable[[float], None]) -> Any:
     ends, pause = time.monotonic() + wait, FIRST_PAUSE
-    calls, ref = task.tasks.calls_on(bind), call.ref if isinstance(call, Sent) else call
+    calls, ref = task.tasks.calls_on(bind), ref_of(call)
     while True:
         if (status := calls.status(ref)) is None:
             found = short_repr(ref)

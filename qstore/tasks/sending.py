@@ -21,7 +21,7 @@ from qstore.calls.stored import Fields
 from qstore.errors import InvalidInput, InvalidType
 from qstore.naming import Naming
 from qstore.tasks import deduplication
-from qstore.tasks.message import Message, SendOptions, Sent
+from qstore.tasks.message import AnyCall, Message, SendOptions, Sent
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.writing import write
 from qstore.validation import Seconds, check_list, check_text
@@ -135,7 +135,7 @@ class DefaultSender(Sender[P]):
         replace: bool = False,
         headers: Mapping[str, Any] | None = None,
         expires: Seconds | datetime | None = None,
-        after: Sent | str | Iterable[Sent | str] | None = None,
+        after: AnyCall | Iterable[AnyCall] | None = None,
         despite_dead: bool = False,
     ) -> Sender[P]:
         """Return a sender with options.
@@ -144,7 +144,7 @@ class DefaultSender(Sender[P]):
         `unique`: send nothing if a message of this task with this key still waits for its first delivery. With
         `unique_for`: if one was sent within these seconds. `replace`: the waiting message gets the new arguments and
         headers. `headers`: JSON values for `current_message()`. `expires`: no attempt starts after this time, or so
-        many seconds after the call is due. `after`: one call or several, each a `Sent` or its `ref`. The call starts
+        many seconds after the call is due. `after`: one call or several, as `status` takes them. The call starts
         when they are no longer queued or running. A dead letter among them holds it back, unless `despite_dead`.
         """
         queue = self._task.queue if queue is None else self._task.tasks.check_queue(queue)

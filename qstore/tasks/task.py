@@ -17,7 +17,7 @@ from qstore.calls.stored import Fields, StoredCall
 from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks import results
 from qstore.tasks.limits import Limit, TaskLimit
-from qstore.tasks.message import Sent
+from qstore.tasks.message import AnyCall
 from qstore.tasks.parameters import Parameters
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sending import DefaultSender
@@ -105,19 +105,19 @@ class Task(DefaultSender[P], Generic[P, F]):
 
     @overload
     def result(
-        self: Task[P, Callable[..., Coroutine[Any, Any, R]]], bind: Bind, call: Sent | str, timeout: Seconds = 0
+        self: Task[P, Callable[..., Coroutine[Any, Any, R]]], bind: Bind, call: AnyCall, timeout: Seconds = 0
     ) -> R: ...
     @overload
     def result(
-        self: Task[P, Callable[..., Coroutine[Any, Any, R]]], bind: AsyncBind, call: Sent | str, timeout: Seconds = 0
+        self: Task[P, Callable[..., Coroutine[Any, Any, R]]], bind: AsyncBind, call: AnyCall, timeout: Seconds = 0
     ) -> Coroutine[Any, Any, R]: ...
     @overload
-    def result(self: Task[P, Callable[..., R]], bind: Bind, call: Sent | str, timeout: Seconds = 0) -> R: ...
+    def result(self: Task[P, Callable[..., R]], bind: Bind, call: AnyCall, timeout: Seconds = 0) -> R: ...
     @overload
     def result(
-        self: Task[P, Callable[..., R]], bind: AsyncBind, call: Sent | str, timeout: Seconds = 0
+        self: Task[P, Callable[..., R]], bind: AsyncBind, call: AnyCall, timeout: Seconds = 0
     ) -> Coroutine[Any, Any, R]: ...
-    def result(self, bind: Any, call: Sent | str, timeout: Seconds = 0) -> Any:
+    def result(self, bind: Any, call: AnyCall, timeout: Seconds = 0) -> Any:
         """Return the value that a call has returned. The task needs `keep_result`. With an async bind, await it.
 
         `timeout`: seconds to wait for the call; it needs an engine or a sessionmaker. NotFinished if the call is still

@@ -164,3 +164,23 @@ def test_without_the_revision_the_error_names_the_command(new_engine):
     for search in (app.tasks.find, app.tasks.cancel_all, app.tasks.retry_all):
         with pytest.raises(qstore.FormatError, match="upgrade"):
             search(app.engine, task="charge")
+
+
+def test_a_call_that_find_has_returned_can_be_passed_on(each_app):
+    app, scene = each_app, Scene(each_app, "default")
+
+    @app.task(keep_result=60)
+    def double(number: int) -> int:
+        return 2 * number
+
+    double.send(app.engine, 4)
+    app.drain()
+    double.send(app.engine, 5)
+    queued, succeeded = found = scene.ask("find")
+    follower = double.options(after=found).send(app.engine, 6)
+
+    assert (scene.ask("status", succeeded), double.result(app.engine, succeeded)) == (succeeded, 8)
+    assert queued.ref in scene.ask("status", follower).waits_for
+    assert (scene.ask("cancel", queued), scene.state(queued.ref)) == (True, "cancelled")
+    with pytest.raises(qstore.InvalidType, match="one call that `send` or `find` has returned"):
+        scene.ask("cancel", found)
