@@ -224,16 +224,17 @@ class Parameters:
     def _check_names(self, arguments: object) -> None:
         if not isinstance(arguments, Mapping):
             raise self._unfit(f" in a dict, found a {type(arguments).__name__}")
-        parameters = self._named
         for name in arguments:
-            if name not in parameters and not self._is_for_rest(name):
+            if not self.takes(name):
                 raise self._unfit(f", found the unknown argument {short_repr(name)}")
-        for name, each in parameters.items():
+        for name, each in self._named.items():
             if name not in arguments and each.default is each.empty:
                 raise self._unfit(f", but {name} is missing")
 
-    def _is_for_rest(self, name: object) -> bool:
-        """Whether `**kwargs` takes a name. That of the session or the context is not free."""
+    def takes(self, name: object) -> bool:
+        """Whether a call can have an argument of this name. `**kwargs` takes any but that of the session or context."""
+        if name in self._named:
+            return True
         return self._takes_any_name and isinstance(name, str) and self.all.get(name, self._rest) is self._rest
 
     def _unfit(self, found: str) -> InvalidType:

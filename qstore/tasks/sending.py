@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime
+from inspect import signature
 from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, Protocol, overload
 
 from sqlalchemy import Connection, Engine
@@ -22,6 +23,7 @@ from qstore.errors import InvalidInput, InvalidType
 from qstore.naming import Naming
 from qstore.tasks import deduplication
 from qstore.tasks.message import AnyCall, Message, SendOptions, Sent
+from qstore.tasks.parameters import Parameters
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.writing import write
 from qstore.validation import Seconds, check_list, check_text
@@ -35,6 +37,8 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 
+_OPTIONS_OF_CELERY = {"countdown": "delay", "eta": "at"}
+
 
 class Definition(Protocol):
     """What a sender needs to know of its task."""
@@ -42,6 +46,7 @@ class Definition(Protocol):
     name: str
     queue: str
     expires: float | None
+    parameters: Parameters
 
     @property
     def tasks(self) -> TaskQueues:
@@ -71,7 +76,7 @@ class Sender(Generic[P]):
         function, or would not arrive as they are.
         """
         check_bind(bind)
-        return in_transaction(bind, self._task.tasks.stores.naming, self.message(self._task.named(args, kwargs)).send)
+        return in_transaction(bind, self._task.tasks.stores.naming, self.message(self._named(args, kwargs)).send)
 
     def send_on_commit(
         self,
@@ -85,7 +90,7 @@ class Sender(Generic[P]):
         It checks the arguments now, and runs no statement. Do not await it.
         """
         found = sync_session(session)
-        self.message(self._task.named(args, kwargs)).send_on_commit(found)
+        self.message(self._named(args, kwargs)).send_on_commit(found)
 
     @overload
     def send_many(self, bind: Bind, calls: Iterable[Mapping[str, Any]], /) -> list[Sent]: ...
@@ -110,9 +115,28 @@ class Sender(Generic[P]):
             message["scheduled_for"] = scheduled_for.isoformat()
         return Outgoing(self._task.tasks, self._task.name, self._options, [(group, message)])
 
+    def _named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        try:
+            return self._task.named(args, kwargs)
+        except InvalidType:
+            self._refuse_options(kwargs)
+            raise
+
     def _encode(self, arguments: Mapping[str, Any]) -> tuple[str, Fields]:
-        group, message = self._task.encode(arguments)
+        try:
+            group, message = self._task.encode(arguments)
+        except InvalidType:
+            self._refuse_options(arguments)
+            raise
         return self._options.group or group, message
+
+    def _refuse_options(self, arguments: object) -> None:
+        """If an option of the send is among the arguments of the task, say where it belongs."""
+        for name in arguments if isinstance(arguments, Mapping) else ():
+            option = _OPTIONS_OF_CELERY.get(name, name)
+            if option in _OPTIONS and not self._task.parameters.takes(name):
+                advice = f"For the option of a send, write {self._task.name}.options({option}=…).send(…)"
+                raise InvalidType("arguments", f"{self._task.name} has no parameter {name}. {advice}") from None
 
 
 class DefaultSender(Sender[P]):
@@ -163,6 +187,9 @@ class DefaultSender(Sender[P]):
             headers={} if headers is None else headers,
         )
         return Sender(self._task, options)
+
+
+_OPTIONS = signature(DefaultSender.options).parameters.keys() - {"self"}
 
 
 @dataclass(frozen=True, slots=True)

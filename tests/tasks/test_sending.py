@@ -169,3 +169,19 @@ def test_the_errors_of_a_first_send_say_what_to_do(app: Application) -> None:
         count.delay(17)  # type: ignore[attr-defined]  # the mistake under test
     with pytest.raises(InvalidInput, match="expected int, as count has it, found str"):
         count.send(app.engine, "17")  # type: ignore[call-overload]  # the same
+
+
+@no_statements
+@pytest.mark.parametrize(("name", "option"), [("delay", "delay"), ("unique", "unique"), ("countdown", "delay")])
+def test_an_option_among_the_arguments_points_to_options(app: Application, name: str, option: str) -> None:
+    @app.task()
+    def remind(user: int, queue: str = "") -> None:
+        pass
+
+    advice = rf"remind has no parameter {name}\. .* remind\.options\({option}=…\)\.send"
+    with app.sessions() as session:
+        for send in (remind.send, remind.send_on_commit, lambda bind, **named: remind.send_many(bind, [named])):
+            with pytest.raises(InvalidInput, match=advice):
+                send(session, user=1, **{name: 5})
+            with pytest.raises(InvalidInput, match=r"missing"):  # `queue` is also an option
+                send(session, queue="a")
