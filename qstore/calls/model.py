@@ -32,12 +32,12 @@ from typing_extensions import override
 from qstore.backends.binds import write_for
 from qstore.calls import sql
 from qstore.calls.places import Tables, rows_in
-from qstore.calls.rows import Sql, constant
+from qstore.calls.rows import NO_TEXT, Sql, constant
 from qstore.clock import Clock
 
 
 class Call:
-    """A row for each known call, with `id` and the fields of `CallStatus` except `progress` and `waits_for`."""
+    """A row for each known call, with `id` and the fields of `CallStatus` except `progress`."""
 
     if TYPE_CHECKING:
         ref: Mapped[str]
@@ -52,6 +52,7 @@ class Call:
         started_at: Mapped[datetime | None]
         finished_at: Mapped[datetime | None]
         error: Mapped[str | None]
+        waits_for: Mapped[str | None]
 
     def __repr__(self) -> str:
         return f"<call {vars(self).get('ref', '')} of {vars(self).get('task', 'a task')}>"
@@ -158,7 +159,7 @@ def empty_view_sql(dialect: Dialect) -> str:
     time, json = ("TIMESTAMPTZ", "JSONB") if dialect.name == "postgresql" else ("TEXT", "TEXT")
     types = {"ref": "TEXT", "id": "BIGINT", "task": "TEXT", "queue": "TEXT", '"group"': "TEXT", "arguments": json}
     types |= {"state": "TEXT", "attempts": "BIGINT", "sent_at": time, "started_at": time, "finished_at": time}
-    types |= {"error": "TEXT", "wait": "FLOAT", "duration": "FLOAT"}
+    types |= {"error": "TEXT", "wait": "FLOAT", "duration": "FLOAT", "waits_for": "TEXT"}
     return f"SELECT {', '.join(f'CAST(NULL AS {kind}) AS {name}' for name, kind in types.items())} WHERE 1 = 0"
 
 
@@ -187,6 +188,8 @@ def _selects(queue: Tables, clock: Clock | None, *, for_view: bool) -> list[Sele
             has_run = part.state.in_([constant("succeeded"), constant("dead")])
             duration = case((part.finished_at < started_at, literal_column("0")), else_=part.finished_at - started_at)
             columns |= {"wait": started_at - sent_at, "duration": case((has_run, duration))}
+        waits_for = case((part.state == constant("queued"), rows.waits_for(part.id)))
+        columns["waits_for"] = type_coerce(waits_for, Text) if "queued" in part.states else NO_TEXT
         labelled = (column.label(name) for name, column in columns.items())
         selects.append(select(*labelled).where(*part.in_queue, *part.is_shown, task != constant("")))
     return selects

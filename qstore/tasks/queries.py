@@ -55,8 +55,7 @@ class CallQueries(Catalog):
     def Call(self) -> type[model.Call]:  # noqa: N802  it is a class
         """A mapped class with a row for each known call of these queues. Use it only for reading, with `select()`.
 
-        Its attributes are those of `CallStatus` except `progress` and `waits_for`, and `id`. `arguments` is a JSON
-        column.
+        Its attributes are those of `CallStatus` except `progress`, and `id`. `arguments` is a JSON column.
         """
         return model.mapped_class(self._tables, self.clock)
 

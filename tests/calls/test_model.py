@@ -12,6 +12,7 @@ from sqlalchemy import func, inspect, select
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from qstore.calls.model import empty_view_sql, view_sql
+from qstore.explore.rows.calls import COLUMNS
 from tests.calls.scene import Scene
 from tests.tasks.application import Note
 
@@ -50,7 +51,7 @@ def test_its_rows_agree_with_the_status(scene):
     for ref, call in found.items():
         status = scene.ask("status", ref)
         expected = asdict(status) | {"id": status.id}
-        del expected["progress"], expected["waits_for"]
+        del expected["progress"]
         assert {name: getattr(call, name) for name in expected} == expected
 
 
@@ -133,3 +134,17 @@ def test_the_view_has_wait_and_duration(sync_scene):
         result = connection.exec_driver_sql(view_sql(scene.tasks._tables, dialect))
         assert list(result.keys()) == list(connection.exec_driver_sql(empty_view_sql(dialect)).keys())
         assert [(row.state, row.wait, row.duration) for row in result if row.ref == ref] == [("succeeded", 3, 2)]
+
+
+def test_the_class_and_the_view_say_what_a_parked_call_waits_for(each_app):
+    scene, record = Scene(each_app, "default"), each_app.recorder()
+    first = record.send(each_app.engine)
+    parked = record.options(after=first).send(each_app.engine)
+    expected = {first.ref: None, parked.ref: scene.ask("status", parked).waits_for}
+
+    assert first.ref in expected[parked.ref]
+    assert dict(rows(scene, select(scene.tasks.Call.ref, scene.tasks.Call.waits_for))) == expected
+    with each_app.engine.connect() as connection:
+        result = connection.exec_driver_sql(view_sql(scene.tasks._tables, connection.dialect))
+        assert set(result.keys()) ^ {each.name for each in COLUMNS} == {"id", "progress"}
+        assert {row.ref: row.waits_for for row in result} == expected
