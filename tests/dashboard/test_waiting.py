@@ -109,3 +109,20 @@ def test_deleting_a_call_in_flight_warns_of_its_task_and_its_group(engine):
     assert ["does not stop" in text for text in texts] == [False, True, True]
     assert ["use Cancel on its page" in text for text in texts] == [False, True, True]
     assert ["can then run beside it" in text for text in texts] == [False, False, True]
+
+
+def test_releasing_a_running_call_asks_first(engine):
+    call = fail.send(engine)
+    tasks.repository(engine, "default").receive()
+
+    with browsing(engine) as get:
+        page = get(f"call?ref={call.ref}")
+        assert not any("action=release" in form for form in page.forms)
+        question = get(page.link("Release"))
+        assert ("the task starts again" in question.text, tasks.status(engine, call).state) == (True, "running")
+        with browsing(engine, "read") as read:
+            assert read(f"call?ref={call.ref}").link("Release") is None
+            read(page.link("Release"), status=403)
+        [form] = question.forms
+        assert f"Call {call.ref} queued" in get(form, "POST").text
+        assert "not running any more" in get(page.link("Release"), status=404).text

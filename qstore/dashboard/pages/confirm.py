@@ -13,7 +13,7 @@ from qstore.dashboard.rendering import render, url
 from qstore.dashboard.visit import Visit
 from qstore.errors import InvalidInput, short_repr
 
-_ACTIONS = ("redrive", "delete-dead", "delete", "cancel", "retry")
+_ACTIONS = ("redrive", "delete-dead", "delete", "cancel", "retry", "release")
 
 
 def confirm(visit: Visit) -> str:
@@ -22,6 +22,8 @@ def confirm(visit: Visit) -> str:
         raise InvalidInput("action", f"expected one of {', '.join(_ACTIONS)}, found {short_repr(action)}")
     if action in ("cancel", "retry"):
         return confirm_calls(visit, action)
+    if action == "release":
+        return _confirm_release(visit)
     queue, filters = chosen_queue(visit).name, given_filters(visit)
     listing = url("queue", name=queue) if action == "delete" else url("dead-letters", filters, queue=queue)
     values: dict[str, Any] = {"action": action, "queue": queue, "filters": filters, "message": None}
@@ -40,3 +42,12 @@ def confirm(visit: Visit) -> str:
     matches = visit.view.browse.dead_matches(queue, **dead_filters(visit.view.browse, queue, visit.args))
     values |= {"matches": matches, "fields": {**filters, "up_to": matches.up_to, "counted_at": counted_at}}
     return render("confirm.html", visit, "confirm", cancel=listing, back=url("dead-letters", queue=queue), **values)
+
+
+def _confirm_release(visit: Visit) -> str:
+    """Ask before a running call is taken from its worker."""
+    queue, id = chosen_queue(visit).name, integer(visit, "id")
+    message = visit.view.browse.message(queue, id)
+    if message is None or message["state"] not in ("in flight", "stuck"):
+        raise NotFound(f"The call {queue}:{id} is not running any more. Nothing was changed.")
+    return render("confirm_release.html", visit, "confirm", queue=queue, message=message)
