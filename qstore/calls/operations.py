@@ -20,10 +20,12 @@ from qstore.backends.binds import engine_of
 from qstore.backends.database.dialects import has_one_writer
 from qstore.calls import cancelling, search
 from qstore.calls.filter import CallFilter
+from qstore.calls.parking import Parked
 from qstore.calls.places import Place, connected, rows_in, stored_name
 from qstore.calls.records import CallCount, CallPage, CallStatus, Progress, parse_ref
 from qstore.calls.rows import table
 from qstore.calls.search import Scan
+from qstore.calls.signals import send_signal
 from qstore.calls.stored import progress_key, result_key
 from qstore.calls.stores import CallStores, in_batches
 from qstore.clock import Clock
@@ -124,6 +126,27 @@ class Calls:
         """As `retry`, for the calls that match a filter. It needs a condition. `up_to`: from `count`."""
         return self._change("retry", filter, self._matching(filter, "retry", up_to), progress)
 
+    def signal(self, name: str, value: str, keep: float) -> int | None:
+        """Send the JSON of a signal in a transaction of its own. All queues must be of one mount, and on an engine.
+
+        Returns the number of calls that were waiting for it, or None if a signal of this name is kept.
+        """
+        queues = {stored_name(queue): queue for queue in self._queues.values()}
+
+        def send(transaction: Any) -> int | None:
+            stores = CallStores(list(queues), lambda each: self._repository(queues[each], transaction), None)
+            stores.begin_writing()
+            stores.activity.require_calls()
+            waiting = Parked(stores).asleep("signal", name)
+            return len(waiting) if send_signal(stores, name, value, keep) else None
+
+        first: Any = next(iter(queues.values()))
+        return in_own_transaction(first.bind, first.mount, send)
+
+    def _repository(self, queue: Place, transaction: Any) -> Any:
+        typed = {"event_type": Any} if QUEUES[queue.store].has_groups else {}
+        return QUEUES[queue.store].repository(transaction, naming=queue.naming, clock=self._clock, **typed)
+
     def _chosen(self, filter: CallFilter) -> list[Place]:
         names = self._queues if filter.queue is None else [check_choice("queue", filter.queue, tuple(self._queues))]
         queues = [self._queues[name] for name in names]
@@ -190,8 +213,7 @@ class Calls:
 
     def _change_batch(self, action: str, filter: CallFilter, scan: Scan, ids: Sequence[int], transaction: Any) -> int:
         place = scan.queue
-        typed = {"event_type": Any} if QUEUES[place.store].has_groups else {}
-        queue = QUEUES[place.store].repository(transaction, naming=place.naming, clock=self._clock, **typed)
+        queue = self._repository(place, transaction)
         queue._begin_writing()
         queue.activity.require_calls()
         if action == "retry":

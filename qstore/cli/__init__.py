@@ -30,6 +30,7 @@ from qstore.cli import (
     operators,
     pauses,
     schedules,
+    signals,
     transfer,
     web,
     work,
@@ -91,7 +92,7 @@ def commands(
 
 
 _LOOKING = (inspect, calls, history, workers, web)
-_CHANGING = (messages, call_actions, dead_letters, pauses, operators, keys)
+_CHANGING = (messages, call_actions, signals, dead_letters, pauses, operators, keys)
 for module in (*_LOOKING, *_CHANGING, work, schedules, transfer, migrate, demo):
     module.add_to(app)
 

@@ -142,7 +142,7 @@ def test_the_class_and_the_view_say_what_a_parked_call_waits_for(each_app):
     parked = record.options(after=first).send(each_app.engine)
     expected = {first.ref: None, parked.ref: scene.ask("status", parked).waits_for}
 
-    assert first.ref in expected[parked.ref]
+    assert first.ref in str(expected[parked.ref])
     assert dict(rows(scene, select(scene.tasks.Call.ref, scene.tasks.Call.waits_for))) == expected
     with each_app.engine.connect() as connection:
         result = connection.exec_driver_sql(view_sql(scene.tasks._tables, connection.dialect))

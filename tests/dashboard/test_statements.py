@@ -42,6 +42,7 @@ ADDRESSES = [
     "dead-letters?queue=mails",
     "workers",
     "schedules",
+    "signals",
     "keys",
     "key?key=a",
     "confirm?action=redrive&queue=mails",

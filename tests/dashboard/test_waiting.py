@@ -1,6 +1,7 @@
 """Parked calls and steps in the dashboard, in `explain` and in `doctor`."""
 
 import re
+from importlib import import_module
 
 import pytest
 from sqlalchemy import MetaData
@@ -126,3 +127,28 @@ def test_releasing_a_running_call_asks_first(engine):
         [form] = question.forms
         assert f"Call {call.ref} queued" in get(form, "POST").text
         assert "not running any more" in get(page.link("Release"), status=404).text
+
+
+def test_the_page_of_signals_says_whether_a_signal_has_come(engine, monkeypatch):
+    call = fulfil.send(engine, "ada")
+    tasks.worker(sessionmaker(engine)).drain()
+    tasks.signal(engine, "<b>paid:4", "<i>card", keep=60)
+
+    def sections(get, query=""):
+        return get(f"signals{query}").text.partition("Waited for")[2].split("Sent and kept")
+
+    with browsing(engine) as get:
+        awaited, kept = sections(get)
+        assert f"approved:17 waiting {call.ref} fulfil in 23 h" in awaited
+        assert ('<b>paid:4 sent "<i>card"' in kept, "approved" in kept) == (True, False)
+        assert get("signals").names.isdisjoint("bi")
+        assert ["No " in text for text in sections(get, "?search=d:17")] == [False, True]
+        assert ["No " in text for text in sections(get, "?search=%25")] == [True, True]
+
+        tasks.signal(engine, "approved:17", {"by": "grace"})
+        monkeypatch.setattr(import_module("qstore.dashboard.pages.signals"), "MOST_SIGNALS", 1)
+        awaited, kept = sections(get)
+        assert "No call waits" in awaited
+        assert ('approved:17 sent {"by":"grace"}' in kept, "paid" in kept, "the first 1" in kept) == (True, False, True)
+    with browsing(engine, show_payloads=False) as get:
+        assert "approved:17 sent hidden" in get("signals").text

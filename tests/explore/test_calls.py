@@ -18,7 +18,7 @@ from sqlalchemy.orm import sessionmaker
 from typer.testing import CliRunner
 
 import qstore
-from qstore import InvalidInput, LocalQueueRepository, Tasks, open_view
+from qstore import InvalidInput, LocalQueueRepository, Tasks, open_view, steps
 from qstore.calls import operations
 from qstore.calls.records import CallStatus
 from qstore.cli import app, calls
@@ -219,3 +219,41 @@ def test_a_call_that_fails_at_once_has_no_negative_duration(tmp_path):
     with open_view(engine) as view, view.engine.connect() as connection:
         assert connection.exec_driver_sql("SELECT duration FROM qstore_calls_view").scalar() == 0
     engine.dispose()
+
+
+@pytest.mark.parametrize("queue", ["default", "orders"])
+def test_command_sends_a_signal_and_wakes_the_calls_that_wait(shop: Shop, queue: str) -> None:
+    values = []
+
+    @shop.tasks.task(queue=queue, atomic=False)
+    def refund() -> None:
+        values.extend([steps.wait("first", "approved", 600), steps.wait("second", "early", 600)])
+
+    worker = shop.tasks.worker(sessionmaker(shop.engine))
+    refund.send(shop.engine)
+    worker.drain()
+
+    assert "No call waits for it" in shop.run("signal", "early", "--keep", "1h").stdout
+    assert "has woken 1 call." in shop.run("signal", "approved", "-", given='{"by": "ada"}').stdout
+    assert "is still kept" in shop.run("signal", "approved", "2", code=1).stderr
+    assert json.loads(shop.run("signal", "other", "--json").stdout) == {"sent": True, "woken": 0}
+    worker.drain()
+    assert values == [{"by": "ada"}, None]
+
+
+def test_command_refuses_a_signal_that_could_not_arrive(shop: Shop, tmp_path: Path) -> None:
+    def error_of(*arguments: str) -> str:
+        return str(shop.run("signal", *arguments, code=1).exception)
+
+    assert error_of("approved", "yes").startswith("JSON: expected JSON")
+    assert error_of("approved", "NaN").startswith("JSON: ")
+    assert error_of("approved", "--keep", "0").startswith("--keep: ")
+    assert error_of("").startswith("NAME: ")
+    Tasks(metadata := MetaData(), prefix="other_")
+    metadata.create_all(shop.engine)
+    assert error_of("approved").startswith("--prefix: expected one of other_, qstore_")
+    shop.run("signal", "approved", "--prefix", "other_")
+    shop.run("signal", "approved", "--prefix", "qstore_")
+    LocalQueueRepository.open(tmp_path / "data").close()
+    shop.place = str(tmp_path / "data")
+    assert "found no mounted queue" in error_of("approved")

@@ -10,6 +10,7 @@ from qstore.dashboard.pages.failures import dead_letters, failures
 from qstore.dashboard.pages.keys import key, keys
 from qstore.dashboard.pages.overview import overview
 from qstore.dashboard.pages.queues import queue
+from qstore.dashboard.pages.signals import signals
 from qstore.dashboard.pages.tasks import task, tasks
 from qstore.dashboard.pages.workers import schedules, workers
 from qstore.dashboard.rendering import error_page
@@ -27,6 +28,7 @@ PAGES: dict[str, Callable[[Visit], str]] = {
     "dead-letters": dead_letters,
     "workers": workers,
     "schedules": schedules,
+    "signals": signals,
     "keys": keys,
     "key": key,
     "confirm": confirm,

@@ -88,7 +88,8 @@ class Source:
         place = self.reader.place
         source = table(place.naming.name(place.store, wanted.name), schema=place.naming.schema)
         query = select(*(columns or wanted.c)).select_from(source)
-        return query if wanted is WORKERS or self._has_one_queue else query.where(wanted.c.queue.in_(self.names))
+        is_of_all = self._has_one_queue or "queue" not in wanted.c
+        return query if is_of_all else query.where(wanted.c.queue.in_(self.names))
 
     def rows(self, query: Select[Any]) -> Rows:
         """Run a query."""

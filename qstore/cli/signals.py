@@ -1,0 +1,69 @@
+"""The command `qstore signal`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated
+
+import typer
+
+from qstore.calls.operations import Calls
+from qstore.calls.signals import LONGEST_NAME
+from qstore.cli.input import duration, parse_json, read_text
+from qstore.cli.inspect import viewing
+from qstore.cli.messages import LARGEST_SENT
+from qstore.cli.output import Json, Place, Prefix, Schema, echo, print_json
+from qstore.cli.repositories import writable
+from qstore.discovery import StoreLocation
+from qstore.errors import InvalidInput, short_repr
+from qstore.localqueue.repository import LARGEST_PAYLOAD
+from qstore.serialization import dump_json
+from qstore.tasks.queries import KEEP
+from qstore.validation import check_text, parse_seconds, seconds
+
+
+def add_to(app: typer.Typer) -> None:
+    """Register the command."""
+    app.command()(signal)
+
+
+def signal(
+    place: Place,
+    name: Annotated[str, typer.Argument(help="The name that `steps.wait` waits for.", metavar="NAME")],
+    value: Annotated[
+        str, typer.Argument(help="The value that `steps.wait` returns. Pass - to read it from stdin.", metavar="[JSON]")
+    ] = "null",
+    keep: Annotated[str, duration("How long the signal is kept for later waits")] = f"{KEEP.days}d",
+    json: Json = False,
+    prefix: Prefix = None,
+    schema: Schema = None,
+) -> None:
+    """Send a signal, and wake the calls that wait for it. Exit code 1 if a signal of this name is still kept."""
+    check_text("NAME", name, at_most=LONGEST_NAME)
+    kept_for = seconds("--keep", parse_seconds("--keep", keep), above_zero=True)
+    if value == "-":
+        value = read_text("JSON", LARGEST_PAYLOAD, most=LARGEST_SENT, is_json=True)
+    stored = dump_json("JSON", parse_json("JSON", value), at_most=LARGEST_PAYLOAD)
+    with viewing(place, None, prefix, schema) as view, writable(view, place, prefix, schema) as places:
+        waiting = Calls(_queues_of_tasks(places)).signal(name, stored, kept_for)
+    if json:
+        print_json({"sent": waiting is not None, "woken": waiting or 0})
+    elif waiting is None:
+        echo(f"Nothing was changed: the signal {short_repr(name)} was sent before, and is still kept.", err=True)
+    elif waiting:
+        echo(f"Sent {short_repr(name)}. It has woken {waiting:,} call{'' if waiting == 1 else 's'}.")
+    else:
+        echo(f"Sent {short_repr(name)}. No call waits for it yet.")
+    if waiting is None:
+        raise typer.Exit(1)
+
+
+def _queues_of_tasks(places: Sequence[StoreLocation]) -> list[StoreLocation]:
+    """Return the queues of the only mount. Each mount has its own signals."""
+    queues = [each for each in places if each.kind.is_queue and not each.naming.native]
+    if not queues:
+        raise InvalidInput("PLACE", "expected the database of an application with tasks, found no mounted queue")
+    if len(mounts := {each.mount for each in queues}) > 1:
+        prefixes = ", ".join(sorted(str(each.prefix) for each in mounts))
+        raise InvalidInput("--prefix", f"expected one of {prefixes}, which have separate signals, found none")
+    return queues

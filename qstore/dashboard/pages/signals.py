@@ -1,0 +1,28 @@
+"""The page of signals."""
+
+from __future__ import annotations
+
+from qstore.dashboard.rendering import render
+from qstore.dashboard.visit import Visit
+from qstore.explore.activity.signals import awaited_signals, kept_signals
+from qstore.explore.charts.task_figures import records_calls
+from qstore.validation import check_text
+
+MOST_SIGNALS = 50
+
+
+def signals(visit: Visit) -> str:
+    """List the signals that calls wait for, and those that have come and are kept."""
+    search = check_text("search", text) if (text := visit.args.get("search", "").strip()) else None
+    sources = visit.view.activity.sources(None) if visit.task_queues else []
+    with_signals = list(filter(records_calls, sources))
+    return render(
+        "signals.html",
+        visit,
+        "signals",
+        has_signals=bool(with_signals),
+        awaited=awaited_signals(with_signals, search, MOST_SIGNALS + 1),
+        kept=kept_signals(with_signals, search, MOST_SIGNALS + 1),
+        most=MOST_SIGNALS,
+        is_costly=search is not None,
+    )

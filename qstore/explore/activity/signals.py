@@ -1,0 +1,49 @@
+"""Reads the signals that are kept, and those that calls wait for."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+
+from sqlalchemy import ColumnElement, func, true
+
+from qstore.calls import sql
+from qstore.explore.activity.tables import Record, Source, Table, utc
+
+PREVIEW = 201
+"""The characters of a value that are read. A page shows 200, and marks a longer value as cut."""
+
+_SIGNALS = Table("signals", name="text", value="text", kept_until="number")
+_PARKED = Table("parked", queue="word", message_id="integer", kind="text", reason="word", key="text", until="number")
+
+
+def kept_signals(sources: Sequence[Source], search: str | None, most: int) -> list[Record]:
+    """Return the `name`, `value` and `kept_until` of signals, the one that is kept longest first."""
+    columns, found = _SIGNALS.c, list[Record]()
+    for source in sources:
+        value = func.substr(columns.value, 1, PREVIEW).label("value")
+        query = source.select(_SIGNALS, columns.name, value, columns.kept_until)
+        query = query.where(columns.kept_until > source.time(0).timestamp(), _contains(columns.name, search))
+        found += source.records(query.order_by(columns.kept_until.desc()).limit(most))
+    found.sort(key=lambda row: row["kept_until"], reverse=True)
+    return [row | {"kept_until": _time(row["kept_until"])} for row in found[:most]]
+
+
+def awaited_signals(sources: Sequence[Source], search: str | None, most: int) -> list[Record]:
+    """Return the `name` of a signal for each call that waits for it: `queue`, `message_id`, `kind` and `until`."""
+    columns, found = _PARKED.c, list[Record]()
+    is_waiting = columns.reason == "signal", columns.key != ""  # without a key, the call already has the value
+    for source in sources:
+        query = source.select(_PARKED, columns.key.label("name"), *columns["queue", "message_id", "kind", "until"])
+        query = query.where(*is_waiting, columns.until > source.time(0).timestamp(), _contains(columns.key, search))
+        found += source.records(query.order_by(columns.key, columns.queue, columns.message_id).limit(most))
+    return [row | {"until": _time(row["until"])} for row in found[:most]]
+
+
+def _contains(name: ColumnElement[str], search: str | None) -> ColumnElement[bool]:
+    return true() if search is None else sql.contains(name, search)
+
+
+def _time(epoch: float) -> datetime:
+    """`keep` and `timeout` can end after the last year of a datetime."""
+    return utc(min(epoch, sql.LAST_SECOND))
