@@ -1,23 +1,31 @@
 """Concurrency limits and rate limits: counts the starts of each key, and lets its oldest calls start first.
 
-A row of `starts` stays while it holds a place, and while a rate counts it. Each decision is made under the key's lock.
+A row of `starts` stays while its call runs, and while a rate counts it. Each decision is made under the key's lock.
+
+A call *resumes* when it goes on after a sleep, a wait or a shutdown. It then needs a place, but is no start for a rate.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import groupby, islice
 from typing import Any, NamedTuple
+from urllib.parse import quote, unquote
 
-from qstore.calls.parking import IS_ASLEEP, Parked, ParkedCall
+from qstore.calls.parking import HAS_DEPENDENCIES, IS_ASLEEP, Parked, ParkedCall
 from qstore.calls.stored import CallId
-from qstore.calls.stores import OF_CALLS, CallStores, Table, by_queue, in_batches
+from qstore.calls.stores import OF_CALLS, CallStores, Table
+from qstore.queues import states
 
 MOST = 1_000_000
 """The highest number in a limit."""
 
 TURN = 30
 """Seconds for which a call that was woken keeps its turn. Its queue can be paused, or have no worker."""
+
+RESUMING = "+"
+"""Precedes the key in `parked` of a call that resumes. So an index finds it behind any number of calls that start."""
 
 _KEY = "key = CAST(:key AS text)"
 
@@ -28,24 +36,38 @@ _ADD = """
     INSERT INTO {starts} (key, token, queue, message_id, has_place, started_at, kept_until)
     SELECT CAST(:key AS text), CAST(:token AS text), CAST(:queue AS text), CAST(:id AS bigint),
            CAST(:has_place AS boolean), t.now, t.now + CAST(:period AS double precision)
-      FROM (SELECT <now> AS now) AS t"""
+      FROM (SELECT CASE WHEN CAST(:resumes AS boolean) THEN 0 ELSE <now> END AS now) AS t"""
 
 _RECENT = f"SELECT count(*) FROM {{starts}} WHERE {_KEY} AND started_at > <now> - CAST(:period AS double precision)"
 
-_PLACES = "SELECT key, token, queue, message_id FROM {starts} WHERE has_place = TRUE"
+_PLACE, _PLACES = "key, token, queue, message_id", "FROM {starts} WHERE has_place = TRUE"
+
+_RESUMING = f"""
+    SELECT message_id FROM {{parked}} AS p WHERE {OF_CALLS} AND CASE
+      WHEN reason = 'limit' THEN substr(key, 1, 1) = '{RESUMING}'
+      WHEN {HAS_DEPENDENCIES} THEN EXISTS (SELECT 1 FROM {{steps}} WHERE queue = p.queue AND message_id = p.message_id)
+      ELSE 1 = 1 END"""
 
 _HAS_TURN = f"reason = 'limit' AND until > <now> - {TURN}"
 
 _STARTS_OF_KEY = "FROM {starts} AS s WHERE s.key = w.key AND s.started_at > <now> - r.period"
 
+_RUNNING = f"(SELECT count(*) {_PLACES} AND key = w.key AND NOT <is lost>)"
+
 _BACKLOGS = f"""
-    WITH rates (prefix, rate, period) AS (VALUES <rates>)
-    SELECT w.key, w.queue, w.kind, w.woken, (SELECT count(*) {_STARTS_OF_KEY}),
+    WITH rules (kind, prefix, at_once, rate, period) AS (VALUES <rules>)
+    SELECT w.line, w.queue, w.kind, w.woken, <now> - w.woken_at, {_RUNNING}, (SELECT count(*) {_STARTS_OF_KEY}),
            (SELECT min(s.started_at) {_STARTS_OF_KEY}) + r.period - <now>
-      FROM (SELECT key, queue, kind, sum(CASE WHEN {IS_ASLEEP} THEN 0 WHEN <has left> THEN 0 ELSE 1 END) AS woken
-              FROM {{parked}} AS p WHERE {_HAS_TURN} GROUP BY key, queue, kind HAVING max(until) > <now>) AS w
-      LEFT JOIN rates AS r ON substr(w.key, 1, length(r.prefix)) = r.prefix
-     WHERE r.rate IS NULL OR (SELECT count(*) {_STARTS_OF_KEY} + CAST(:soon AS double precision)) < r.rate"""
+      FROM (SELECT key AS line, ltrim(key, '{RESUMING}') AS key, queue, kind,
+                   sum(CASE WHEN {IS_ASLEEP} THEN 0 WHEN <has left> THEN 0 ELSE 1 END) AS woken,
+                   max(CASE WHEN NOT {IS_ASLEEP} THEN until END) AS woken_at
+              FROM {{parked}} AS p WHERE {_HAS_TURN} GROUP BY p.key, queue, kind HAVING max(until) > <now>) AS w
+      LEFT JOIN rules AS r ON r.kind = w.kind AND substr(w.key, 1, length(r.prefix)) = r.prefix
+     WHERE (r.at_once IS NULL OR {_RUNNING} < r.at_once)
+       AND (r.rate IS NULL OR w.line <> w.key
+            OR (SELECT count(*) {_STARTS_OF_KEY} + CAST(:soon AS double precision)) < r.rate)"""
+
+_RULE_COLUMNS = {"kind": "text", "prefix": "text", "at_once": "bigint", "rate": "bigint", "period": "double precision"}
 
 
 class Rule(NamedTuple):
@@ -55,10 +77,13 @@ class Rule(NamedTuple):
     rate: int | None
     period: float
 
+    def places(self, running: int) -> int:
+        """Return how many calls can resume beside some that run."""
+        return MOST if self.at_once is None else max(0, self.at_once - running)
+
     def room(self, running: int, recent: int) -> int:
         """Return how many calls can start beside some that run, after some starts within the period."""
-        places = MOST if self.at_once is None else self.at_once - running
-        return max(0, places if self.rate is None else min(places, self.rate - recent))
+        return min(self.places(running), MOST if self.rate is None else max(0, self.rate - recent))
 
 
 class Place(NamedTuple):
@@ -70,18 +95,40 @@ class Place(NamedTuple):
     id: int
 
 
-class Backlog(NamedTuple):
-    """The calls of one task and queue that wait for a key. At least one of them is asleep."""
+class Waiting(NamedTuple):
+    """A call in the line of a limit. If it is no longer asleep, it has its turn."""
 
-    key: str
+    call: CallId
+    resumes: bool
+    is_asleep: bool
+
+
+class Backlog(NamedTuple):
+    """The calls of one task and queue that wait in a line. At least one of them is asleep."""
+
+    line: str
+    """Their key in `parked`."""
     queue: str
     task: str
     woken: int
     """The calls that have their turn, and have not started yet."""
+    woken_ago: float | None
+    """Seconds since the last of these was woken."""
+    running: int
     recent: int
     """The starts that the rate counts."""
     rate_frees_in: float | None
     """Seconds until the oldest of these starts no longer counts."""
+
+    @property
+    def key(self) -> str:
+        """The key of their limit."""
+        return self.line.removeprefix(RESUMING)
+
+    def can_wake(self, rule: Rule) -> bool:
+        """Whether the limit lets more of these calls run than have been woken."""
+        room = rule.room(self.running, self.recent) if self.line == self.key else rule.places(self.running)
+        return room > self.woken
 
 
 class Starts(Table):
@@ -94,38 +141,36 @@ class Starts(Table):
         if self._activity._sql.is_server:
             self._returning(_LOCK, key=key)
 
-    def add(self, place: Place, *, has_place: bool, period: float) -> None:
-        """Note that a call starts now. `period`: seconds for which a rate counts it."""
-        self._change(_ADD, **place._asdict(), has_place=has_place, period=period)
+    def add(self, place: Place, rule: Rule, *, resumes: bool) -> None:
+        """Note that a call runs. If it resumes, the time of its row is 0, so that no rate counts it."""
+        period = 0 if resumes or rule.rate is None else rule.period
+        self._change(_ADD, **place._asdict(), has_place=rule.at_once is not None, period=period, resumes=resumes)
 
     def recent(self, key: str, period: float) -> int:
         """Return the number of starts in the last seconds."""
         return int(self._read(_RECENT, key=key, period=period)[0][0])
 
-    def places(self, key: str | None = None) -> list[Place]:
-        """Return the places that are taken, of one key or of all."""
-        rows = self._read(_PLACES) if key is None else self._read(f"{_PLACES} AND {_KEY}", key=key)
-        return [Place(*row) for row in rows]
+    def resuming(self, queue: str, ids: Sequence[int]) -> set[int]:
+        """Return those of some calls that resume. Their row in `parked` says so, until `admit` deletes it."""
+        return {id for (id,) in self._read(_RESUMING, queue=queue, ids=ids)}
 
-    def lost(self, places: Sequence[Place]) -> list[Place]:
-        """Return the places whose messages no worker holds."""
-        held = set[tuple[str, int]]()
-        for queue, ids in by_queue(each[2:] for each in places if each.queue in self._stores.names).items():
-            for batch in in_batches(ids, 1000):
-                held |= {(queue, it.id) for it in self._stores.queue(queue).peek(batch, limit=1000) if it.is_in_flight}
-        return [each for each in places if each.queue in self._stores.names and each[2:] not in held]
+    def keys_with_lost_places(self) -> list[str]:
+        """Return the keys with a place whose message no worker holds."""
+        return [key for (key,) in self._read(f"SELECT DISTINCT key {_PLACES} AND {self._is_lost()}")]
 
-    def free_lost(self, places: Sequence[Place]) -> list[Place]:
-        """Free the places whose leases have ended, and return the others. A frozen worker must not renew its lease."""
-        if lost := self.lost(places):
-            for place in lost:
+    def free_lost(self, key: str) -> list[Place]:
+        """Free the places of a key whose leases have ended, and return the others."""
+        places = self._places(key)
+        if lost := [place for place, is_lost in places.items() if is_lost]:
+            for place in lost:  # a frozen worker must not renew its lease
                 self._stores.queue(place.queue)._end_lapsed(place.id)
-            self.free(lost := self.lost(lost))
-        return [each for each in places if each not in lost]
+            places = self._places(key)
+            self.free(lost := [place for place in lost if places.get(place)])
+        return [place for place in places if place not in lost]
 
     def free(self, places: Sequence[Place]) -> None:
         """Give up places. A row that no rate counts is deleted."""
-        for key, token, *_ in places:
+        for key, token, *_ in sorted(places, key=lambda place: lock_order(place.key)):
             of_place = f"{_KEY} AND token = CAST(:token AS text)"
             if not self._change(
                 f"DELETE FROM {{starts}} WHERE {of_place} AND kept_until <= started_at", key=key, token=token
@@ -134,40 +179,58 @@ class Starts(Table):
 
     def free_calls(self, queue: str, ids: Sequence[int]) -> None:
         """Give up the places that some calls have."""
-        self.free([Place(*row) for row in self._read(f"{_PLACES} AND {OF_CALLS}", queue=queue, ids=ids)])
+        self.free(
+            [Place(*row) for row in self._read(f"SELECT {_PLACE} {_PLACES} AND {OF_CALLS}", queue=queue, ids=ids)]
+        )
 
     def delete_old(self) -> None:
-        """Delete the rows that no longer count."""
-        self._delete_where("has_place = FALSE AND kept_until <= <now>")
+        """Delete the rows that no longer count. A view counts the calls that run, also without a place."""
+        self._delete_where(f"has_place = FALSE AND kept_until <= <now> AND {self._is_lost(if_unknown=True)}")
 
-    def first_in_line(self, key: str, queues: Sequence[str], most: int) -> list[tuple[CallId, bool]]:
-        """Return the first calls of each queue that wait for a key, and whether each is still asleep."""
+    def first_in_line(self, key: str, queues: Sequence[str], *, starting: int, resuming: int) -> list[Waiting]:
+        """Return the first calls of each queue that wait to start, and the first that wait to resume."""
         parts = []
         for queue in queues:
             column, [messages] = self._stores.tables_of(queue, "messages")
-            parts.append(f"""SELECT * FROM (
-                SELECT queue, message_id, {IS_ASLEEP} AS is_asleep FROM {{parked}} AS p
-                 WHERE {_HAS_TURN} AND {_KEY} AND queue = '{queue}'
-                   AND (SELECT 1 FROM {messages} AS m WHERE m.{column} = p.message_id) IS NOT NULL
-                 ORDER BY message_id LIMIT CAST(:most AS bigint)) AS w""")
-        rows = self._read(" UNION ALL ".join(parts), key=key, most=most)
-        return [(CallId(queue, id), bool(is_asleep)) for queue, id, is_asleep in rows]
+            for line, most in ((":key", ":starting"), (":resuming_key", ":resuming")):
+                parts.append(f"""SELECT * FROM (
+                    SELECT queue, message_id, key, {IS_ASLEEP} AS is_asleep FROM {{parked}} AS p
+                     WHERE {_HAS_TURN} AND key = CAST({line} AS text) AND queue = '{queue}'
+                       AND (SELECT 1 FROM {messages} AS m WHERE m.{column} = p.message_id) IS NOT NULL
+                     ORDER BY message_id LIMIT CAST({most} AS bigint)) AS w""")
+        text = " UNION ALL ".join(parts)
+        rows = self._read(text, key=key, resuming_key=RESUMING + key, starting=starting, resuming=resuming)
+        return [Waiting(CallId(queue, id), line != key, bool(is_asleep)) for queue, id, line, is_asleep in rows]
 
-    def backlogs(self, rules: Mapping[str, Rule], soon: float) -> list[Backlog]:
-        """Return all backlogs with one statement, except those whose rate stays used up for `soon` seconds.
+    def backlogs(self, rules: Mapping[tuple[str, str], Rule], soon: float) -> list[Backlog]:
+        """Return all backlogs with one statement, except those without a place, or without a start for `soon` seconds.
 
-        `rules`: by the prefix of their keys.
+        `rules`: by the name of a task and the prefix of the keys.
         """
-        rates = {prefix: rule for prefix, rule in rules.items() if rule.rate} or {
-            "=": Rule(None, None, 0)
-        }  # for VALUES
         rows, binds = [], dict[str, Any](soon=soon)
-        for n, (prefix, (_, rate, period)) in enumerate(rates.items()):
-            rows.append(f"(CAST(:prefix{n} AS text), CAST(:rate{n} AS bigint), CAST(:period{n} AS double precision))")
-            binds |= {f"prefix{n}": prefix, f"rate{n}": rate, f"period{n}": period}
+        for n, (of, rule) in enumerate(rules.items() or [(("", ""), Rule(None, None, 0))]):  # VALUES needs a row
+            rows.append(f"({', '.join(f'CAST(:{name}{n} AS {type})' for name, type in _RULE_COLUMNS.items())})")
+            binds |= {f"{name}{n}": value for name, value in zip(_RULE_COLUMNS, (*of, *rule), strict=True)}
         has_left = self._is_absent("p.queue", "p.message_id", "messages")
-        text = _BACKLOGS.replace("<rates>", ", ".join(rows)).replace("<has left>", has_left)
-        return [Backlog(*row) for row in self._read(text, **binds) if row[1] in self._stores.names]
+        text = _BACKLOGS.replace("<rules>", ", ".join(rows)).replace("<has left>", has_left)
+        found = self._read(text.replace("<is lost>", self._is_lost()), **binds)
+        return [Backlog(*row) for row in found if row[1] in self._stores.names]
+
+    def _places(self, key: str) -> dict[Place, bool]:
+        """Return the places of a key that are taken, and whether each is lost."""
+        rows = self._read(f"SELECT {_PLACE}, {self._is_lost()} {_PLACES} AND {_KEY}", key=key)
+        return {Place(*row[:-1]): bool(row[-1]) for row in rows}
+
+    def _is_lost(self, *, if_unknown: bool = False) -> str:
+        """Return the condition that no worker holds the message of a row. `if_unknown`: for a queue of other code."""
+        given_back, cases = states.GIVEN_BACK["postgresql" if self._activity._sql.is_server else "sqlite"].attempt, []
+        for name in self._stores.names:
+            key, [messages, side_table] = self._stores.tables_of(name, "messages", "given_back")
+            in_localqueue = states.in_localqueue("<now> * 1000", given_back.replace("{given_back}", side_table))
+            state = in_localqueue if key == "id" else states.in_transport("<now>")
+            is_held = f"SELECT 1 FROM {messages} AS m WHERE m.{key} = {{starts}}.message_id AND {state} = 'in flight'"
+            cases.append(f"WHEN '{name}' THEN ({is_held}) IS NULL")
+        return f"CASE {{starts}}.queue {' '.join(cases)} ELSE 1 = {if_unknown:d} END"
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,39 +241,71 @@ class LimitQueue:
     rule: Rule
     waits_for: str = ""
 
-    def admit(self, stores: CallStores, place: Place) -> bool:
-        """Let a call start, unless the limit is reached or it is the turn of older calls of its queue."""
-        starts, rule = Starts(stores), self.rule
+    def allows(self, stores: CallStores, call: CallId, *, resumes: bool) -> bool:
+        """Whether the limit has room for a call, beside the older calls of its queue that have their turn."""
+        if resumes and self.rule.at_once is None:
+            return True
+        starts = Starts(stores)
         starts.lock(self.key)
         places = self._places(starts)
-        starts.free(earlier := [each for each in places if each[2:] == place[2:]])  # of an earlier delivery
-        room = self._room(starts, len(places) - len(earlier))
-        line = starts.first_in_line(self.key, [place.queue], room) if room else []
-        if sum(call.id < place.id for call, _ in line) >= room:
+        starts.free(earlier := [each for each in places if each[2:] == call])  # of an earlier delivery
+        free, room = self._room(starts, len(places) - len(earlier))
+        if not (free if resumes else room):
             return False
-        Parked(stores).delete(place.queue, [place.id])
-        starts.add(place, has_place=rule.at_once is not None, period=0 if rule.rate is None else rule.period)
-        return True
+        line = starts.first_in_line(self.key, [call.queue], starting=room, resuming=free)
+        older = [each for each in line if each.call.id < call.id]
+        return len(older) < free and (resumes or sum(not each.resumes for each in older) < room)
 
     def wake(self, stores: CallStores, *, freed: Place | None = None) -> set[str]:
-        """Wake the oldest calls of each queue, as many as can start. Returns their queues."""
+        """Wake the oldest calls of each queue, as many as can run. Returns their queues."""
         starts = Starts(stores)
         starts.lock(self.key)
         if freed is not None:
             starts.free([freed])
-        if not (room := self._room(starts, len(self._places(starts)))):
-            return set()
-        line = starts.first_in_line(self.key, stores.names, room)
-        return Parked(stores).wake(call for call, is_asleep in line if is_asleep)
+        free, room = self._room(starts, len(self._places(starts)))
+        line = sorted(starts.first_in_line(self.key, stores.names, starting=room, resuming=free)) if free else []
+        first = (each for _, of_queue in groupby(line, lambda it: it.call.queue) for each in islice(of_queue, free))
+        return Parked(stores).wake(each.call for each in first if each.is_asleep)
 
-    def reason(self, task: str) -> ParkedCall:
+    def reason(self, task: str, *, resumes: bool) -> ParkedCall:
         """Return the row of a call that waits here."""
-        return ParkedCall(task, "limit", self.key, self.waits_for)
+        return ParkedCall(task, "limit", RESUMING * resumes + self.key, self.waits_for)
 
-    def _room(self, starts: Starts, running: int) -> int:
+    def _room(self, starts: Starts, running: int) -> tuple[int, int]:
+        """Return how many calls can run, and how many of these can be starts."""
         rule = self.rule
-        recent = starts.recent(self.key, rule.period) if rule.rate is not None and rule.room(running, 0) else 0
-        return rule.room(running, recent)
+        recent = starts.recent(self.key, rule.period) if rule.rate is not None and rule.places(running) else 0
+        return rule.places(running), rule.room(running, recent)
 
     def _places(self, starts: Starts) -> list[Place]:
-        return [] if self.rule.at_once is None else starts.free_lost(starts.places(self.key))
+        return [] if self.rule.at_once is None else starts.free_lost(self.key)
+
+
+def admit(
+    stores: CallStores, lines: Sequence[LimitQueue], call: CallId, token: str, *, resumes: bool
+) -> LimitQueue | None:
+    """Let a call take from all of its limits, or from none. Returns the first line that holds it back."""
+    for line in lines:
+        if not line.allows(stores, call, resumes=resumes):
+            return line
+    Parked(stores).delete(call.queue, [call.id])
+    for line in lines:
+        Starts(stores).add(Place(line.key, token, *call), line.rule, resumes=resumes)
+    return None
+
+
+def key_prefix(scope: str, name: str, by: str | None) -> str:
+    """Return the beginning of a limit's keys. With `by`, the JSON of an argument or its hash follows."""
+    return f"{scope}:{quote(name, safe='')}:{by or ''}="
+
+
+def parse_key(key: str) -> tuple[str, str | None, str | None]:
+    """Return the name of a key's limit, its parameter, and the value."""
+    head, _, value = key.partition("=")
+    name, _, by = head.partition(":")[2].partition(":")
+    return unquote(name), by or None, value or None
+
+
+def lock_order(key: str) -> tuple[bool, str]:
+    """Sort keys as all transactions lock them. Those with a value come first, because fewer calls wait for them."""
+    return parse_key(key)[1] is None, key

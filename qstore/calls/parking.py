@@ -27,12 +27,15 @@ HAS_DEPENDENCIES = "reason IN ('after', 'after despite dead')"
 _PARK = """
     INSERT INTO {parked} (queue, message_id, kind, reason, key, waits_for, witness, calls, until)
     SELECT CAST(:queue AS text), value, CAST(:kind AS text), CAST(:reason AS text), CAST(:key AS text),
-           CAST(:waits_for AS text), CAST(:witness AS bigint), CAST(:calls AS text),
-           <now> + CAST(:seconds AS double precision)
+           CAST(:waits_for AS text),
+           CASE CAST(:reason AS text) WHEN 'limit' THEN CAST(<now> * 1000 AS bigint) ELSE CAST(:witness AS bigint) END,
+           CAST(:calls AS text), <now> + CAST(:seconds AS double precision)
       FROM <each :ids> WHERE <bounded>
     ON CONFLICT (queue, message_id) DO UPDATE
     SET kind = excluded.kind, reason = excluded.reason, key = excluded.key, waits_for = excluded.waits_for,
-        witness = excluded.witness, calls = excluded.calls, until = excluded.until"""
+        calls = excluded.calls, until = excluded.until,
+        witness = coalesce(CASE WHEN {parked}.reason = 'limit' AND excluded.reason = 'limit' THEN {parked}.witness END,
+                           excluded.witness)"""
 
 _WAKE = f"""
     UPDATE {{parked}} SET until = <now> - 0.001
@@ -62,6 +65,7 @@ class ParkedCall(NamedTuple):
 
     `key`: that of a limit, the name of a signal, or the queue of `witness`. With dependencies, `calls` is the JSON of
     the ids that are left, by queue, and `witness` is one of them. Only when that call has ended is the list read again.
+    With a limit, `park` sets `witness` to the epoch milliseconds since which the call has waited for its limits.
     """
 
     kind: str

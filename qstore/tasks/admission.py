@@ -1,24 +1,25 @@
-"""Before a task with a limit starts: takes a place for its call, or parks the call and the backlog behind it."""
+"""Before a task with limits starts: takes the places for its call, or parks the call and the backlog behind it."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 from uuid import uuid4
 
 from qstore.calls.deadlines import until_deadline
 from qstore.calls.ending import forget_postponements
-from qstore.calls.limits import LimitQueue, Place
-from qstore.calls.parking import Parked
+from qstore.calls.limits import LimitQueue, Place, Starts, admit
+from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.readiness import readiness
-from qstore.calls.stored import StoredCall
+from qstore.calls.stored import CallId, StoredCall
 from qstore.calls.stores import CallStores
 from qstore.repository import Join
 from qstore.tasks.steps import Park
-from qstore.tasks.task import Catalog
+from qstore.tasks.task import Catalog, Task
 from qstore.transport import TransportRepository
 from qstore.worker.delivery import Message, Write
+from qstore.worker.outcomes import Interrupted, decision
 
 PARKED_FOR = 3600.0
 """Seconds after which a call checks its limit by itself, in case its row was lost."""
@@ -34,32 +35,48 @@ class Admission:
         self._tasks, self._stores, self._on_woken = tasks, stores, on_woken
 
     def enter(
-        self, call: StoredCall, line: LimitQueue, time_left: float, write_with_lease: Callable[[Write], None]
+        self, task: Task[..., Any], call: StoredCall, time_left: float, write_with_lease: Callable[[Write], None]
     ) -> Callable[[], None] | None:
-        """Let a call start, or raise Park. Returns the function that gives up its place, if it has one."""
-        place, is_admitted = Place(line.key, uuid4().hex, call.queue, call.id), False
+        """Let a call run, or raise Park. Returns the function that gives up its places, if it has any."""
+        lines, token = [limit.queue_of(call) for limit in task.task_limits], uuid4().hex
+        with_places = [line for line in lines if line.rule.at_once is not None]
+        full: LimitQueue | None = None
+        resumes = False
 
-        def admit(join: Join) -> None:
-            nonlocal is_admitted
+        def decide(join: Join) -> None:
+            nonlocal full, resumes
             stores = self._stores.joined(join)
             stores.activity.require_calls()
-            is_admitted = line.admit(stores, place)
+            resumes = bool(self._resuming(stores, [call]))
+            full = admit(stores, lines, CallId(call.queue, call.id), token, resumes=resumes)
 
-        def after_parking(stores: CallStores) -> None:
-            self._park_backlog(stores, call, line)
-            line.wake(stores)  # a place can have become free since
+        def after_parking(stores: CallStores, line: LimitQueue) -> None:
+            self._park_backlog(stores, call, line, resumes=resumes)
+            for each in lines:  # a place can have become free since, and the call has given up its turn in the others
+                each.wake(stores)
 
-        write_with_lease(admit)
-        if not is_admitted:
-            seconds = until_deadline(PARKED_FOR, time_left)
-            raise Park(self._stores, call, line.reason(call.task), seconds, after_parking)
-        return None if line.rule.at_once is None else partial(self._leave, line, place)
+        def leave(stores: CallStores) -> set[str]:
+            woken = (line.wake(stores, freed=Place(line.key, token, call.queue, call.id)) for line in with_places)
+            return set[str]().union(*woken)
 
-    def _leave(self, line: LimitQueue, place: Place) -> None:
-        self._on_woken(self._stores.transaction(partial(line.wake, freed=place)))
+        write_with_lease(decide)
+        if full is not None:
+            reason, seconds = full.reason(call.task, resumes=resumes), until_deadline(PARKED_FOR, time_left)
+            raise Park(self._stores, call, reason, seconds, partial(after_parking, line=full))
+        return (lambda: self._on_woken(self._stores.transaction(leave))) if with_places else None
 
-    def _park_backlog(self, stores: CallStores, first: StoredCall, line: LimitQueue) -> None:
-        """Park the next messages of the queue too, as long as half of them wait for the same key.
+    def park_after_shutdown(self, task: Task[..., Any], call: StoredCall, error: BaseException) -> None:
+        """If a shutdown has ended the run of a task with a rate, raise Park for no time, so that the call resumes."""
+        if _has_rate(task) and isinstance(stop := decision(error), Interrupted) and not isinstance(stop, Park):
+            raise Park(self._stores, call, ParkedCall(call.task, "sleep", "", "another worker"), 0) from error
+
+    def _resuming(self, stores: CallStores, calls: Sequence[StoredCall]) -> set[int]:
+        """Return the ids of those calls of one queue that resume. Without a rate, that makes no difference."""
+        ids = [call.id for call in calls if _has_rate(self._tasks.lookup(call.task))]
+        return Starts(stores).resuming(calls[0].queue, ids) if ids else set()
+
+    def _park_backlog(self, stores: CallStores, first: StoredCall, line: LimitQueue, *, resumes: bool) -> None:
+        """Park the next messages of the queue too, as long as half of them belong in the same line.
 
         One by one, thousands of calls would hold up the others for a long time. This takes no lock of the key: on
         PostgreSQL, a claim can wait for a worker that has its message and wants this lock.
@@ -67,28 +84,35 @@ class Admission:
         queue, count, now = stores.queue(first.queue), FIRST_BATCH, stores.now()
         others: list[Any] = []  # leases or received messages, as the queue returns them
         while count <= LAST_BATCH:
-            parked, delays = list[StoredCall](), list[tuple[Any, float]]()
             claimed = (
                 queue.claim_many("qstore", count) if isinstance(queue, TransportRepository) else queue.receive(count)
             )
+            own: dict[StoredCall, tuple[Any, float]] = {}
             for message in map(Message, claimed):
                 call = StoredCall.of(first.queue, message.id, message.payload)
                 is_own = (
-                    call is not None and not message.previous_lease_expired and self._tasks.limit_queue_of(call) == line
+                    call is not None
+                    and not message.previous_lease_expired
+                    and line in self._tasks.limit_queues_of(call)
                 )
                 if call is not None and is_own and (found := readiness(stores, call, now)).state == "ready":
-                    parked.append(call)
-                    delays.append((message.received, until_deadline(PARKED_FOR, found.time_left)))
+                    own[call] = message.received, until_deadline(PARKED_FOR, found.time_left)
                 else:
                     others.append(message.received)
-            if parked:
-                queue._postpone_many(delays)
-                forget_postponements(stores, parked)
-            for task in {call.task for call in parked}:
-                ids = [call.id for call in parked if call.task == task]
-                Parked(stores).park(first.queue, ids, line.reason(task), PARKED_FOR)
-            if 2 * len(parked) < count:
+            resuming = self._resuming(stores, list(own))
+            others += [own.pop(call)[0] for call in list(own) if (call.id in resuming) != resumes]
+            if own:
+                queue._postpone_many(list(own.values()))
+                forget_postponements(stores, list(own))
+            for task in {call.task for call in own}:
+                ids = [call.id for call in own if call.task == task]
+                Parked(stores).park(first.queue, ids, line.reason(task, resumes=resumes), PARKED_FOR)
+            if 2 * len(own) < count:
                 break
             count *= 2
         for received in others:
             queue.give_back(received)
+
+
+def _has_rate(task: Task[..., Any] | None) -> bool:
+    return task is not None and any(limit.rate is not None for limit in task.limits)

@@ -65,10 +65,10 @@ def _replace(stores: CallStores, old: StoredCall, message: Message) -> bool:
     """Give a waiting call the contents of a message. Returns False if the message must be sent as a new call."""
     queue, options, fields = stores.queue(old.queue), message.options, message.fields.copy()
     parked = Parked(stores).get(old.queue, old.id) if stores.activity.has_calls() else None
-    line = message.tasks.limit_queue_of(StoredCall(old.queue, old.id, old.task, dict(fields)))
+    lines = message.tasks.limit_queues_of(StoredCall(old.queue, old.id, old.task, dict(fields)))
     is_moved = old.group != (message.group if options.is_ordered else None)
     # Under the same limit, it stays parked. After each wake-up, a worker would claim it, which frees its key.
-    must_wake = parked is not None and (line is None or line.key != parked.key)
+    must_wake = parked is not None and all(line.key != parked.key for line in lines)
     if options.expires is not None:  # the call keeps its time, from which `expires` counts
         due_at = [row.due_at or 0 for row in ([] if parked else queue._lock([old.id]))]
         fields["expires_at"] = deadline = options.deadline(max([stores.now(), *due_at]))

@@ -131,18 +131,18 @@ class TaskHandler(Handler):
             time_left = self._check_ready(delivery, stored) if stored.has_conditions else math.inf
             call = self._read(delivery, stored)
         try:
-            if call.task.task_limit is not None or stored.has_conditions:
+            if call.task.limits or stored.has_conditions:
                 with used_for(Use.QSTORE), self._before_task(stored):
-                    if call.task.task_limit is not None:
-                        line = call.task.task_limit.queue_of(stored)
-                        leave = self._admission.enter(stored, line, time_left, partial(write_with_lease, delivery))
+                    if call.task.limits:
+                        leave = self._admission.enter(call.task, stored, time_left, partial(write_with_lease, delivery))
                     free_unique_keys(self._stores, [stored])  # so the task sees the changes of each skipped sender
             with call.as_current():
                 yield
-        except (Exception, Interrupted):
+        except (Exception, Interrupted, BaseExceptionGroup) as error:
             with suppress(*STORE_ERRORS), used_for(Use.QSTORE):
                 delivery.longest_delay = longest_delay(self._stores, stored)
                 forget_postponements(self._stores, [stored])
+            self._admission.park_after_shutdown(call.task, stored, error)
             raise
         finally:
             if leave is not None:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 from hashlib import sha256
-from urllib.parse import quote
 
-from qstore.calls.limits import MOST, LimitQueue, Rule
+from qstore.calls.limits import MOST, LimitQueue, Rule, key_prefix
 from qstore.calls.stored import StoredCall
 from qstore.errors import InvalidInput
 from qstore.tasks.parameters import Parameters
@@ -23,7 +22,7 @@ class Limit:
 
     At most `at_once` calls run at a time, and at most `rate` start in any `period` seconds. `by`: a parameter of the
     task, each of whose values has the limit for itself. `name`: by default that of the task. Tasks whose limits have
-    the same name share it.
+    the same name share it. A task can have a list of limits with different names.
     """
 
     at_once: int | None = None
@@ -50,7 +49,7 @@ class TaskLimit:
     def __init__(self, limit: Limit, scope: str, parameters: Parameters) -> None:
         self._limit, self._parameters = limit, parameters
         self.rule = Rule(limit.at_once, limit.rate, seconds("period", limit.period))
-        self.prefix = f"{scope}:{quote(limit.name or '', safe='')}:{limit.by or ''}="
+        self.prefix = key_prefix(scope, limit.name or "", limit.by)
         """The beginning of the limit's keys."""
 
     def queue_of(self, call: StoredCall) -> LimitQueue:

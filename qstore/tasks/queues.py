@@ -60,8 +60,8 @@ class TaskQueues(ABC):
         return self.all_queues[0] if name is None else check_choice(field, name, self.all_queues)
 
     @abstractmethod
-    def limit_queue_of(self, call: StoredCall) -> LimitQueue | None:
-        """Return the line in which a call waits for its limit. None if it has none, or cannot be read."""
+    def limit_queues_of(self, call: StoredCall) -> list[LimitQueue]:
+        """Return the lines in which a call can wait for its limits. There are none if it cannot be read."""
 
     @overload
     def repository(self, bind: Bind, name: str) -> SyncQueue: ...

@@ -136,7 +136,8 @@ class Tasks(CallQueries):
         - `retry_on`: the exceptions after which the task is tried again. Others make a dead letter at once.
         - `keep_result`: seconds for which `result` gives the return value. `keep_arguments`: with False, a finished
           call shows none. `expires`: seconds after which a call that is due no longer starts.
-        - `limit`: a `Limit` for how many calls run at a time, or start in a period.
+        - `limit`: a `Limit` for how many calls run at a time, or start in a period. With a list, a call starts when
+          all of them let it.
         - `cron`, `every`, `timezone`: a schedule, as in `schedule`.
         """
         if unknown := options.keys() - OPTIONS:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import update_wrapper
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, TypeVar, overload
@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.binds import Bind
-from qstore.calls.limits import LimitQueue
+from qstore.calls.limits import LimitQueue, lock_order
 from qstore.calls.stored import Fields, StoredCall
 from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks import results
@@ -47,7 +47,7 @@ class TaskOptions(TypedDict, total=False):
     keep_result: Seconds | None
     keep_arguments: bool
     expires: Seconds | None
-    limit: Limit | None
+    limit: Limit | Sequence[Limit] | None
     cron: str
     every: Seconds
     timezone: str
@@ -82,8 +82,11 @@ class Task(DefaultSender[P], Generic[P, F]):
             if not self._options.is_ordered:
                 raise InvalidInput("group", f"expected none, because {self.queue!r} is not one of the ordered_queues")
             self._check_parameter("group", self.group)
-        self.limit: Limit | None = self._named_limit(_limit_in(options))
-        self.task_limit = None if self.limit is None else TaskLimit(self.limit, tasks.all_queues[0], parameters)
+        self.limits: tuple[Limit, ...] = self._named_limits(_limits_in(options))
+        self.limit: Limit | None = next(iter(self.limits), None)
+        """The first of `limits`."""
+        bound = (TaskLimit(each, tasks.all_queues[0], parameters) for each in self.limits)
+        self.task_limits = sorted(bound, key=lambda each: lock_order(each.prefix))
 
     if TYPE_CHECKING:
 
@@ -162,17 +165,21 @@ class Task(DefaultSender[P], Generic[P, F]):
             expected = f"a parameter of {self.name} ({', '.join(names) or 'it has none'})"
             raise InvalidInput(option, f"expected {expected}, found {name!r}")
 
-    def _named_limit(self, limit: Limit | None) -> Limit | None:
-        if limit is None:
-            return None
-        if limit.by is not None:
-            self._check_parameter("by", limit.by)
-        limit = replace(limit, name=limit.name or self.name)
-        for other in self.tasks.registered.values():
-            if other.name != self.name and other.limit and other.limit.name == limit.name and other.limit != limit:
-                found = f"the task {other.name} has another limit of this name: {other.limit}"
-                raise InvalidInput("limit", f"{found}. Pass the same Limit, or another name=")
-        return limit
+    def _named_limits(self, limits: Sequence[Limit]) -> tuple[Limit, ...]:
+        named: dict[str, Limit] = {}
+        for limit in limits:
+            if limit.by is not None:
+                self._check_parameter("by", limit.by)
+            if (name := limit.name or self.name) in named:
+                found = f"expected limits with different names, found two with the name {name!r}"
+                raise InvalidInput("limit", f"{found}. Pass name= to each, because the default is the name of the task")
+            named[name] = replace(limit, name=name)
+        for other in self.tasks.registered.values() if named else ():
+            for limit in other.limits:
+                if other.name != self.name and named.get(limit.name or "", limit) != limit:
+                    found = f"the task {other.name} has another limit of this name: {limit}"
+                    raise InvalidInput("limit", f"{found}. Pass the same Limit, or another name=")
+        return tuple(named.values())
 
     def __repr__(self) -> str:
         return f"<task {self.name} of the queue {self.queue}>"
@@ -190,13 +197,12 @@ class Catalog(TaskQueues):
         return self.registered.get(kind) or self._by_former_name.get(kind)
 
     @override
-    def limit_queue_of(self, call: StoredCall) -> LimitQueue | None:
-        if (task := self.lookup(call.task)) is None or task.task_limit is None:
-            return None
+    def limit_queues_of(self, call: StoredCall) -> list[LimitQueue]:
+        task = self.lookup(call.task)
         try:
-            return task.task_limit.queue_of(call)
+            return [] if task is None else [limit.queue_of(call) for limit in task.task_limits]
         except InvalidInput:
-            return None
+            return []
 
     def problems(self) -> list[str]:
         """Return why the calls of some tasks cannot be sent."""
@@ -218,7 +224,7 @@ def check_defaults(tasks: TaskQueues, defaults: Mapping[str, Any] | None) -> dic
     _takes_context(defaults)
     _message_options(defaults)
     _call_options(defaults)
-    _limit_in(defaults)
+    _limits_in(defaults)
     return dict(defaults)
 
 
@@ -228,10 +234,14 @@ def _takes_context(options: Mapping[str, Any]) -> bool:
     return value
 
 
-def _limit_in(options: Mapping[str, Any]) -> Limit | None:
-    if (limit := options.get("limit")) is not None and not isinstance(limit, Limit):
-        raise InvalidType.of("limit", limit, "a qstore.Limit, such as Limit(at_once=3)")
-    return limit
+def _limits_in(options: Mapping[str, Any]) -> Sequence[Limit]:
+    if (given := options.get("limit")) is None:
+        return ()
+    limits = given if isinstance(given, Sequence) and not isinstance(given, (str, bytes)) else [given]
+    for limit in limits:
+        if not isinstance(limit, Limit):
+            raise InvalidType.of("limit", limit, "a qstore.Limit, such as Limit(at_once=3), or a list of them")
+    return limits
 
 
 def _call_options(options: Mapping[str, Any]) -> tuple[float | None, bool, float | None]:

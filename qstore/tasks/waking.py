@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import math
 import time
-from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 
 from sqlalchemy import Engine
 
 from qstore.calls.dependencies import Dependencies, wake_lost
-from qstore.calls.limits import Backlog, LimitQueue, Place, Starts
+from qstore.calls.limits import Backlog, LimitQueue, Starts, lock_order
 from qstore.calls.parking import BATCH, Look, Parked
 from qstore.calls.signals import Signals, deliver_kept
 from qstore.calls.steps import Steps
@@ -79,36 +78,37 @@ class Waker:
                     for ids in in_batches(orphans, 1000):
                         table.delete(queue, ids)
             starts = Starts(stores)
-            for place in starts.lost(starts.places()):
-                stores.transaction(partial(_free_lost, place=place))
+            for key in starts.keys_with_lost_places():
+                stores.transaction(partial(_free_lost, key=key))
             starts.delete_old()
             Signals(stores).delete_old()
         self.tell(woken := wake_lost(stores))
         return woken
 
     def _wake_limits(self, stores: CallStores) -> set[str]:
-        limits = [task.task_limit for task in tuple(self._tasks.registered.values()) if task.task_limit is not None]
-        starts = Starts(stores)
-        if not (backlogs := starts.backlogs({each.prefix: each.rule for each in limits}, PAUSE)):
-            return set()
-        places = starts.places()
-        running = Counter(place.key for place in set(places).difference(starts.lost(places)))
+        rules = {
+            (name, limit.prefix): limit.rule
+            for task in tuple(self._tasks.registered.values())
+            for limit in task.task_limits
+            for name in (task.name, *task.former_names)
+        }
         due, outdated = dict[str, LimitQueue](), set[str]()
-        for backlog in backlogs:
+        for backlog in Starts(stores).backlogs(rules, PAUSE):
             if (task := self._tasks.lookup(backlog.task)) is None:
                 continue
-            if (limit := task.task_limit) is None or not backlog.key.startswith(limit.prefix):
-                outdated.add(backlog.key)  # a deployment has changed or removed the limit
+            if (limit := next((it for it in task.task_limits if backlog.key.startswith(it.prefix)), None)) is None:
+                outdated.add(backlog.line)  # a deployment has changed or removed the limit
                 continue
-            if limit.rule.room(running[backlog.key], backlog.recent) > backlog.woken:
+            if backlog.can_wake(limit.rule):
                 due[backlog.key] = LimitQueue(backlog.key, limit.rule)
             if limit.rule.rate is not None:
                 self._look_when_rate_frees(backlog, limit.rule.period)
-        woken = {queue for key in sorted(due) for queue in stores.transaction(due[key].wake)}
-        return woken | _wake(stores, [call for key in outdated for call in Parked(stores).asleep("limit", key)])
+        woken = {queue for key in sorted(due, key=lock_order) for queue in stores.transaction(due[key].wake)}
+        return woken | _wake(stores, [call for line in outdated for call in Parked(stores).asleep("limit", line)])
 
     def _look_when_rate_frees(self, backlog: Backlog, period: float) -> None:
-        seconds = period if backlog.rate_frees_in is None else backlog.rate_frees_in
+        """While the woken calls do not start, for example in a paused queue, the pause doubles with each look."""
+        seconds = max(period, backlog.woken_ago or 0) if backlog.rate_frees_in is None else backlog.rate_frees_in
         self._due_at = min(self._due_at, time.monotonic() + max(seconds, SHORTEST_PAUSE))
 
 
@@ -133,7 +133,7 @@ def _advance(stores: CallStores, calls: Sequence[CallId]) -> set[str]:
     return Dependencies(stores).advance(calls)
 
 
-def _free_lost(stores: CallStores, place: Place) -> None:
+def _free_lost(stores: CallStores, key: str) -> None:
     starts = Starts(stores)
-    starts.lock(place.key)
-    starts.free_lost([place])
+    starts.lock(key)
+    starts.free_lost(key)

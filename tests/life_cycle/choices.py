@@ -55,7 +55,7 @@ class Choices(Random):
         if self.chance(0.5, "expires"):
             options["expires"] = self.choice(DURATIONS)
         if self.chance(0.8, "limit"):
-            options["limit"] = shared if self.chance(0.5) else self._limit(None)
+            options["limit"] = self.sample([shared, self._limit(None)], self.choice((1, 1, 2)))
         if self.chance(0.5, "schedule"):
             options["every"] = TICK
         return Definition(name, options, has_session=self.chance(0.6), steps=steps)

@@ -144,9 +144,9 @@ class Model(Rules):
             call.latest, call.unread_since = self.now + POSTPONEMENT, min(call.unread_since, self.now)
             call.surely_unread_since = min(call.surely_unread_since, self.now)
             call.has_extra_attempt |= call.has_lost_lease
-        elif call.limit:
+        elif call.limits:
             for each in self.having("queued"):
-                if each.limit_key == call.limit_key:
+                if each.shares_limit(call):
                     each.surely_unread_since = math.inf
 
     def give_up(self, call: Call, code: Code) -> None:
@@ -169,13 +169,12 @@ class Model(Rules):
         if not (call.was_overtaken and attempt == 1):
             assert attempt == call.attempts + 1, f"{call} is at attempt {attempt} after {call.attempts} attempts"
         assert call.has_extra_attempt or attempt <= call.max_attempts, f"{call} has no attempts left"
-        in_line = [each for each in self.having("queued") if each.in_line_at > self.now - TURN and each.id < call.id]
-        older = [each for each in in_line if (each.queue, each.limit_key) == (call.queue, call.limit_key)]
-        older = [each for each in older if not self.obstacle(each) and each.latest < self.now]
-        assert len(older) < self.free_places(call), f"{call} has started, but it is the turn of {older}"
-        self.starts[call.limit_key].append(self.now)
+        for key in () if self.in_test else call.limits:
+            self._check_turn(call, key)
+            if not call.resumes:
+                self.starts[key].append(self.now)
         call.state, call.attempts, call.listed = "running", attempt, ()
-        call.has_lost_lease, call.in_line_at = False, -math.inf
+        call.has_lost_lease, call.resumes, call.in_line_at = False, False, -math.inf
         self.runs.append(run := Run(call, self.now + LEASE))
         if not (self.in_test and call.task.options["atomic"]):  # a failure undoes all of such a call
             call.unique = None
@@ -208,6 +207,16 @@ class Model(Rules):
             assert self.obstacle(call), f"{call} can start, but the worker has left it"
             if self.obstacle(call) == "its limit is reached":
                 call.in_line_at = self.now if call.in_line_at == -math.inf else call.in_line_at
+
+    def _check_turn(self, call: Call, key: object) -> None:
+        """An older call with several limits can wait in another line, so it can be overtaken."""
+        in_line = [each for each in self.having("queued") if each.in_line_at > self.now - TURN and each.id < call.id]
+        older = [each for each in in_line if (each.queue, list(each.limits)) == (call.queue, [key])]
+        older = [each for each in older if not self.obstacle(each) and each.latest < self.now]
+        starts, starts_left = sum(not each.resumes for each in older), max(0, self.starts_left(call, key))
+        has_place = len(older) - starts + min(starts, starts_left) < self.places(call, key)
+        assert has_place, f"{call} has started, but the places are for {older}"
+        assert call.resumes or starts < starts_left, f"{call} has started, but it is the turn of {older}"
 
     def _take(self, call: Call, step: Step, plan: Plan, seen: Any) -> str | None:
         """Take a step. Returns how it ends the run, if it does."""
@@ -243,7 +252,7 @@ class Model(Rules):
                 if plan.cancels and other.arguments.get("owner") == plan.cancels and other.queue in code.queues:
                     self.cancel(other)
         elif outcome in ("parked", "postpone") or self.in_test:
-            call.state, call.attempts = "queued", call.attempts - 1
+            call.state, call.attempts, call.resumes = "queued", call.attempts - 1, outcome == "parked"
             call.due = call.due if outcome == "parked" else self.now + RETRY_DELAY
         elif is_retried and call.attempts < call.max_attempts:
             call.state, call.due = "queued", self.now + (RETRY_DELAY if outcome == "retry" else options["retry_delay"])
@@ -251,7 +260,7 @@ class Model(Rules):
             self._settle(call, "dead")
 
     def _settle(self, call: Call, state: str) -> None:
-        call.state, call.unique, call.in_line_at = state, None, -math.inf
+        call.state, call.unique, call.resumes, call.in_line_at = state, None, False, -math.inf
         call.unread_since = call.surely_unread_since = math.inf
         for run in self.runs:
             if run.call is call:

@@ -66,6 +66,8 @@ class Call:
     """The same, or later if a worker can have noted since that it could read the call, without an event."""
     stub_until: float = math.inf
     """The end of the lease of its stub. After that, a worker gets the stub, and drops it."""
+    resumes: bool = False
+    """Its last run has ended in a sleep or a wait, so the next one is no start for a rate."""
     in_line_at: float = -math.inf
     """When a worker has last left the call waiting for its limit."""
 
@@ -85,12 +87,13 @@ class Call:
         return float(self.task.options["max_attempts"] or math.inf)
 
     @property
-    def limit(self) -> Any:
-        return self.task.options.get("limit")
+    def limits(self) -> dict[object, Any]:
+        """Its limits by their keys."""
+        owner = self.arguments.get("owner", "ada")
+        return {(each.name or self.task.name, each.by and owner): each for each in self.task.options.get("limit", ())}
 
-    @property
-    def limit_key(self) -> object:
-        return self.limit and (self.limit.name or self.task.name, self.limit.by and self.arguments.get("owner", "ada"))
+    def shares_limit(self, other: "Call") -> bool:
+        return not self.limits.keys().isdisjoint(other.limits)
 
     @property
     def wait(self) -> Wait | None:

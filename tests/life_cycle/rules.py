@@ -45,7 +45,7 @@ class Rules:
             return f"it waits for {call.awaited}"
         if call.due > self.now and not self.in_test:
             return "it is not due"
-        return None if self.free_places(call) > 0 else "its limit is reached"
+        return None if self.in_test or all(self.room(call, key) > 0 for key in call.limits) else "its limit is reached"
 
     def may_stay(self, call: Call, code: Code) -> bool:
         """Whether a worker may leave a call alone although it has no obstacle, or is overdue."""
@@ -62,7 +62,7 @@ class Rules:
             return True
         if any(run.has_stub and run.call in call.listed for run in self.runs):
             return True
-        return bool(call.limit) and self._may_stay_in_line(call, code)
+        return bool(call.limits) and self._may_stay_in_line(call, code)
 
     def needs_operator(self, call: Call) -> bool:
         """Whether a call never ends by itself. `tasks.drain` raises `NoSignal` again each time."""
@@ -72,10 +72,10 @@ class Rules:
     def _may_stay_in_line(self, call: Call, code: Code) -> bool:
         if call.task.name not in code.tasks:
             return True
-        if any(run.has_stub and run.call.limit_key == call.limit_key for run in self.runs if run.lease_end < self.now):
+        if any(run.has_stub and run.call.shares_limit(call) for run in self.runs if run.lease_end < self.now):
             return True  # its worker can have renewed the lease
         for other in self.calls.values():
-            if other.limit_key != call.limit_key:
+            if not other.shares_limit(call):
                 continue
             if other.queue not in code.queues and (other.has_lost_lease or other.state == "deleted"):
                 return True  # this worker cannot see that the place is free
@@ -84,13 +84,17 @@ class Rules:
                 return True  # the older call can have the turn, without being able to use it
         return False
 
-    def free_places(self, call: Call) -> float:
-        if not (limit := call.limit) or self.in_test:
-            return math.inf
+    def room(self, call: Call, key: object) -> float:
+        """Return how many calls like this one a limit lets run now."""
+        return self.places(call, key) if call.resumes else min(self.places(call, key), self.starts_left(call, key))
+
+    def places(self, call: Call, key: object) -> float:
         placed = [run.call for run in self.runs if (run.counts or run.has_stub) and run.lease_end > self.now]
-        running = sum(each.limit_key == call.limit_key for each in placed)
-        recent = sum(time > self.now - limit.period for time in self.starts[call.limit_key])
-        return float(min((limit.at_once or math.inf) - running, (limit.rate or math.inf) - recent))
+        return float((call.limits[key].at_once or math.inf) - sum(key in each.limits for each in placed))
+
+    def starts_left(self, call: Call, key: object) -> float:
+        limit = call.limits[key]
+        return float((limit.rate or math.inf) - sum(time > self.now - limit.period for time in self.starts[key]))
 
     def others_of_group(self, call: Call) -> list[Call]:
         return [each for each in self.having("queued", "running") if each is not call and _is_same_group(each, call)]

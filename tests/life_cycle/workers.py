@@ -77,7 +77,7 @@ class Workers:
                 report.plan.set_result(Plan(0))
                 raise
             can_be_slow = not (is_calm or model.in_test) and len(drain.deliveries) < BEFORE_PREFETCH
-            is_placed = run.call.limit is not None and run.call.limit.at_once is not None
+            is_placed = any(each.at_once is not None for each in run.call.limits.values())
             if can_be_slow and len(self.slow) < 3 and self.random.chance(0.4, None if is_placed else "slow tasks"):
                 self.slow.append(Slow(drain, report, run))
                 return

@@ -75,7 +75,7 @@ def take_tour(setup, database, folder, caplog):
         app.verify()
         app.expect()
         assert surprises(app, caplog) == []
-        assert leftovers(app) == {"starts": 2, "signals": 2 + (setup is databases.TwoTasks)}  # until their time is over
+        assert leftovers(app) == {"starts": 6, "signals": 2 + (setup is databases.TwoTasks)}  # until their time is over
 
 
 @pytest.mark.parametrize(("setup", "database"), CASES)

@@ -217,6 +217,17 @@ def rate_limits(app):
     app.expect("ada", "grace")
 
 
+def lists_of_limits(app):
+    limits = [qstore.Limit(rate=2, period=3600, name="all"), qstore.Limit(at_once=1, rate=1, period=3600, by="what")]
+    write = writer(app, "listed", limit=limits)
+    calls = done(write.send_many(app.engine, [{"what": what} for what in ("ida", "ida", "eve", "joy")]))
+    assert app.drain() == 2
+    for call, limit in ((calls[1], "listed"), (calls[3], "all")):
+        assert f"limit {limit}" in app.status(call).waits_for
+        assert done(app.tasks.cancel(app.engine, call))
+    app.expect("ida", "eve")
+
+
 def dependencies(app):
     write = writer(app, "dependent")
     with app.request() as session:
@@ -354,7 +365,8 @@ def schedules(app):
 
 FEATURES = [
     *(sending, sending_from_tasks, kinds_of_session, ordered_queues, results, retries, conflicts, cancelling),
-    *(deadlines, unique_calls, concurrency_limits, rate_limits, dependencies, steps_and_signals, finding),
+    *(deadlines, unique_calls, concurrency_limits, rate_limits, lists_of_limits),
+    *(dependencies, steps_and_signals, finding),
     *(draining_in_tests, views_and_exports, progress_and_stopping),
     schedules,  # the last one, because each later `run()` would send ticks
 ]
