@@ -226,4 +226,5 @@ def _may_crash(delivery: Delivery) -> bool:
     A killed worker loses all of its messages, so a single expired lease is no reason.
     """
     message, limit = delivery.message, delivery.rules.max_attempts or math.inf
-    return message.previous_lease_expired and min(SUSPICIOUS_ATTEMPT, limit) <= message.attempt <= limit
+    may_run = message.attempt <= limit or not delivery.rules.atomic  # after a step, earlier attempts do not count
+    return message.previous_lease_expired and min(SUSPICIOUS_ATTEMPT, limit) <= message.attempt and may_run

@@ -215,6 +215,8 @@ class Delivery:
         queue: str | None,
     ) -> None:
         self.rules = rules
+        self.counted_attempt = message.attempt
+        """The attempt as `max_attempts` and `retry_delay` count it."""
         self.is_last_attempt = rules.is_last(message.attempt)
         self._queue = queue
         """The name of the queue, if the worker has several."""
@@ -253,6 +255,13 @@ class Delivery:
     """Seconds. A later retry could not start any more."""
     last_writes: tuple[Write, ...] = ()
     """They run in the transaction of the ack."""
+    retry_warning: str | None = None
+    """Logged if the worker tries the message again after this run."""
+
+    def ignore_attempts(self, count: int) -> None:
+        """Let the first attempts of the message not count, because its handler has made progress since."""
+        self.counted_attempt = self.message.attempt - count
+        self.is_last_attempt = self.rules.is_last(self.counted_attempt)
 
     @property
     def duration(self) -> float:

@@ -84,6 +84,10 @@ class Handler:
         """Return the rules for a message. `rules`: those of the worker and its `options_for`."""
         return rules
 
+    def uncounted_attempts(self, message: Message) -> int:  # noqa: ARG002  for subclasses
+        """Return how many earlier attempts of a message with `atomic=False` do not count. Can raise Retry."""
+        return 0
+
     def surround(self, delivery: Delivery, write_with_lease: WriteWithLease) -> AbstractContextManager[object]:  # noqa: ARG002  for subclasses
         """Surround an attempt, and the context manager of `around`."""
         return nullcontext()

@@ -13,7 +13,7 @@ from qstore.errors import QstoreError
 from qstore.worker.delivery import Delivery, State
 from qstore.worker.events import LOST, Reporter, log
 from qstore.worker.handler import session_of_attempt
-from qstore.worker.outcomes import LeaseLost, Reject, is_conflict
+from qstore.worker.outcomes import LeaseLost, Reject, Retry, is_conflict
 from qstore.worker.runtime import Runtime
 from qstore.worker.sessions.attempt import AttemptSession, Sessions
 from qstore.worker.sessions.lease import SessionLease
@@ -107,14 +107,14 @@ class Handling:
         self.cancellations.keep_stubs()
 
     def _handle(self, delivery: Delivery) -> None:
-        rules, message, consumer = delivery.rules, delivery.message, self._consumer
+        rules, consumer = delivery.rules, self._consumer
         use_of_connections.set(Use.APPLICATION)
         if self.history.is_paused():
             if delivery.decide():
                 consumer.give_back(consumer.queue, delivery)
-        elif message.previous_lease_expired and message.attempt > (rules.max_attempts or message.attempt):
+        elif delivery.message.attempt > 1 and (refusal := self._count_attempts(delivery)) is not None:
             if delivery.decide():
-                self._retries.fail(consumer.queue, delivery, Reject(UNFINISHED))
+                self._retries.fail(consumer.queue, delivery, refusal)
         elif self._start(delivery):
             self._report("started", delivery)
             for pause in (*(() if rules.max_attempts == 1 else PAUSES), None):
@@ -127,6 +127,18 @@ class Handling:
                     break
         if delivery.state is not State.FINISHED:
             consumer.held.discard(delivery)
+
+    def _count_attempts(self, delivery: Delivery) -> Reject | Retry | None:
+        """Find out how many attempts a message has left. Returns the reason why its handler must not start."""
+        if not delivery.rules.atomic:
+            try:
+                delivery.ignore_attempts(self._settings.handler.uncounted_attempts(delivery.message))
+            except Retry as postponement:
+                return postponement
+        has_crashed_last = delivery.message.previous_lease_expired and delivery.rules.is_last(
+            delivery.counted_attempt - 1
+        )
+        return Reject(UNFINISHED) if has_crashed_last else None
 
     def _start(self, delivery: Delivery) -> bool:
         if delivery.message.previous_lease_expired:
@@ -148,7 +160,7 @@ class Handling:
 
     def _attempt(self, delivery: Delivery, *, may_repeat: bool) -> bool:
         """Run the handler, and tell the store the result. Returns False after a conflict: then run it again."""
-        is_repeated, delivery.last_writes, delivery.has_store_failed = False, (), False
+        is_repeated, delivery.last_writes, delivery.has_store_failed, delivery.retry_warning = False, (), False, None
         try:
             self._surround(delivery)
             if self._sessions is None:  # a failure of `around` counts, because nothing was committed

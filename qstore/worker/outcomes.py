@@ -69,9 +69,9 @@ class LeaseLost(QstoreError):
 class Dropped(Exception):
     """The message is removed, and its handler does not run. `event`: what the worker reports, if anything."""
 
-    def __init__(self, event: Literal["expired"] | None = None) -> None:
+    def __init__(self, event: Literal["expired", "cancelled"] | None = None, reason: str = "") -> None:
         self.event = event
-        super().__init__("its deadline has passed")
+        super().__init__(reason)
 
 
 def decision(error: BaseException) -> Reject | Retry | Interrupted | None:
@@ -100,7 +100,12 @@ def is_retried(error: BaseException, retry_on: type[BaseException] | tuple[type[
         return True
     if isinstance(error, BaseExceptionGroup):
         return all(is_retried(each, retry_on) for each in error.exceptions)
-    return isinstance(error, (Retry, TimeoutError, StoreBusy, StoreFull)) or is_conflict(error) or is_disconnect(error)
+    return isinstance(error, (Retry, TimeoutError)) or is_database_unavailable(error)
+
+
+def is_database_unavailable(error: BaseException) -> bool:
+    """Whether an error comes from a conflict, or from a database that is busy, full or not reachable."""
+    return isinstance(error, (StoreBusy, StoreFull)) or is_conflict(error) or is_disconnect(error)
 
 
 def is_disconnect(error: BaseException) -> bool:

@@ -54,6 +54,8 @@ class Retries:
             if not is_postponed:
                 self._history.count(delivery, has_succeeded=False)
             self._report(name, delivery, error=error, reason=reason, retry_delay=delay)
+            if name == "failed" and delivery.retry_warning is not None:
+                log(logging.WARNING, "%s is tried again, but %s", delivery, delivery.retry_warning)
         else:
             self._report("lost", delivery, error=error, reason=reason)
 
@@ -74,7 +76,7 @@ class Retries:
         return True
 
     def _delay(self, delivery: Delivery) -> float:
-        attempt = delivery.message.attempt
+        attempt = delivery.counted_attempt
         try:
             return seconds("retry_delay", delivery.rules.retry_delay(attempt))
         except (Exception, SystemExit) as error:  # noqa: BLE001  it is logged
