@@ -7,6 +7,7 @@ from qstore import migrate, steps
 from qstore.activity import ActivityRepository, AsyncActivityRepository
 from qstore.backends.engines import Checkpoint, checkpoint, log_size, open_async_engine, open_engine
 from qstore.calls.records import CallStatus, Progress
+from qstore.calls.trail import StepStatus
 from qstore.clock import Clock
 from qstore.errors import (
     BackendUnsupported,
@@ -121,6 +122,7 @@ __all__ = [
     "SentCall",
     "StaleLease",
     "StaleReceipt",
+    "StepStatus",
     "StoreBusy",
     "StoreFull",
     "Task",

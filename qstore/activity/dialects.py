@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -41,6 +43,10 @@ class Dialect(dict[str, Statement]):
     def time(self, seconds: float | None) -> Any:
         """Return the value for `<epoch :name>`."""
         return seconds if self.is_server or seconds is None else as_text(seconds)
+
+    def ids(self, ids: Iterable[int]) -> list[int] | str:
+        """Return the value for `:ids`."""
+        return list(ids) if self.is_server else json.dumps(list(ids))
 
     def minute(self, tx: Transaction) -> dict[str, str]:
         """Return the parameters of `<minute>`."""

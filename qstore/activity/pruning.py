@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from functools import cache
 from typing import Any, NamedTuple
@@ -150,6 +151,16 @@ _DELETE_CALLS = f"""
     DELETE FROM {{calls}} WHERE <bounded> AND <row id> <in> (
       SELECT <row id> FROM {{calls}} WHERE kept_until <= <ago :now> ORDER BY kept_until {_BATCH} <skip locked>)"""
 
+_HAS_FAILED_AND_IS_OLD = "state <> 'succeeded' AND kept_until <= <ago :soon>"
+
+_STRICT_LISTS = f"""
+    SELECT calls FROM {{parked}} WHERE reason IN ('strictly after', 'strictly after despite dead')
+       AND EXISTS (SELECT 1 FROM {{calls}} WHERE {_HAS_FAILED_AND_IS_OLD})"""
+
+_SPARE_CALLS = f"""
+    UPDATE {{calls}} SET kept_until = <ago :later>
+     WHERE queue = CAST(:queue AS text) AND message_id <among :ids> AND {_HAS_FAILED_AND_IS_OLD} AND <bounded>"""
+
 _DELETE_WORKERS = f"""
     DELETE FROM {{workers}} WHERE <bounded> AND worker_id <in> (
       SELECT worker_id FROM {{workers}} AS w
@@ -167,11 +178,23 @@ def prune(tx: Transaction, sql: Dialect, queue: Queue, history: float | None, co
     oldest = sql.ago(tx, RETENTION)
     deleted += tx.change(sql[_DELETE_TOTALS], oldest=oldest, batch=BATCH)
     if revision.has_calls(tx, sql):
+        _spare_listed_calls(tx, sql)
         deleted += tx.change(sql[_DELETE_CALLS], now=sql.ago(tx, 0), batch=BATCH)
     replaced, alive = sql.ago(tx, WORKER_RETENTION), sql.ago(tx, ALIVE)
     return deleted + tx.change(
         sql[_DELETE_WORKERS], oldest=oldest, replaced=replaced, alive=alive, most=MOST_WORKERS, batch=BATCH
     )
+
+
+def _spare_listed_calls(tx: Transaction, sql: Dialect) -> None:
+    """Keep cancelled and expired calls for another day if a waiting call lists them, and must learn of their end."""
+    soon, later = sql.ago(tx, -600), sql.ago(tx, -86_400)
+    listed: dict[str, set[int]] = {}
+    for (calls,) in tx.rows(sql[_STRICT_LISTS], soon=soon):
+        for queue, ids in json.loads(calls).items():
+            listed.setdefault(queue, set()).update(ids)
+    for queue, ids in sorted(listed.items()):
+        tx.change(sql[_SPARE_CALLS], queue=queue, ids=sql.ids(sorted(ids)), soon=soon, later=later)
 
 
 def _successes_to_delete(

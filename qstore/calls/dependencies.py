@@ -1,15 +1,18 @@
-"""`after=`: a call waits until other calls have ended. These get no mark, so their acks cost nothing more."""
+"""`after=` and `steps.wait_for`: a call waits for others. These get no mark, so their acks cost nothing more."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
+from hashlib import sha256
+from typing import NamedTuple
 
-from qstore.calls.parking import HAS_DEPENDENCIES, Parked, ParkedCall
+from qstore.calls.parking import HAS_DEPENDENCIES, Parked, ParkedCall, Reason
 from qstore.calls.records import parse_ref
+from qstore.calls.steps import Steps
 from qstore.calls.stored import CallId
-from qstore.calls.stores import OF_CALL, CallStores, by_queue, in_batches
+from qstore.calls.stores import OF_CALL, OF_CALLS, CallStores, by_queue, in_batches
 from qstore.errors import InvalidInput, InvalidType, short_repr
 
 MOST_CALLS = 100_000
@@ -29,22 +32,37 @@ _UPDATE = f"""
      WHERE <row id> <in> (SELECT <row id> FROM {{parked}} WHERE {OF_CALL} AND {HAS_DEPENDENCIES} <skip locked>)"""
 
 
-def check_calls(calls: object, queues: Sequence[str]) -> Ids:
-    """Check the argument `after`: one call, or several."""
+_FAILED = f"""
+    SELECT message_id, state FROM {{calls}} WHERE {OF_CALLS} AND state <> 'succeeded' ORDER BY message_id LIMIT 1"""
+
+
+class Failure(NamedTuple):
+    """A listed call that was cancelled or has expired."""
+
+    queue: str
+    id: int
+    state: str
+
+    def __str__(self) -> str:
+        return f"the call {self.queue}:{self.id} {'has expired' if self.state == 'expired' else 'was cancelled'}"
+
+
+def check_calls(calls: object, queues: Sequence[str], field: str = "after") -> Ids:
+    """Check an argument that lists calls: one, or several."""
     if isinstance(getattr(calls, "ref", calls), str):
         calls = [calls]
     if isinstance(calls, bytes) or not isinstance(calls, Iterable):
-        raise InvalidType.of("after", calls, "a call or a list of calls: what `send` has returned, or their `ref`")
+        raise InvalidType.of(field, calls, "a call or a list of calls: what `send` has returned, or their `ref`")
     ids: dict[str, set[int]] = {}
     for count, call in enumerate(calls, 1):
         if count > MOST_CALLS:
-            raise InvalidInput("after", f"expected at most {MOST_CALLS:,} calls, found more. Wait for them in parts")
+            raise InvalidInput(field, f"expected at most {MOST_CALLS:,} calls, found more. Wait for them in parts")
         if not isinstance(ref := getattr(call, "ref", call), str):
-            raise InvalidType.of("after", call, "what `send` has returned, or its `ref`")
+            raise InvalidType.of(field, call, "what `send` has returned, or its `ref`")
         if (found := parse_ref(ref)) is None:  # as an unknown call, it would hold back nothing
-            raise InvalidInput("after", f"expected QUEUE:ID, such as default:41, found {short_repr(ref)}")
+            raise InvalidInput(field, f"expected QUEUE:ID, such as default:41, found {short_repr(ref)}")
         if found[0] not in queues:
-            raise InvalidInput("after", f"expected calls of the queues {', '.join(queues)}, found {ref!r}")
+            raise InvalidInput(field, f"expected calls of the queues {', '.join(queues)}, found {ref!r}")
         ids.setdefault(found[0], set()).add(found[1])
     return {queue: sorted(each) for queue, each in ids.items()}
 
@@ -52,11 +70,11 @@ def check_calls(calls: object, queues: Sequence[str]) -> Ids:
 class Dependencies(Parked):
     """The rows of `parked` that list other calls."""
 
-    def add(self, call: CallId, task: str, ids: Ids, seconds: float, *, despite_dead: bool) -> None:
+    def add(self, call: CallId, task: str, ids: Ids, seconds: float, *, despite_dead: bool, is_strict: bool) -> None:
         """Note what a message waits for that was just sent with a delay of some seconds."""
         # SQLite gives the id of a call that was rolled back to the next one. So a call could wait for itself.
         left = {name: [id for id in listed if name != call.queue or id < call.id] for name, listed in ids.items()}
-        if (reason := _reason(task, left, despite_dead=despite_dead)) is None:
+        if (reason := row_for(task, left, despite_dead=despite_dead, is_strict=is_strict)) is None:
             self._stores.queue(call.queue).make_due([call.id])
         else:
             self.park(call.queue, [call.id], reason, seconds)
@@ -66,15 +84,23 @@ class Dependencies(Parked):
 
         A call in a queue that this process does not know counts as pending. A worker that knows the queue decides.
         """
-        left, or_dead = json.loads(row.calls or "{}"), row.reason == "after"
+        left, or_dead = json.loads(row.calls or "{}"), not row.reason.endswith("despite dead")
         for name in filter(left.__contains__, self._stores.names):
             ids = left[name]
             while ids:
                 if (newest := self._newest(name, ids[-CHUNK:], or_dead=or_dead)) is not None:
                     del ids[ids.index(newest) + 1 :]
-                    return _reason(row.kind, {name: ids} | left, despite_dead=not or_dead)
+                    return _narrowed(row, {name: ids} | left)
                 del ids[-CHUNK:]  # a call that has ended never comes back
-        return _reason(row.kind, left, despite_dead=not or_dead)
+        return _narrowed(row, left)
+
+    def first_failure(self, ids: Ids) -> Failure | None:
+        """Return one of these calls that was cancelled or has expired."""
+        for queue, listed in ids.items():
+            for chunk in in_batches(listed, CHUNK):
+                for id, state in self._read(_FAILED, queue=queue, ids=chunk):
+                    return Failure(queue, id, state)
+        return None
 
     def advance(self, calls: Sequence[CallId]) -> set[str]:
         """Wake the calls whose dependencies have all ended, and point the others at one that is still pending.
@@ -86,7 +112,7 @@ class Dependencies(Parked):
             if (row := self.get(*call)) is None or row.calls is None:
                 continue
             if (pending := self.pending(row)) is None:
-                pending = row._replace(calls="{}")  # also for a worker that lacks one of the queues
+                pending = row._replace(calls=self._conclude(call, row))
                 free.append(call)
             changed = {name: getattr(pending, name) for name in ("key", "waits_for", "witness", "calls")}
             self._change(_UPDATE, queue=call.queue, id=call.id, **changed)
@@ -111,6 +137,17 @@ class Dependencies(Parked):
                      WHERE {is_delayed} AND visible_at > CAST((<now> + {PARKED_FOR / 2}) * 1000 AS bigint)
                        AND (SELECT 1 FROM {{parked}} WHERE queue = '{name}' AND message_id = m.id) IS NULL""")
         return [CallId(*row) for row in self._read(" UNION ALL ".join(parts))] if parts else []
+
+    def _conclude(self, call: CallId, row: ParkedCall) -> str:
+        """Store the outcome of a list whose calls have ended. Returns the part of it that still matters.
+
+        So the call can go on however late it runs, and also in a worker that lacks one of the queues.
+        """
+        if not row.is_strict:
+            return "{}"
+        failure = self.first_failure(json.loads(row.calls or "{}"))
+        Steps(self._stores).end_wait_for_calls(*call, digest(row), failure and json.dumps(failure))
+        return json.dumps({} if failure is None else {failure.queue: [failure.id]})
 
     def _newest(self, queue: str, ids: Sequence[int], *, or_dead: bool) -> int | None:
         """Return the highest of some ids that a message has. It is one statement, because a redrive moves rows."""
@@ -142,11 +179,24 @@ def wake_lost(stores: CallStores) -> set[str]:
     }
 
 
-def _reason(task: str, ids: Ids, *, despite_dead: bool) -> ParkedCall | None:
+def row_for(task: str, ids: Ids, *, despite_dead: bool, is_strict: bool) -> ParkedCall | None:
+    """Return the row of a call that waits for others. None for an empty list."""
+    reason: Reason = "strictly after" if is_strict else "after"
+    if despite_dead:
+        reason = "strictly after despite dead" if is_strict else "after despite dead"
+    return _narrowed(ParkedCall(task, reason, "", ""), ids)
+
+
+def digest(row: ParkedCall) -> str:
+    """Return a hash that tells the waits of one call apart."""
+    return json.dumps(sha256(f"{row.reason} {row.calls}".encode()).hexdigest())
+
+
+def _narrowed(row: ParkedCall, ids: Ids) -> ParkedCall | None:
     """The witness is the newest call of the first queue, because it usually ends last."""
     if not (left := {queue: each for queue, each in ids.items() if each}):
         return None
     queue, others = next(iter(left)), sum(map(len, left.values())) - 1
     waits_for = f"the call {queue}:{left[queue][-1]}" + (f", and up to {others:,} more" if others else "")
-    calls = json.dumps(left, separators=(",", ":"))
-    return ParkedCall(task, "after despite dead" if despite_dead else "after", queue, waits_for, left[queue][-1], calls)
+    calls = row.calls if row.is_strict and row.calls else json.dumps(left, separators=(",", ":"))
+    return row._replace(key=queue, waits_for=waits_for, witness=left[queue][-1], calls=calls)

@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from typing import Literal
 
 from qstore.activity.records import EndedCall
+from qstore.calls import trail
 from qstore.calls.limits import Starts
 from qstore.calls.parking import Parked
 from qstore.calls.steps import Steps
-from qstore.calls.stored import StoredCall, postponement_key, result_key
+from qstore.calls.stored import StoredCall, postponement_key, result_key, trail_key
 from qstore.calls.stores import CallStores
 
 Ending = Literal["succeeded", "expired", "cancelled", "dead", "replaced"]
@@ -24,12 +25,14 @@ def end_calls(
     ending: Ending,
     *,
     kept_for: float | None = KEPT_FOR,
+    history: float | None = None,
     result: bytes | None = None,
     has_rows: bool = True,
 ) -> None:
     """End calls of one queue. The caller acks, deletes or replaces their messages, or makes them dead letters.
 
     `kept_for`: seconds for which the end and the `result` are known. With None, only the history has the end.
+    `history`: seconds for which the history has it. The trail of steps stays as long as one of the two.
     `has_rows`: False if the caller knows that the calls have no steps and are not parked.
 
     A call frees its unique key when it starts, and its place after each run, so a success finds neither. A dead letter
@@ -53,7 +56,11 @@ def end_calls(
         Parked(stores).delete_unless_listing(queue, ids)
     elif has_rows:
         Parked(stores).delete(queue, ids)
-        Steps(stores).delete(queue, ids)
+        steps, seconds = Steps(stores).take(queue, ids), max(kept_for or 0, history or 0)
+        if steps and seconds and stores.has_localkv:
+            now = stores.now()
+            trails = {trail_key(f"{queue}:{id}"): trail.encode(each, now) for id, each in steps.items()}
+            stores.localkv.put_many(trails, ttl=seconds)
     if kept_for is not None and ending not in ("dead", "replaced"):
         stores.activity.note_ended(_record(call, ending, kept_for) for call in calls)
 

@@ -18,7 +18,7 @@ from sqlalchemy.util import await_only
 from qstore.activity import ActivityRepository
 from qstore.backends.binds import engine_of
 from qstore.backends.database.dialects import has_one_writer
-from qstore.calls import cancelling, search
+from qstore.calls import cancelling, search, trail
 from qstore.calls.filter import CallFilter
 from qstore.calls.parking import Parked
 from qstore.calls.places import Place, connected, rows_in, stored_name
@@ -26,7 +26,8 @@ from qstore.calls.records import CallCount, CallPage, CallStatus, Progress, pars
 from qstore.calls.rows import table
 from qstore.calls.search import Scan
 from qstore.calls.signals import send_signal
-from qstore.calls.stored import progress_key, result_key
+from qstore.calls.steps import COLUMNS, Checkpoint
+from qstore.calls.stored import progress_key, result_key, trail_key
 from qstore.calls.stores import CallStores, in_batches
 from qstore.clock import Clock
 from qstore.stores import ACTIVITY, LOCALKV, QUEUES
@@ -70,6 +71,19 @@ class Calls:
             key = result_key(f"{stored_name(queue)}:{id}")
             return self._values(queue, [key]).get(key)
         return None
+
+    def steps(self, ref: str) -> list[trail.StepStatus]:
+        """Return the steps, sleeps and waits of a call, oldest first. A finished call has its last 100."""
+        for queue, [id] in self._named([ref]) if self.status(ref) is not None else ():
+            names, key = COLUMNS.split(", "), trail_key(f"{stored_name(queue)}:{id}")
+            steps = table(queue.mount, ACTIVITY.name, "steps", "queue", "message_id", *names).c
+            query = select(rows_in(queue, self._clock).now, *(steps[name] for name in names))
+            with connected(queue) as connection:
+                rows = connection.execute(query.where(steps.queue == stored_name(queue), steps.message_id == id)).all()
+            if rows:
+                return trail.of_checkpoints((Checkpoint(*row[1:]) for row in rows), float(rows[0][0]))
+            return trail.decode(self._values(queue, [key]).get(key, b"[]"))
+        return []
 
     def find(
         self, filter: CallFilter = _ALL, limit: int = 100, *, after: str | None = None, seconds: float = inf

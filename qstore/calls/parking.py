@@ -15,14 +15,19 @@ from typing import Literal, NamedTuple
 from qstore.calls.stored import CallId
 from qstore.calls.stores import OF_CALL, OF_CALLS, Table, by_queue
 
-Reason = Literal["limit", "after", "after despite dead", "sleep", "signal"]
+Reason = Literal[
+    "limit", "after", "after despite dead", "strictly after", "strictly after despite dead", "sleep", "signal"
+]
+"""`strictly`: it matters whether a listed call was cancelled or has expired."""
 
 BATCH = 200
 """The most calls with dependencies that one look returns."""
 
 IS_ASLEEP = "until > <now>"
 
-HAS_DEPENDENCIES = "reason IN ('after', 'after despite dead')"
+HAS_DEPENDENCIES = "reason IN ('after', 'after despite dead', 'strictly after', 'strictly after despite dead')"
+
+WAITS_FOR_DEAD = "reason IN ('after', 'strictly after')"
 
 _PARK = """
     INSERT INTO {parked} (queue, message_id, kind, reason, key, waits_for, witness, calls, until)
@@ -66,6 +71,7 @@ class ParkedCall(NamedTuple):
     `key`: that of a limit, the name of a signal, or the queue of `witness`. With dependencies, `calls` is the JSON of
     the ids that are left, by queue, and `witness` is one of them. Only when that call has ended is the list read again.
     With a limit, `park` sets `witness` to the epoch milliseconds since which the call has waited for its limits.
+    A strict row keeps its whole list, so that pruning spares the records of its cancelled calls.
     """
 
     kind: str
@@ -74,6 +80,11 @@ class ParkedCall(NamedTuple):
     waits_for: str
     witness: int | None = None
     calls: str | None = None
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether it matters that a listed call was cancelled or has expired."""
+        return self.reason.startswith("strictly")
 
 
 class Look(NamedTuple):
@@ -127,7 +138,7 @@ class Parked(Table):
         """Find the calls whose reason can have gone, with one statement."""
         is_known = f"queue IN ({', '.join(map(repr, self._stores.names))})"
         has_left, is_not_dead = (self._is_absent("p.key", "p.witness", each) for each in ("messages", "dead_letters"))
-        has_ended = f"{has_left} AND (reason <> 'after' OR {is_not_dead})"
+        has_ended = f"{has_left} AND (NOT {WAITS_FOR_DEAD} OR {is_not_dead})"
         rows = self._read(_LOOK.replace("<is known>", is_known).replace("<has ended>", has_ended))
         found, signalled = {row[0] for row in rows}, dict[str, list[CallId]]()
         for what, queue, id, key in rows:

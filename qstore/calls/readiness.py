@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import math
 from typing import Literal, NamedTuple
 
 from qstore.calls.deadlines import time_left
-from qstore.calls.dependencies import Dependencies, is_lost
+from qstore.calls.dependencies import Dependencies, Failure, is_lost
 from qstore.calls.parking import ParkedCall
+from qstore.calls.steps import Steps
 from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
 
@@ -16,15 +18,18 @@ class Readiness(NamedTuple):
     """The outcome for a call if a worker claimed it now, ignoring its limit.
 
     `delayed`: its dependencies have ended, but its own delay has not. `lost`: the list of its dependencies is gone.
+    `cancelled`: it was sent with `despite_cancelled=False`, and a dependency was cancelled or has expired.
     """
 
-    state: Literal["ready", "waiting", "delayed", "lost", "expired"]
+    state: Literal["ready", "waiting", "delayed", "lost", "expired", "cancelled"]
     time_left: float = math.inf
     """Seconds until its deadline."""
     waits_for: ParkedCall | None = None
     """With `waiting`: its pending dependencies."""
     delay: float = 0
     """With `delayed`: the seconds that are left."""
+    failure: Failure | None = None
+    """With `cancelled`: the dependency that has failed."""
 
 
 READY = Readiness("ready")
@@ -42,6 +47,10 @@ def readiness(stores: CallStores, call: StoredCall, now: float | None = None) ->
         if (row := dependencies.get(call.queue, call.id)) is not None:
             if is_lost(row):
                 return Readiness("lost", left)
+            if row.is_strict and (failure := dependencies.first_failure(json.loads(row.calls or "{}"))) is not None:
+                # A call that has begun waits in `steps.wait_for`, which raises an error instead.
+                has_begun = Steps(stores).has_begun(call.queue, call.id)
+                return Readiness("ready", left) if has_begun else Readiness("cancelled", left, failure=failure)
             if (pending := dependencies.pending(row)) is not None:
                 return Readiness("waiting", left, waits_for=pending)
         if call.earliest_start > now:
@@ -51,4 +60,4 @@ def readiness(stores: CallStores, call: StoredCall, now: float | None = None) ->
 
 def is_alive(stores: CallStores, call: StoredCall) -> bool:
     """Whether a message runs, or can still start."""
-    return call.is_running or readiness(stores, call).state not in ("expired", "lost")
+    return call.is_running or readiness(stores, call).state not in ("expired", "lost", "cancelled")

@@ -168,6 +168,11 @@ def result_key(ref: str) -> str:
     return f"qstore:result:{ref}"
 
 
+def trail_key(ref: str) -> str:
+    """Return the key of the steps of a finished call. `trail.encode` writes its value."""
+    return f"qstore:trail:{ref}"
+
+
 def progress_key(ref: str) -> str:
     """Return the key of the progress: `attempt`, `done`, `of` and `note`. It counts only while this attempt runs."""
     return f"qstore:progress:{ref}"

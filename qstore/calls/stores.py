@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 from typing import Any, ClassVar, TypeVar
@@ -150,9 +149,12 @@ class Table:
         return self._activity._sql[text.replace("<schema>", "" if schema is None else f'"{schema}".')]
 
     def _bound(self, tx: Transaction, binds: dict[str, Any]) -> dict[str, Any]:
-        if self._activity._sql.is_server:
-            return binds | ({"ids": list(binds["ids"])} if "ids" in binds else {})
-        return binds | {"now": tx.now()} | ({"ids": json.dumps(list(binds["ids"]))} if "ids" in binds else {})
+        sql = self._activity._sql
+        return (
+            binds
+            | ({} if sql.is_server else {"now": tx.now()})
+            | ({"ids": sql.ids(binds["ids"])} if "ids" in binds else {})
+        )
 
 
 def by_queue(calls: Iterable[tuple[str, int]]) -> dict[str, list[int]]:

@@ -25,8 +25,9 @@ class _Running:
     __slots__ = ("_delivery",)
 
     def _follow(self, delivery: Delivery) -> None:
-        """Called by the worker."""
+        """Called by the worker, and again when a step has changed how many attempts are left."""
         object.__setattr__(self, "_delivery", delivery)
+        object.__setattr__(self, "is_last_attempt", delivery.is_last_attempt)
 
     def _followed(self) -> Delivery | None:
         return getattr(self, "_delivery", None)

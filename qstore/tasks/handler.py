@@ -22,6 +22,7 @@ from typing_extensions import override
 from qstore.backends.postgresql.checkouts import Use, used_for
 from qstore.calls.deadlines import longest_delay
 from qstore.calls.ending import Ending, end_calls, forget_postponements, free_unique_keys
+from qstore.calls.steps import Steps
 from qstore.calls.stored import StoredCall, postponement_key
 from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput, QstoreError, StoreBusy, short_repr
@@ -56,6 +57,8 @@ class TaskHandler(Handler):
     label = "tasks"
     can_report_later = True
     waker: Waker
+    history: float | None = None
+    """The worker's option of this name, in seconds."""
 
     def __init__(
         self,
@@ -122,6 +125,14 @@ class TaskHandler(Handler):
         return [self._ending(call, "dead")] if isinstance(call := message.parsed, StoredCall) else []
 
     @override
+    def uncounted_attempts(self, message: Message) -> int:
+        if not isinstance(call := message.parsed, StoredCall):
+            return 0
+        with used_for(Use.QSTORE), self._before_task(call):
+            has_steps = self._stores.activity.has_calls()
+            return Steps(self._stores).uncounted_attempts(call.queue, call.id, call.attempts) if has_steps else 0
+
+    @override
     @contextmanager
     def surround(self, delivery: Delivery, write_with_lease: WriteWithLease) -> Iterator[None]:
         if not isinstance(stored := delivery.message.parsed, StoredCall):
@@ -168,9 +179,11 @@ class TaskHandler(Handler):
         with self._before_task(call):
             try:
                 return check_ready(self._stores, call)
-            except Dropped:
+            except Dropped as dropped:
                 free_unique_keys(self._stores, [call])
-                delivery.last_writes = (self._ending(replace(call, attempts=call.attempts - 1), "expired"),)
+                delivery.last_writes = (
+                    self._ending(replace(call, attempts=call.attempts - 1), dropped.event or "expired"),
+                )
                 raise
 
     def _read(self, delivery: Delivery, stored: StoredCall) -> RunningCall:
@@ -187,7 +200,7 @@ class TaskHandler(Handler):
             )
         except InvalidInput as error:
             self._postpone(stored, error, was_run=delivery.message.previous_lease_expired)
-        call.is_atomic, call.delivery = rules.atomic, delivery
+        call.is_atomic, call.delivery, call.history = rules.atomic, delivery, self.history
         call.message._follow(delivery)
         return call
 

@@ -56,6 +56,7 @@ class SendOptions:
     expires: Any = None
     after: Mapping[str, Sequence[int]] | None = None
     despite_dead: bool = False
+    despite_cancelled: bool = True
     headers: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -102,8 +103,9 @@ class SendOptions:
             raise InvalidInput(name, f"expected none, because the queue {self.queue!r} is ordered. Use another queue")
 
     def _check_after(self) -> None:
-        if not isinstance(self.despite_dead, bool):
-            raise InvalidType.of("despite_dead", self.despite_dead, "bool")
+        for name in ("despite_dead", "despite_cancelled"):
+            if not isinstance(value := getattr(self, name), bool):
+                raise InvalidType.of(name, value, "bool")
         if self.after is None:
             if self.despite_dead:
                 raise InvalidInput("despite_dead", "expected it together with a list of calls: add after=")

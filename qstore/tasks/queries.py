@@ -21,6 +21,7 @@ from qstore.calls.filter import CallFilter
 from qstore.calls.operations import Calls
 from qstore.calls.records import CallStatus
 from qstore.calls.signals import LONGEST_NAME, send_signal
+from qstore.calls.trail import StepStatus
 from qstore.errors import InvalidInput, InvalidType
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.serialization import dump_json
@@ -66,6 +67,17 @@ class CallQueries(Catalog):
     def status(self, bind: Any, call: AnyCall) -> Any:
         """Return what is known about a call, or None. `call`: a `Sent`, a `CallStatus`, or its `ref`."""
         return self._ask(bind, lambda calls: calls.status(ref_of(call)))
+
+    @overload
+    def steps(self, bind: Bind, call: AnyCall) -> list[StepStatus]: ...
+    @overload
+    def steps(self, bind: AsyncBind, call: AnyCall) -> Coroutine[Any, Any, list[StepStatus]]: ...
+    def steps(self, bind: Any, call: AnyCall) -> Any:
+        """Return the steps, sleeps and waits of a call, oldest first. An unknown call has none.
+
+        A succeeded or cancelled call keeps its last 100 as long as its history, without their results.
+        """
+        return self._ask(bind, lambda calls: calls.steps(ref_of(call)))
 
     @overload
     def find(self, bind: Bind, *, limit: int = 100, **conditions: Unpack[Conditions]) -> list[CallStatus]: ...

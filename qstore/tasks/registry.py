@@ -236,27 +236,32 @@ class Tasks(CallQueries):
             return testing.sent(self, connection)
 
     @overload
-    def drain(self, session: Session | scoped_session[Any], *, around: Around | None = None) -> int: ...
+    def drain(
+        self, session: Session | scoped_session[Any], *, around: Around | None = None, time_out: bool = False
+    ) -> int: ...
     @overload
     def drain(
-        self, session: AsyncSession | async_scoped_session[Any], *, around: Around | None = None
+        self, session: AsyncSession | async_scoped_session[Any], *, around: Around | None = None, time_out: bool = False
     ) -> Coroutine[Any, Any, int]: ...
-    def drain(self, session: Any, *, around: Around | None = None) -> Any:
+    def drain(self, session: Any, *, around: Around | None = None, time_out: bool = False) -> Any:
         """For tests: run the waiting calls in this session, also delayed ones and those that they send.
 
         Returns their number. Commits and rollbacks of the tasks stay inside the session's transaction. If a task
         fails, its changes are undone, its message stays, and you get its exception. With `atomic=False`, what it has
         committed stays. `around`: as in `worker`. It ignores sleeps and limits. A call that waits for a missing signal,
-        or for a call that does not end, stays in its queue.
+        or for a call that does not end, stays in its queue. With `time_out`, the waits for signals that are open when
+        nothing else can run raise `steps.NoSignal`. Waits that begin after that stay open.
         """
         check_callbacks({"around": around}, awaited=False)
+        if not isinstance(time_out, bool):
+            raise InvalidType.of("time_out", time_out, "bool")
         if isinstance(session, scoped_session) or is_scoped_session(session):
             session = session()
         if isinstance(session, Session):
-            return testing.drain(self, session, session, around)
+            return testing.drain(self, session, session, around, time_out=time_out)
         if not hasattr(session, "sync_session"):
             raise InvalidType.of("session", session, "a Session or an AsyncSession. With an engine, use a worker")
-        return greenlet_spawn(testing.drain, self, session.sync_session, session, around)
+        return greenlet_spawn(testing.drain, self, session.sync_session, session, around, time_out=time_out)
 
     def __repr__(self) -> str:
         return f"<{len(self.registered)} tasks in the queues {', '.join(self.all_queues)}>"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -10,15 +10,18 @@ from datetime import UTC, datetime
 from typing import Any
 
 from sqlalchemy.orm import Session
+from sqlalchemy.util import greenlet_spawn
 
 from qstore.calls.deadlines import until_deadline
 from qstore.calls.dependencies import PARKED_FOR, Dependencies
-from qstore.calls.ending import end_calls
+from qstore.calls.ending import KEPT_FOR, end_calls
 from qstore.calls.readiness import readiness
+from qstore.calls.steps import Steps
 from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput, short_repr
 from qstore.repository import Join
+from qstore.tasks.checkpoints import Checkpoints
 from qstore.tasks.current import CurrentMessage
 from qstore.tasks.steps import Park, StepLog
 from qstore.tasks.task import Catalog, Task
@@ -35,7 +38,9 @@ def check_ready(stores: CallStores, call: StoredCall, *, ignores_delay: bool = F
     """Raise Dropped, Reject, Park or Retry unless a call may start now. Returns the seconds until its deadline."""
     found = readiness(stores, call)
     if found.state == "expired":
-        raise Dropped("expired")
+        raise Dropped("expired", "its deadline has passed")
+    if found.state == "cancelled":
+        raise Dropped("cancelled", str(found.failure))
     if found.state == "lost":
         raise Reject(LOST_LIST)
     if found.waits_for is not None:
@@ -64,6 +69,8 @@ class RunningCall:
     """None in `tasks.drain`."""
     commit_in_test: Callable[[], None] | None = None
     """Only in `tasks.drain`: ends the savepoint that stands for the task's transaction."""
+    history: float | None = KEPT_FOR
+    """Seconds for which the history has the call after its success."""
     _steps: StepLog | None = None
     _result: bytes | None = None
 
@@ -103,7 +110,30 @@ class RunningCall:
     def run(self, first: object) -> Any:
         """Call the function. `first`: its session or its context, if it takes one."""
         args, kwargs = self.task.parameters.for_call(first, self.arguments)
-        return self.task.function(*args, **kwargs)
+        if self.is_atomic:
+            return self.task.function(*args, **kwargs)
+        if self.task.is_async:
+            return self._run_async(self.task.function(*args, **kwargs))
+        error = None
+        try:
+            return self.task.function(*args, **kwargs)
+        except BaseException as raised:
+            error = raised
+            raise
+        finally:
+            if self._steps is not None:
+                self._steps.finish(error)
+
+    async def _run_async(self, result: Awaitable[Any]) -> Any:
+        error = None
+        try:
+            return await result
+        except BaseException as raised:
+            error = raised
+            raise
+        finally:
+            if self._steps is not None:
+                await greenlet_spawn(self._steps.finish, error)
 
     @contextmanager
     def as_current(self) -> Iterator[None]:
@@ -118,7 +148,10 @@ class RunningCall:
     def steps(self, session: Session) -> StepLog:
         """Return the steps of this run."""
         if self._steps is None:
-            self._steps = StepLog(self.stored, self.message, session, self.stores, self.commit_in_test)
+            clock = self.task.tasks.clock
+            self._steps = StepLog(
+                Checkpoints(self.stored, self.message, session, self.stores, clock, self.commit_in_test)
+            )
             self._end_with_ack()
         return self._steps
 
@@ -134,7 +167,17 @@ class RunningCall:
         """End the call, in the transaction that removes its message. `kept_for`: for a task without `keep_result`."""
         has_rows = self._steps is not None or self.delivery is None
         kept_for = self.task.keep_result or kept_for
-        end_calls(stores, [self.stored], "succeeded", kept_for=kept_for, result=self._result, has_rows=has_rows)
+        if self._steps is not None and self._steps.last_error is not None:  # for the trail
+            Steps(stores).save(self.stored.queue, self.stored.id, self._steps.last_error)
+        end_calls(
+            stores,
+            [self.stored],
+            "succeeded",
+            kept_for=kept_for,
+            history=self.history,
+            result=self._result,
+            has_rows=has_rows,
+        )
 
     def _end_with_ack(self) -> None:
         """A call without steps and result has nothing to settle, so its ack is all."""

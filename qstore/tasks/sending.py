@@ -161,6 +161,7 @@ class DefaultSender(Sender[P]):
         expires: Seconds | datetime | None = None,
         after: AnyCall | Iterable[AnyCall] | None = None,
         despite_dead: bool = False,
+        despite_cancelled: bool = True,
     ) -> Sender[P]:
         """Return a sender with options.
 
@@ -170,6 +171,7 @@ class DefaultSender(Sender[P]):
         headers. `headers`: JSON values for `current_message()`. `expires`: no attempt starts after this time, or so
         many seconds after the call is due. `after`: one call or several, as `status` takes them. The call starts
         when they are no longer queued or running. A dead letter among them holds it back, unless `despite_dead`.
+        With `despite_cancelled=False`, it is cancelled if one of them was cancelled or has expired.
         """
         queue = self._task.queue if queue is None else self._task.tasks.check_queue(queue)
         options = SendOptions(
@@ -183,6 +185,7 @@ class DefaultSender(Sender[P]):
             replace=replace,
             after=None if after is None else check_calls(after, self._task.tasks.all_queues),
             despite_dead=despite_dead,
+            despite_cancelled=despite_cancelled,
             expires=self._task.expires if expires is None else expires,
             headers={} if headers is None else headers,
         )

@@ -1,46 +1,64 @@
-"""Runs the steps, sleeps and waits of a task, or replays them from their checkpoints."""
+"""Runs the steps, sleeps and waits of a task, or replays them from their checkpoints.
+
+The rule: the steps do what they would do if the function ran once. So an error is kept when the task goes on after
+it, and no step begins once a run is interrupted.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import asdict
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple, Never
 
-from sqlalchemy.orm import Session
 from typing_extensions import override
 
-from qstore.backends.zope import current_transaction, transaction_manager
+from qstore.calls import dependencies
+from qstore.calls.dependencies import Dependencies, Failure, Ids
 from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.signals import Signals, deliver_kept
-from qstore.calls.steps import BEGUN, Checkpoint, Steps
+from qstore.calls.steps import BEGUN, Checkpoint, Kind
 from qstore.calls.stored import StoredCall
-from qstore.calls.stores import CallStores
-from qstore.commit_writes import write_pending
-from qstore.errors import InvalidInput, PayloadTooLarge, QstoreError, short_repr
+from qstore.calls.stores import CallStores, in_batches
+from qstore.errors import CallFailed, InvalidInput, PayloadTooLarge, QstoreError, short_repr
 from qstore.localqueue.repository import LARGEST_PAYLOAD
-from qstore.repository import Join, awaiting
-from qstore.tasks.current import CurrentMessage
+from qstore.repository import Join
+from qstore.tasks import kept_errors
+from qstore.tasks.checkpoints import Checkpoints
+from qstore.tasks.message import Sent
 from qstore.tasks.parameters import Parameters
 from qstore.validation import check_text
-from qstore.worker.delivery import Write
-from qstore.worker.outcomes import Interrupted, Reject
-from qstore.worker.sessions.base import follower_of, has_uncommitted_changes
-from qstore.worker.sessions.ordinary import OrdinarySession
+from qstore.worker.outcomes import Interrupted, LeaseLost, Reject, Retry, is_database_unavailable
+from qstore.worker.sessions.base import has_uncommitted_changes
 
 MOST_STEPS = 10_000
 
 LONGEST_NAME = 500
+
+RETRY_AFTER_CLEANUP = (
+    "the task has run the step {} while it handled this error. A retry does not undo or repeat that step. If it is a"
+    " cleanup or a compensation, give the task retry_on=(), or raise Reject"
+)
 
 
 class NoSignal(Reject, QstoreError):
     """The timeout of `steps.wait` has passed. Unless the task catches this, its call becomes a dead letter."""
 
 
+class ListedCallFailed(CallFailed, Reject):
+    """The `CallFailed` of `steps.wait_for`. Each retry would raise it again, so it makes a dead letter at once."""
+
+
 class UnfitTask(Reject, QstoreError):
-    """A task cannot have steps as it is defined. No retry cures this, so its call becomes a dead letter."""
+    """A task uses its steps wrongly. No retry cures this, so its call becomes a dead letter."""
+
+
+class NotKept(UnfitTask, AttributeError):
+    """A task has used a part of a kept error that was not stored."""
 
 
 class Park(Interrupted):
@@ -66,154 +84,274 @@ class Park(Interrupted):
             self._then(stores)
 
 
-class StepLog:
-    """The steps of one run. Each method is sync: an async task calls it in a greenlet."""
+class _Raised(NamedTuple):
+    """The error that a step has raised in this run, and its checkpoint."""
 
-    def __init__(
-        self,
-        call: StoredCall,
-        message: CurrentMessage,
-        session: Session,
-        stores: CallStores,
-        commit_in_test: Callable[[], None] | None,
-    ) -> None:
-        self._call, self._message, self._session, self._id = call, message, session, (call.queue, call.id)
-        self._stores = stores
-        """The stores of the worker, or of the session of `tasks.drain`."""
-        self._commit_in_test = commit_in_test
-        """None in a worker."""
-        self._kept: dict[str, Checkpoint] | None = None
+    error: BaseException
+    checkpoint: Checkpoint
+
+    def is_seen_as(self, error: BaseException) -> bool:
+        """Whether the task has got this error. `asyncio.timeout` turns the cancellation of a step into another."""
+        is_timeout = isinstance(self.error, asyncio.CancelledError) and isinstance(error, TimeoutError)
+        return error is self.error or is_timeout
+
+
+class StepLog:
+    """The steps of one run. Each method is sync: an async task calls it in a greenlet.
+
+    The argument `handled` is the exception that the task is handling where it calls the method, if there is one.
+    """
+
+    def __init__(self, checkpoints: Checkpoints) -> None:
+        self._checkpoints, self._call, self._stores = checkpoints, checkpoints.call, checkpoints.stores
         self._seen: set[str] = set()
         self._current: str | None = None
-        self._now = 0.0
-        """The store's time when it was last read."""
+        self._interruption: BaseException | None = None
+        """The exception with which the run ends, whatever the task does: an interruption or a mistake."""
+        self._unkept: _Raised | None = None
+        """The error of the last step. It is kept if the task begins another step."""
+        self._kept_errors: list[_Raised] = []
+        self._cleanups: list[tuple[BaseException, str]] = []
+        """Errors, each with a step that has ended while the task was handling it."""
 
-    def run(self, name: str, function: Callable[..., Any], call: Callable[[], Any]) -> Any:
-        """Return the kept result of a step, or call it and keep its result."""
-        result = Parameters.of_result(function)
-        with self._step(name, "step") as kept:
-            step = kept
-            if step is None:
-                self._message.raise_if_stopped()
-                if self._call.deadline is not None and not self._load():
-                    self._keep(BEGUN)
-                try:
-                    step = self._keep(Checkpoint(name, "step", _encode(name, result, call())))
-                except BaseException:
-                    self._roll_back()
-                    raise
-        return result.decode_result((step.result or "").encode())
+    def run(
+        self, name: str, function: Callable[..., Any], call: Callable[[], Any], handled: BaseException | None
+    ) -> Any:
+        """Return the kept result of a step or raise its kept error. Without a checkpoint, call the function."""
+        with self._step(name, handled, "step", "error") as kept:
+            result = Parameters.of_result(function)
+            outcome = kept or self._call_function(name, result, call)
+            if isinstance(outcome, _Raised):
+                self._unkept = outcome
+            elif outcome.kind == "error":
+                outcome = _Raised(kept_errors.load(outcome.result or "", partial(self._refuse, name)), outcome)
+                self._kept_errors.append(outcome)
+            else:
+                if handled is not None:
+                    self._cleanups.append((handled, name))
+                return _decode(result, outcome.result or "")
+        raise outcome.error
 
-    def sleep(self, name: str, seconds: float) -> None:
+    def sleep(self, name: str, seconds: float, handled: BaseException | None) -> None:
         """Raise Park until a time has passed since the first run came here."""
-        with self._step(name, "sleep") as kept:
-            step = kept
-            if self._commit_in_test is not None:
+        checkpoints = self._checkpoints
+        with self._step(name, handled, "sleep") as step:
+            if step is not None and (checkpoints.is_in_test or (step.until or 0) <= checkpoints.now() - 1):
                 return
-            if step is None or (step.until or 0) > self._now:
-                self._read_time()
-                step = step or self._keep(Checkpoint(name, "sleep", until=self._now + seconds))
-            if (until := step.until or 0) > self._now:
-                waits_for = (
-                    f"the end of its sleep {short_repr(name)}, at {datetime.fromtimestamp(until, UTC):%F %T} UTC"
-                )
-                raise self._park(ParkedCall(self._message.kind, "sleep", "", waits_for), until)
+            now = checkpoints.read_time()
+            until = (step.until or 0) if step else now + (0 if checkpoints.is_in_test else seconds)
+            if step is None:
+                checkpoints.keep(Checkpoint(name, "sleep", None, until, checkpoints.next_start()))
+            if until > now:
+                waits_for = f"the end of its sleep {short_repr(name)}, at {_utc(until)}"
+                raise self._park(ParkedCall(checkpoints.message.kind, "sleep", "", waits_for), until - now)
 
-    def wait(self, name: str, signal: str, timeout: float) -> Any:
+    def wait(self, name: str, signal: str, timeout: float, handled: BaseException | None) -> Any:
         """Return the value of a signal. Raise Park until there is one, and NoSignal after the timeout."""
-        with self._step(name, "waiting", "signal", "no signal") as kept:
+        checkpoints = self._checkpoints
+        with self._step(name, handled, "waiting", "signal", "no signal") as kept:
             step = kept
             if step is None or step.kind == "waiting":
-                self._read_time()
-                until = self._now + timeout if step is None else step.until or 0
-                value = Signals(self._stores).get(signal)
-                if value is not None:
-                    step = self._keep(Checkpoint(name, "signal", value, until))
-                elif until <= self._now:
-                    step = self._keep(Checkpoint(name, "no signal", until=until))
+                now = checkpoints.read_time()
+                step = step or Checkpoint(name, "waiting", None, now + timeout, checkpoints.next_start())
+                if (value := Signals(self._stores).get(signal)) is not None:
+                    step = checkpoints.keep(step._replace(kind="signal", result=value, until=now))
+                elif (until := step.until or 0) <= now:
+                    step = checkpoints.keep(step._replace(kind="no signal"))
                 else:
-                    if step is None:
-                        self._keep(Checkpoint(name, "waiting", until=until))
-                    waits_for = f"the signal {short_repr(signal)}, until {datetime.fromtimestamp(until, UTC):%F %T} UTC"
-                    raise self._park(ParkedCall(self._message.kind, "signal", signal, waits_for), until)
+                    if kept is None:
+                        checkpoints.keep(step)
+                    waits_for = f"the signal {short_repr(signal)}, until {_utc(until)}"
+                    raise self._park(ParkedCall(checkpoints.message.kind, "signal", signal, waits_for), until - now)
         if step.result is None:
             raise NoSignal(f"the signal {short_repr(signal)} has not come before the timeout of {short_repr(name)}")
         return json.loads(step.result)
 
+    def wait_for(self, name: str, calls: object, handled: BaseException | None, *, despite_dead: bool) -> None:
+        """Raise Park until other calls have ended, and then CallFailed if one was cancelled or has expired."""
+        checkpoints, table = self._checkpoints, Dependencies(self._stores)
+        with self._step(name, handled, "waiting for calls", "calls ended", "call failed") as kept:
+            step = kept
+            if step is None or step.kind == "waiting for calls":
+                ids, now = dependencies.check_calls(calls, self._stores.names, "calls"), checkpoints.read_time()
+                if kept is None:
+                    self._refuse_deadlock(name, ids)
+                step = step or Checkpoint(name, "waiting for calls", started_at=checkpoints.next_start())
+                row = dependencies.row_for(checkpoints.message.kind, ids, despite_dead=despite_dead, is_strict=True)
+                if row is not None and (pending := table.pending(row)) is not None:
+                    if step.result != (digest := dependencies.digest(row)):
+                        checkpoints.keep(step._replace(result=digest))
+                    raise self._park(pending, dependencies.PARKED_FOR)
+                failure = table.first_failure(ids)
+                kind: Kind = "calls ended" if failure is None else "call failed"
+                step = checkpoints.keep(step._replace(kind=kind, result=failure and json.dumps(failure), until=now))
+        if step.result is not None:
+            failure = Failure(*json.loads(step.result))
+            raise ListedCallFailed(str(failure), state=failure.state, error=None)
+
+    def finish(self, error: BaseException | None) -> None:
+        """Called when the task has returned or raised. Raises the interruption of the run, if there was one.
+
+        If the task's own code has raised while it handled a kept error, the next attempt calls that step again.
+        """
+        if self._interruption is not error:
+            self._raise_if_interrupted()
+        if error is None or self._interruption is not None or self._interrupts(error):
+            return
+        delivery = self._checkpoints.message._followed()
+        for each in _with_contexts(error):
+            if self._unkept is not None and self._unkept.is_seen_as(each):
+                return
+            cleanup = next((name for handled, name in self._cleanups if handled is each), None)
+            if cleanup is not None and delivery is not None:
+                delivery.retry_warning = RETRY_AFTER_CLEANUP.format(short_repr(cleanup))
+            if (raised := next((it for it in reversed(self._kept_errors) if it.is_seen_as(each)), None)) is not None:
+                self._checkpoints.roll_back()
+                self._checkpoints.keep(raised.checkpoint._replace(kind="forgotten error"))
+                return
+
+    @property
+    def last_error(self) -> Checkpoint | None:
+        """The error of the last step, if no other step has begun since."""
+        return None if self._unkept is None else self._unkept.checkpoint
+
     @contextmanager
-    def _step(self, name: str, *kinds: str) -> Iterator[Checkpoint | None]:
-        """Check that a step can begin. Yields what is kept under its name."""
-        check_text("name", name, at_most=LONGEST_NAME)
-        if self._current is not None:
+    def _step(self, name: str, handled: BaseException | None, *kinds: Kind) -> Iterator[Checkpoint | None]:
+        """Check that a step can begin, and yield its checkpoint. Any exception in the block interrupts the run."""
+        if self._interruption is None and handled is not None and self._interrupts(handled):
+            self._interruption = handled
+        if self._interruption is None and self._current is not None:
             found = f"{short_repr(name)} begins inside or beside {short_repr(self._current)}"
-            raise QstoreError(f"steps run one after the other, but {found}. Send a task for work that runs beside it")
-        if name in self._seen:
-            raise QstoreError(
-                f"the step {short_repr(name)} comes twice in one run. In a loop, put a number in its name"
-            )
+            advice = "Send a task for work that runs beside it"
+            self._interruption = UnfitTask(f"steps run one after the other, but {found}. {advice}")
+        self._raise_if_interrupted()
         self._current = name
         try:
-            if has_uncommitted_changes(self._session):
-                found = f"the step {short_repr(name)} begins with uncommitted changes, which each run would repeat"
-                raise QstoreError(f"{found}. Make them inside a step, or after the last one")
-            kept = self._load()
-            if name not in kept and len(kept) - (BEGUN.name in kept) >= MOST_STEPS:
-                raise Reject(
-                    f"a call can have {MOST_STEPS:,} steps. Do more in each, or send another call for the rest"
-                )
-            self._seen.add(name)
-            yield kept[name] if name in kept and kept[name].kind in kinds else None
+            kept = self._begin(name)
+            yield kept if kept is not None and kept.kind in kinds else None
+        except asyncio.CancelledError as error:
+            self._interruption = self._interruption or (error if self._interrupts(error) else _retry_after(error))
+            raise
+        except BaseException as error:
+            self._interruption = self._interruption or error
+            raise
         finally:
             self._current = None
 
-    def _load(self) -> dict[str, Checkpoint]:
-        if self._kept is None:
-            self._commit()  # a step can be slow, and must not hold a connection
-            self._stores.activity.require_calls()
-            self._kept = {each.name: each for each in Steps(self._stores).of_call(*self._id)}
-        return self._kept
+    def _raise_if_interrupted(self) -> None:
+        if self._interruption is not None:
+            raise self._interruption
 
-    def _keep(self, step: Checkpoint) -> Checkpoint:
-        def write(join: Join) -> None:
-            Steps(self._stores.joined(join)).save(*self._id, step)
+    def _begin(self, name: str) -> Checkpoint | None:
+        checkpoints = self._checkpoints
+        if check_text("name", name, at_most=LONGEST_NAME) in self._seen:
+            raise UnfitTask(f"the step {short_repr(name)} comes twice in one run. In a loop, put a number in its name")
+        if has_uncommitted_changes(checkpoints.session):
+            found = f"the step {short_repr(name)} begins with uncommitted changes, which each run would repeat"
+            raise UnfitTask(f"{found}. Make them inside a step, or after the last one")
+        kept = checkpoints.kept
+        if self._unkept is not None:
+            checkpoints.keep(self._unkept.checkpoint)
+            self._kept_errors.append(self._unkept)
+            self._unkept = None
+        if name not in kept and len(kept) - (BEGUN.name in kept) >= MOST_STEPS:
+            raise UnfitTask(f"a call can have {MOST_STEPS:,} steps. Do more in each, or send another call for the rest")
+        self._seen.add(name)
+        return kept.get(name)
 
-        self._commit(write)
-        self._load()[step.name] = step
-        return step
+    def _call_function(self, name: str, result: Parameters, call: Callable[[], Any]) -> Checkpoint | _Raised:
+        """Keep the result of a step, or return its error. That includes errors of its flush and its commit."""
+        checkpoints = self._checkpoints
+        checkpoints.message.raise_if_stopped()
+        if self._call.deadline is not None and not checkpoints.kept:
+            checkpoints.keep(BEGUN)
+        started_at, has_returned = checkpoints.next_start(), False
+        try:
+            value, has_returned = call(), True
+            self._raise_if_interrupted()  # the function can have caught it
+            return checkpoints.keep(
+                Checkpoint(name, "step", _encode(name, result, value), checkpoints.now(), started_at)
+            )
+        except BaseException as error:
+            checkpoints.roll_back()
+            is_cancelled, delivery = isinstance(error, asyncio.CancelledError), checkpoints.message._followed()
+            # If the commit was cancelled, nobody knows whether it has happened.
+            if has_returned and (is_cancelled or (delivery is not None and delivery.has_store_failed)):
+                raise
+            if self._interruption is not None or self._interrupts(error):
+                raise
+            stored = kept_errors.dump(TimeoutError() if is_cancelled else error)
+            return _Raised(error, Checkpoint(name, "error", stored, checkpoints.now(), started_at))
 
-    def _read_time(self) -> None:
-        self._commit()  # the pool can have only the session's connection
-        self._now = self._stores.now()
+    def _interrupts(self, error: BaseException) -> bool:
+        """Whether an exception is about this run, and says nothing about the task's work."""
+        if any(error is each.error for each in self._kept_errors):
+            return False
+        if isinstance(error, BaseExceptionGroup):
+            return any(map(self._interrupts, error.exceptions))
+        if isinstance(error, asyncio.CancelledError):
+            return (delivery := self._checkpoints.message._followed()) is not None and delivery.is_abandoned
+        interruptions = Interrupted, Retry, LeaseLost, UnfitTask, KeyboardInterrupt, GeneratorExit
+        return isinstance(error, interruptions) or is_database_unavailable(error)
 
-    def _park(self, reason: ParkedCall, until: float) -> Park:
+    def _refuse(self, step: str, attribute: str) -> Never:
+        found = f"the task uses `{attribute}` of the error of the step {short_repr(step)}, which was not kept"
+        mistake = NotKept(f"{found}. Catch the error in the step's function, and return what you need of it")
+        self._interruption = self._interruption or mistake
+        raise mistake
+
+    def _refuse_deadlock(self, name: str, ids: Ids) -> None:
+        call, listed = self._call, ids.get(self._call.queue, ())
+        batches = in_batches(listed, 1000) if call.group is not None else ()
+        groups = {each.group for batch in batches for each in self._stores.calls(call.queue, batch)}
+        if call.id in listed or call.group in groups:
+            found = "its own call" if call.id in listed else "a call of its own group, which comes after it"
+            raise UnfitTask(f"{short_repr(name)} would never end, because it waits for {found}")
+
+    def _park(self, reason: ParkedCall, seconds: float) -> Park:
         then = partial(deliver_kept, name=reason.key) if reason.reason == "signal" else None
-        return Park(self._stores, self._call, reason, until - self._now + 0.001, then)
+        return Park(self._stores, self._call, reason, seconds + 0.001, then)
 
-    def _commit(self, write: Write | None = None) -> None:
-        """Commit the session, together with a write."""
-        if isinstance(followed := follower_of(self._session), OrdinarySession):
-            followed.commit_with(write)
-        elif self._commit_in_test is not None:
-            write_pending(self._session)
-            self._commit_in_test()  # first, because it restores the test's role
-            if write is not None:
-                write(awaiting)
-                self._commit_in_test()
 
-    def _roll_back(self) -> None:
-        """If zope.sqlalchemy manages the session, only its manager may end the transaction."""
-        if (manager := transaction_manager(self._session)) is None:
-            self._session.rollback()
-        elif current_transaction(manager) is not None:
-            manager.abort()
-            if manager.explicit:
-                manager.begin()
+def _with_contexts(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error, and then the errors that were being handled when it was raised, the innermost first."""
+    seen, left = set[int](), [error]
+    while left:
+        if id(each := left.pop()) not in seen:
+            seen.add(id(each))
+            yield each
+            members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+            left += [other for other in (each.__context__, each.__cause__, *members) if other is not None]
+
+
+def _retry_after(cancellation: BaseException) -> Retry:
+    """Return the end of a run in which `asyncio.timeout` has cancelled a statement of qstore."""
+    retry = Retry()
+    retry.__cause__ = TimeoutError("a timeout of the task has passed while a step was loaded or stored")
+    retry.__context__ = cancellation
+    return retry
+
+
+def _utc(seconds: float) -> str:
+    return f"{datetime.fromtimestamp(seconds, UTC):%F %T} UTC"
 
 
 def _encode(name: str, result: Parameters, value: object) -> str:
+    """Return the JSON of a result. Sent calls need no annotation, and their list can have any length."""
+    if type(value) is Sent:
+        return json.dumps({"data": {"return": asdict(value)}, "sent": True})
+    if type(value) is list and value and all(type(each) is Sent for each in value):
+        return json.dumps({"data": {"return": list(map(asdict, value))}, "sent": True})
     try:
         if len(encoded := result.encode_result(value)) > LARGEST_PAYLOAD:
             raise PayloadTooLarge("return", size=len(encoded), limit=LARGEST_PAYLOAD)
     except InvalidInput as error:
-        raise Reject(f"the result of the step {short_repr(name)} cannot be stored: {error}") from error
+        raise UnfitTask(f"the result of the step {short_repr(name)} cannot be stored: {error}") from error
     return encoded.decode()
+
+
+def _decode(result: Parameters, stored: str) -> Any:
+    if not stored.endswith('"sent": true}'):
+        return result.decode_result(stored.encode())
+    plain = json.loads(stored)["data"]["return"]
+    return [Sent(**each) for each in plain] if isinstance(plain, list) else Sent(**plain)

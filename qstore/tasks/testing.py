@@ -16,8 +16,9 @@ from sqlalchemy.util import await_only
 from qstore.backends.binds import CallerTransaction, write_for
 from qstore.calls.ending import KEPT_FOR, end_calls, free_unique_keys
 from qstore.calls.parking import BATCH, Parked
-from qstore.calls.stored import StoredCall
-from qstore.calls.stores import CallStores
+from qstore.calls.steps import Steps
+from qstore.calls.stored import CallId, StoredCall
+from qstore.calls.stores import CallStores, by_queue
 from qstore.commit_writes import has_pending, write_pending
 from qstore.errors import InvalidInput, InvalidType, QstoreError
 from qstore.localqueue import ReceivedMessage
@@ -71,7 +72,7 @@ def sent(tasks: Catalog, bind: CallerTransaction) -> list[SentCall]:
     return calls
 
 
-def drain(tasks: Catalog, session: Session, given: object, around: Around | None) -> int:
+def drain(tasks: Catalog, session: Session, given: object, around: Around | None, *, time_out: bool) -> int:
     """Run the waiting messages and those that they send. `given`: the session that tasks get. It can be async."""
     count, last_ids, stores = 0, dict[str, int](), tasks.call_stores(session)
     session.flush()
@@ -79,7 +80,11 @@ def drain(tasks: Catalog, session: Session, given: object, around: Around | None
     pending = deque(_Entry(*each, 1) for each in _waiting(tasks, session, last_ids))
     parked: dict[tuple[str, object], list[_Entry]] = {}  # a parked call, and the later calls of its group
     try:
-        while pending or (pending := _woken(stores, parked)):
+        while pending or (pending := _woken(stores, parked)) or time_out:
+            if not pending:
+                time_out = False
+                _time_out(stores, [CallId(first.queue, first.message.id) for first, *_ in parked.values()])
+                continue
             queue, message, depth = entry = pending.popleft()
             if depth > LONGEST_CHAIN:
                 task = getattr(StoredCall.peeked(queue, message), "task", None)
@@ -113,6 +118,15 @@ def _woken(stores: CallStores, parked: dict[tuple[str, object], list[_Entry]]) -
     return deque(entry for group in woken for entry in parked.pop(group))
 
 
+def _time_out(stores: CallStores, calls: list[CallId]) -> None:
+    """Let the timeouts of those parked calls pass that wait for a signal."""
+    waiting = [call for call in calls if (row := Parked(stores).get(*call)) is not None and row.reason == "signal"]
+    for queue, ids in by_queue(waiting).items():
+        Steps(stores).end_waits(queue, ids, None)
+    if waiting:
+        Parked(stores).wake(waiting)
+
+
 def _reload(session: Session, loaded: dict[InstanceState[Any], set[str]]) -> None:
     """Load the columns of all objects, and what else they had loaded. Async code cannot read an expired attribute."""
     for state in session.identity_map.all_states():
@@ -139,7 +153,7 @@ def _waiting(tasks: Catalog, bind: CallerTransaction, last_ids: dict[str, int]) 
 def _run(
     tasks: Catalog, stores: CallStores, session: Session, given: object, around: Around | None, entry: _Entry
 ) -> bool:
-    """Run one call in a savepoint. False if it has expired, or a task has removed its message."""
+    """Run one call in a savepoint. False if it must not start, or a task has removed its message."""
     queue, is_async = stores.queue(entry.queue), given is not session
     rows = [row for row in queue._lock([entry.message.id]) if row.attempts is None]
     if not rows:
@@ -148,9 +162,9 @@ def _run(
         raise QstoreError(f"message {rows[0].id} of the queue {entry.queue} has no kind, so no task can run it")
     try:
         check_ready(stores, stored, ignores_delay=True)
-    except Dropped:
+    except Dropped as dropped:
         queue.delete(stored.id)
-        end_calls(stores, [stored], "expired")
+        end_calls(stores, [stored], dropped.event or "expired")
         return False
     stored.attempts += 1
     call = RunningCall.read(

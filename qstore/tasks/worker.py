@@ -11,7 +11,7 @@ from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks.handler import TaskHandler
 from qstore.tasks.schedules import Schedules
 from qstore.tasks.waking import Waker
-from qstore.validation import check_list
+from qstore.validation import check_list, seconds
 from qstore.worker import AsyncWorker, Worker
 from qstore.worker.settings import check_callbacks, check_periodic, new_worker_id
 
@@ -65,5 +65,6 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
         handler = TaskHandler(
             schedules, name, stores, localkv, waker, periodic, is_async=awaited, has_around=has_around
         )
+        handler.history = None if shared["history"] is None else seconds("history", shared["history"])
         workers.append(kind(repositories[name], handler, session=sessions, **shared | own))
     return kind.combine(workers)

@@ -104,5 +104,6 @@ def _write_to_queue(stores: CallStores, name: str, messages: Sequence[Message]) 
                 deduplication.save_key(stores, message, sent[message], delay)
             if (options := message.options).after:
                 task, call = message.fields["kind"], CallId(name, id)
-                Dependencies(stores).add(call, task, options.after, delay, despite_dead=options.despite_dead)
+                rules = {"despite_dead": options.despite_dead, "is_strict": not options.despite_cancelled}
+                Dependencies(stores).add(call, task, options.after, delay, **rules)
     return sent

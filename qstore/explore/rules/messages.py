@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
+from qstore.calls.parking import WAITS_FOR_DEAD
 from qstore.errors import short_repr
 from qstore.explore.activity.situation import read_situation
 from qstore.explore.activity.waiting import keeps_waiting, parked_ids, waits_for
@@ -24,7 +25,7 @@ RECENT, MANY_FAILURES, LARGE_SHARE = 600, 3, 0.05
 LONG = timedelta(hours=1)
 """The time for which a lease or delay can block a group."""
 
-_AFTER = "SELECT queue, message_id, witness FROM {parked} WHERE reason = 'after' AND key = :queue ORDER BY 1, 2"
+_AFTER = f"SELECT queue, message_id, witness FROM {{parked}} WHERE {WAITS_FOR_DEAD} AND key = :queue ORDER BY 1, 2"
 
 _LAST_FAILED = f"""
     SELECT message_id FROM {{attempts}} WHERE queue = :queue AND outcome = 'failed' ORDER BY id DESC LIMIT {SAMPLE}

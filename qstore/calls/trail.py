@@ -1,0 +1,88 @@
+"""The trail of a workflow: its checkpoints as records for people. A finished call keeps them in the localkv."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any, Literal
+
+from qstore.calls.dependencies import Failure
+from qstore.calls.steps import BEGUN, Checkpoint
+
+MOST_KEPT = 100
+"""The records that a finished call keeps."""
+
+LONGEST_ERROR = 300
+"""Characters of an error in a record."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepStatus:
+    """A step that has ended, or a sleep or a wait of a call. Times are in UTC."""
+
+    name: str
+    kind: Literal["step", "sleep", "wait"]
+    started_at: datetime
+    finished_at: datetime | None
+    """None while the call sleeps or waits here."""
+    result: Any = None
+    """The return value of a step or the value of a signal, as JSON values. None once the call has finished."""
+    error: str | None = None
+    """The type and the message of the error that the step or the wait has raised."""
+
+    @property
+    def duration(self) -> timedelta | None:
+        """`finished_at` minus `started_at`."""
+        return None if self.finished_at is None else self.finished_at - self.started_at
+
+
+def of_checkpoints(checkpoints: Iterable[Checkpoint], now: float) -> list[StepStatus]:
+    """Return the records of an unfinished call, oldest first."""
+    ordered = sorted((each for each in checkpoints if each.name != BEGUN.name), key=lambda it: (it.started_at, it.name))
+    next_starts = [each.started_at for each in ordered[1:]]
+    return [_record(each, next_start, now) for each, next_start in zip(ordered, [*next_starts, None], strict=False)]
+
+
+def encode(checkpoints: Iterable[Checkpoint], now: float) -> bytes:
+    """Return the value that a call keeps if it ends now. It has no results, because they can be large or secret."""
+    rows = [
+        [each.name, each.kind, each.started_at.timestamp(), (each.finished_at or _time(now)).timestamp(), each.error]
+        for each in of_checkpoints(checkpoints, now)[-MOST_KEPT:]
+    ]
+    return json.dumps(rows, separators=(",", ":")).encode()
+
+
+def decode(stored: bytes) -> list[StepStatus]:
+    """Return the records in a result of `encode`."""
+    rows = json.loads(stored)
+    return [StepStatus(name, kind, _time(start), _time(end), None, error) for name, kind, start, end, error in rows]
+
+
+def _record(checkpoint: Checkpoint, next_start: float | None, now: float) -> StepStatus:
+    """Version 0.3.0 has stored only the end of a step, and the timeout in place of the end of a wait."""
+    name, kind, stored, until, started_at = checkpoint
+    value, result, error = json.loads(stored or "null"), None, None
+    if kind == "step":
+        result = value and value["data"]["return"]
+    elif kind == "signal":
+        result = value
+    elif kind in ("error", "forgotten error"):
+        error = value["summary"][:LONGEST_ERROR]
+    elif kind == "no signal":
+        error = "NoSignal: the signal has not come before the timeout"
+    elif kind == "call failed":
+        error = f"CallFailed: {Failure(*value)}"
+    is_open = kind in ("waiting", "waiting for calls") or (kind == "sleep" and (until or 0) > now)
+    end = max(started_at, min(until or started_at, now if next_start is None else next_start))
+    shown: Literal["step", "sleep", "wait"] = "wait"
+    if kind in ("step", "error", "forgotten error", "sleep"):
+        shown = "sleep" if kind == "sleep" else "step"
+    return StepStatus(
+        name, shown, _time(started_at), None if is_open and next_start is None else _time(end), result, error
+    )
+
+
+def _time(seconds: float) -> datetime:
+    return datetime.fromtimestamp(seconds, UTC)

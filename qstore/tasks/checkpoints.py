@@ -1,0 +1,118 @@
+"""Loads and stores the checkpoints of one run, in the commits of the task's session."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import cached_property
+
+from sqlalchemy.orm import Session
+
+from qstore.backends.zope import current_transaction, transaction_manager
+from qstore.calls.steps import BEGUN, Checkpoint, Steps
+from qstore.calls.stored import StoredCall
+from qstore.calls.stores import CallStores
+from qstore.clock import Clock
+from qstore.commit_writes import write_pending
+from qstore.repository import Join, awaiting
+from qstore.tasks.current import CurrentMessage
+from qstore.worker.delivery import Write
+from qstore.worker.sessions.base import follower_of
+from qstore.worker.sessions.ordinary import OrdinarySession
+
+TICK = 1e-6
+"""Seconds. Checkpoints are ordered by their start, so no two of a call start at the same time."""
+
+
+class Checkpoints:
+    """The checkpoints of a running call. Each method is sync: an async task calls it in a greenlet.
+
+    `stores`: those of the worker, or of the session of `tasks.drain`. `commit_in_test`: None in a worker.
+    """
+
+    def __init__(
+        self,
+        call: StoredCall,
+        message: CurrentMessage,
+        session: Session,
+        stores: CallStores,
+        clock: Clock | None,
+        commit_in_test: Callable[[], None] | None,
+    ) -> None:
+        self.call, self.message, self.session, self.stores = call, message, session, stores
+        self._clock, self._commit_in_test = clock or time.monotonic, commit_in_test
+        self.is_in_test = commit_in_test is not None
+        self._offset = 0.0
+        """The time of the stores minus that of `_clock`."""
+        self._last_start = 0.0
+
+    @cached_property
+    def kept(self) -> dict[str, Checkpoint]:
+        """The checkpoints by name, with those of earlier runs."""
+        self.read_time()
+        self.stores.activity.require_calls()
+        kept = {each.name: each for each in Steps(self.stores).of_call(self.call.queue, self.call.id)}
+        self._last_start = max((each.started_at for each in kept.values()), default=0)
+        if (kept.get(BEGUN.name, BEGUN).until or 0) >= self.call.attempts > 0:  # the call was redriven
+            self._save([BEGUN])
+        return kept
+
+    def read_time(self) -> float:
+        """Return the time of the stores."""
+        self.commit()  # the pool can have only the session's connection, and a slow step must not hold it
+        now = self.stores.now()
+        self._offset = now - self._clock()
+        return now
+
+    def now(self) -> float:
+        """Estimate the time of the stores, without a statement."""
+        return self._offset + self._clock()
+
+    def next_start(self) -> float:
+        """Return the start of a new checkpoint."""
+        self._last_start = max(self.now(), self._last_start + TICK)
+        return self._last_start
+
+    def keep(self, checkpoint: Checkpoint) -> Checkpoint:
+        """Commit the session together with a checkpoint. After a new result or error, earlier attempts do not count.
+
+        An error that follows a forgotten one is no progress. Otherwise, a step that always fails could be retried
+        for ever.
+        """
+        earlier, delivery = self.kept.get(checkpoint.name, BEGUN), self.message._followed()
+        is_progress = checkpoint.kind == "step" or (checkpoint.kind == "error" and earlier.kind != "forgotten error")
+        if is_progress and delivery is not None and delivery.counted_attempt > 1:
+            self._save([checkpoint, BEGUN._replace(until=self.call.attempts - 1)])
+            delivery.ignore_attempts(self.call.attempts - 1)
+            self.message._follow(delivery)
+        else:
+            self._save([checkpoint])
+        self.kept[checkpoint.name] = checkpoint
+        return checkpoint
+
+    def commit(self, write: Write | None = None) -> None:
+        """Commit the session, together with a write."""
+        if isinstance(followed := follower_of(self.session), OrdinarySession):
+            followed.commit_with(write)
+        elif self._commit_in_test is not None:
+            write_pending(self.session)
+            self._commit_in_test()  # first, because it restores the test's role
+            if write is not None:
+                write(awaiting)
+                self._commit_in_test()
+
+    def roll_back(self) -> None:
+        """Undo the changes of the session. If zope.sqlalchemy manages it, only its manager may end the transaction."""
+        if (manager := transaction_manager(self.session)) is None:
+            self.session.rollback()
+        elif current_transaction(manager) is not None:
+            manager.abort()
+            if manager.explicit:
+                manager.begin()
+
+    def _save(self, checkpoints: list[Checkpoint]) -> None:
+        def write(join: Join) -> None:
+            for each in checkpoints:
+                Steps(self.stores.joined(join)).save(self.call.queue, self.call.id, each)
+
+        self.commit(write)

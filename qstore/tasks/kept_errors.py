@@ -1,0 +1,219 @@
+"""Stores the error of a step as JSON, and builds it again for a replay. Nothing is imported, and no `__init__` runs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from enum import Enum
+from types import BuiltinFunctionType, MemberDescriptorType
+from typing import Any, Never
+
+from pydantic import ValidationError
+from pydantic_core import PydanticCustomError
+
+from qstore.localqueue.repository import LARGEST_PAYLOAD
+from qstore.tasks.parameters import Parameters
+from qstore.worker.outcomes import describe
+from qstore.worker.store.history import error_line
+
+LONGEST_RESPONSE = 8192
+"""Bytes of the text of an HTTP response."""
+
+DEEPEST, MOST_ITEMS = 4, 100
+"""Limits for errors inside errors, and for the lists and tuples that hold them."""
+
+Stored = dict[str, Any]
+
+Refuse = Callable[[str], Never]
+"""Raises an error because the task has used the attribute with this name, which was not stored."""
+
+_UNTYPED = Parameters.of_result(object.__call__)
+
+_STAND_IN = "_qstore_stand_in"
+
+
+def dump(error: BaseException) -> str:
+    """Return the JSON of an error. `summary` is for people, and has no values of SQL statements."""
+    return json.dumps({"summary": error_line(describe(error)), **_dump_error(error, 0)})
+
+
+def load(stored: str, refuse: Refuse) -> BaseException:
+    """Return an error of the stored class, or of its nearest base that exists in this process."""
+    loader = _Loader()
+    error: BaseException = loader.error(json.loads(stored))
+    loader.refuse = refuse
+    return error
+
+
+def _dump_error(error: BaseException, depth: int) -> Stored:
+    classes, attributes, text = type(error).__mro__[:-1], dict(vars(error)), "<exception str() failed>"
+    for each in classes[:-1]:  # slots, and fields of C types such as `errno`
+        for name, member in vars(each).items():
+            if isinstance(member, MemberDescriptorType) and (value := getattr(error, name, None)) is not None:
+                attributes[name] = value
+    with suppress(Exception):
+        text = str(error)[:LARGEST_PAYLOAD]
+    stored: Stored = {"classes": [_name_of(each) for each in classes if _STAND_IN not in vars(each)], "text": text}
+    if isinstance(error, BaseExceptionGroup):
+        stored["group"] = [attributes.pop("message"), [_dump_error(each, depth) for each in error.exceptions]]
+        del attributes["exceptions"]
+    elif isinstance(error, ValidationError):
+        stored["invalid"] = [error.title, [(each["type"], each["msg"], each["loc"]) for each in error.errors()]]
+    else:
+        stored["args"] = [_dump_value(each, depth) for each in error.args]
+    stored["attributes"] = {name: _dump_attribute(name, value, depth) for name, value in attributes.items()}
+    if error.__cause__ is not None and depth < DEEPEST:
+        stored["cause"] = _dump_error(error.__cause__, depth + 1)
+    return stored
+
+
+def _dump_attribute(name: str, value: Any, depth: int) -> Stored:
+    response: Stored = {}
+    with suppress(Exception):  # the text of a stream can be unreadable
+        if name == "response" and isinstance(value.status_code, int):
+            response["status_code"] = int(value.status_code)
+            response["text"] = value.text.encode()[:LONGEST_RESPONSE].decode(errors="ignore")
+            response["is_whole"] = response["text"] == value.text
+    return {"response": response} if response else _dump_value(value, depth)
+
+
+def _dump_value(value: object, depth: int) -> Stored:
+    """Return an empty dict for a value that is not stored."""
+    if isinstance(value, BaseException):
+        return {"error": _dump_error(value, depth + 1)} if depth < DEEPEST else {}
+    if isinstance(value, Enum):
+        return {"enum": _name_of(type(value)), "member": _dump_value(value.value, depth), "name": value.name}
+    with suppress(Exception):
+        if len(encoded := _UNTYPED.encode_result(value)) <= LARGEST_PAYLOAD:
+            return {"value": encoded.decode()}
+    if (
+        isinstance(value, (list, tuple))
+        and type(value) in (list, tuple)
+        and depth < DEEPEST
+        and len(value) <= MOST_ITEMS
+    ):
+        return {type(value).__name__: [_dump_value(each, depth + 1) for each in value]}
+    return {}
+
+
+def _name_of(cls: type) -> list[str]:
+    return [cls.__module__, cls.__qualname__]
+
+
+def _subclasses(base: type, name: list[str]) -> Iterator[Any]:
+    """Yield the classes that have a name. A class inside a function exists once for each call of the function."""
+    if _name_of(base) == name and _STAND_IN not in vars(base):
+        yield base
+    subclasses: list[type] = type.__subclasses__(base)
+    for each in subclasses:
+        yield from _subclasses(each, name)
+
+
+def _missing(name: str) -> Never:
+    raise AttributeError(name)
+
+
+class _Loader:
+    """Builds one error. Until it is complete, `refuse` only tells that `str` needs a value that was not stored."""
+
+    def __init__(self) -> None:
+        self.refuse: Refuse = _missing
+
+    def error(self, stored: Stored) -> Any:
+        attributes = {name: self._value(name, each) for name, each in stored["attributes"].items()}
+        for name in stored["classes"]:
+            if not (classes := tuple(dict.fromkeys(_subclasses(BaseException, name)))):
+                continue
+            error = None
+            with suppress(Exception):
+                error = self._build(classes[-1], stored, attributes)
+                if len(classes) == 1 and str(error) == stored["text"]:
+                    return error
+            with suppress(Exception):  # a class can refuse to be a base
+                return self._build(_stand_in(classes, stored["text"], attributes), stored, attributes)
+            if error is not None:
+                return error
+        return Exception(stored["text"])
+
+    def _build(self, cls: Any, stored: Stored, attributes: dict[str, Any]) -> Any:
+        error: Any
+        if "group" in stored and issubclass(cls, BaseExceptionGroup):
+            message, members = stored["group"]
+            error = BaseExceptionGroup.__new__(cls, message, [self.error(each) for each in members])
+        elif "invalid" in stored and issubclass(cls, ValidationError):
+            title, problems = stored["invalid"]
+            lines: Any = [
+                {"type": PydanticCustomError(code, text), "loc": tuple(location), "input": None}
+                for code, text, location in problems
+            ]
+            error = cls.from_exception_data(title, lines)
+        else:
+            constructors = (vars(each).get("__new__") for each in cls.__mro__)
+            error = next(each for each in constructors if isinstance(each, BuiltinFunctionType))(cls)
+            object.__setattr__(error, "args", tuple(self._value("args", each) for each in stored.get("args", ())))
+        for name, value in attributes.items():
+            object.__setattr__(error, name, value)
+        if "cause" in stored:
+            object.__setattr__(error, "__cause__", self.error(stored["cause"]))
+        return error
+
+    def _value(self, name: str, stored: Stored) -> Any:
+        match stored:
+            case {"value": encoded}:
+                return _UNTYPED.decode_result(encoded.encode())
+            case {"error": error}:
+                return self.error(error)
+            case {"list": items} | {"tuple": items}:
+                return (list if "list" in stored else tuple)(self._value(name, each) for each in items)
+            case {"response": response}:
+                return _Response(name, self, response)
+            case {"enum": cls_name}:
+                for cls in _subclasses(Enum, cls_name):
+                    with suppress(KeyError, ValueError, TypeError, AttributeError):
+                        is_named = stored["name"] in cls.__members__  # a combination of flags is not
+                        return cls[stored["name"]] if is_named else cls(self._value(name, stored["member"]))
+        return _NotStored(name, self)
+
+
+def _stand_in(classes: tuple[type, ...], text: str, attributes: dict[str, Any]) -> type:
+    """Return a subclass with a fixed `str`, whose class attributes hide the read-only fields of a C type."""
+    first = classes[0]
+    names = {"__module__": first.__module__, "__qualname__": first.__qualname__, _STAND_IN: True}
+    return type(first.__name__, classes, {**attributes, **names, "__str__": lambda _: text})
+
+
+class _NotStored:
+    """Stands for an attribute of a kept error that was not stored. It can only be printed."""
+
+    def __init__(self, name: str, loader: _Loader) -> None:
+        self._name, self._loader = name, loader
+
+    def _refuse(self, *_args: object, **_kwargs: object) -> Never:
+        self._loader.refuse(self._name)
+
+    def __getattr__(self, name: str) -> Never:
+        if name.startswith("__"):  # libraries probe for these
+            raise AttributeError(name)
+        self._loader.refuse(f"{self._name}.{name}")
+
+    __bool__ = __len__ = __iter__ = __contains__ = __getitem__ = __call__ = __int__ = __float__ = __hash__ = _refuse
+    __eq__ = __lt__ = __le__ = __gt__ = __ge__ = __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = _refuse
+
+    def __repr__(self) -> str:
+        return f"<{self._name}: not kept>"
+
+
+class _Response(_NotStored):
+    """The stored part of an HTTP response: `status_code`, `text` and `json()`."""
+
+    def __init__(self, name: str, loader: _Loader, stored: Stored) -> None:
+        super().__init__(name, loader)
+        self._is_whole = stored.pop("is_whole", False)
+        vars(self).update(stored)
+
+    def json(self, **options: Any) -> Any:
+        """Decode the text, unless it was cut."""
+        if not self._is_whole:
+            self._loader.refuse(f"{self._name}.json()")
+        return json.loads(self.text, **options)

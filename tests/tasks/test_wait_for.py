@@ -1,0 +1,271 @@
+"""Steps that send calls, `steps.wait_for`, `despite_cancelled=False`, and timeouts in `tasks.drain`."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.util import await_only
+
+import qstore
+from qstore import steps
+from qstore.explore import doctor
+from tests.tasks.application import BOTH_KINDS, message, notes_in
+from tests.tasks.conftest import no_statements
+from tests.tasks.workflows import pass_sleeps, state_of, workflow
+
+
+def states(app, *calls):
+    return [state_of(app, each) for each in calls]
+
+
+def prune(app):
+    queue = app.queue("default")
+    queue.activity.prune(queue)
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_a_task_sends_calls_in_steps_and_waits_for_them(each_app, queue):
+    app, seen = each_app, []
+    record = app.recorder(queue="reports")
+
+    @workflow(app, queue=queue, max_attempts=1, expires=30)
+    async def publish(flow):
+        parts = await flow.run("parts", record.send_many, flow.session, [{"value": 1}, {"value": 2}])
+        cover = await flow.run("cover", record.options(delay=60).send, flow.session, 3)
+        seen.append((parts, cover, await flow.wait_for("parts done", parts), await flow.wait_for("all", cover.ref)))
+        await flow.run("publish", app.calls.append, "published")
+        await flow.sleep("pause", 60)
+
+    sent = publish.send(app.engine)
+    app.drain()
+    assert (app.calls, app.tasks.status(app.engine, sent).waits_for) == ([1, 2], "the call reports:3")
+    pass_sleeps(app, 2)
+
+    expected = [qstore.Sent("reports", 1), qstore.Sent("reports", 2)], qstore.Sent("reports", 3), None, None
+    assert (app.calls, seen, app.rows_of_waiting()) == ([1, 2, 3, "published"], [expected] * 2, {})
+
+
+def test_a_step_returns_more_calls_than_fit_into_a_result(each_app):
+    app, calls = each_app, [qstore.Sent("reports", id, is_new=id > 1) for id in range(1, 30_000)]
+
+    @workflow(app, max_attempts=1)
+    async def publish(flow):
+        await flow.wait_for("none", [])
+        await flow.wait_for("unknown", parts := await flow.run("parts", lambda: calls))
+        app.calls.append(parts)
+
+    publish.send(app.engine)
+    app.drain()
+
+    assert app.calls == [calls]
+
+
+@pytest.mark.parametrize("despite_dead", [False, True])
+def test_a_dead_letter_holds_the_task_back_until_its_redrive(each_app, despite_dead):
+    app, is_broken = each_app, [True]
+    part = app.task(name="part", max_attempts=1)(lambda: 1 / (not is_broken))
+
+    @workflow(app)
+    async def publish(flow):
+        await flow.wait_for("done", await flow.run("part", part.send, flow.session), despite_dead=despite_dead)
+
+    sent = publish.send(app.engine)
+    app.drain()
+    app.queue("default").release(sent.id)
+    app.drain()
+    assert state_of(app, sent) == ("succeeded" if despite_dead else "queued")
+    assert ("holds back" in str(doctor(app.engine))) != despite_dead
+    is_broken.clear()
+    app.queue("default").redrive()
+    app.drain()
+
+    assert state_of(app, sent) == "succeeded"
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+@pytest.mark.parametrize("ending", ["cancelled", "expired"])
+def test_a_cancelled_or_expired_call_raises_a_kept_error_however_long_the_others_take(each_app, ending, is_released):
+    app, record, errors = each_app, each_app.recorder(), []
+    failed, slow = (
+        record.options(delay=10, expires=1).send(app.engine),
+        record.options(delay=5 * 86400).send(app.engine),
+    )
+
+    @workflow(app)
+    async def publish(flow):
+        try:
+            await flow.wait_for("done", [failed, slow])
+        except qstore.CallFailed as error:
+            errors.append((str(error), error.state))
+            await flow.sleep("pause", 2 * 86400)
+            raise
+
+    sent = publish.options(after=record.send(app.engine), despite_cancelled=False).send(app.engine)
+    app.drain()
+    if ending == "cancelled":
+        app.tasks.cancel(app.engine, failed)
+    for _ in range(4):
+        app.clock.advance(2 * 86400 + 1)
+        prune(app)
+        if is_released:
+            app.queue("default").release(sent.id)
+        app.drain()
+
+    text = f"the call {failed.ref} " + ("was cancelled" if ending == "cancelled" else "has expired")
+    assert (set(errors), app.tasks.status(app.engine, sent).attempts) == ({(text, ending)}, 1)
+    assert (state_of(app, sent), text in app.reasons()[0]) == ("dead", True)
+
+
+def test_the_outcome_of_a_wait_is_stored_when_the_call_is_woken(each_app):
+    app = each_app
+    child = app.recorder(queue="reports").options(delay=60).send(app.engine)
+
+    @workflow(app)
+    async def publish(flow):
+        await flow.wait_for("done", child)
+
+    sent = publish.send(app.engine)
+    app.drain()
+    app.tasks.cancel(app.engine, child)
+    app.drain(queues=["reports"])
+    [wait] = app.tasks.steps(app.engine, sent)
+
+    assert (wait.kind, wait.error, state_of(app, sent)) == (
+        "wait",
+        f"CallFailed: the call {child.ref} was cancelled",
+        "queued",
+    )
+
+
+@pytest.mark.parametrize("whom", ["itself", "its group"])
+def test_waiting_for_itself_or_its_group_is_a_mistake(each_app, whom):
+    app, record = each_app, each_app.recorder(queue="orders")
+
+    @workflow(app, queue="orders")
+    async def publish(flow):
+        other = await flow.run("other", record.options(group="other").send, flow.session)
+        await flow.wait_for("other group", other)
+        later = await flow.run("later", record.options(group="publish").send, flow.session)
+        with suppress(Exception):
+            await flow.wait_for("never", [other, message().ref if whom == "itself" else later])
+
+    sent = publish.send(app.engine)
+    app.drain()
+
+    assert (state_of(app, sent), app.tasks.status(app.engine, sent).attempts) == ("dead", 1)
+    assert "'never' would never end" in app.reasons("orders")[0]
+
+
+@pytest.mark.parametrize("ending", ["cancelled", "expired", "deleted", "succeeded"])
+def test_a_chain_is_cancelled_with_its_first_call_unless_despite_cancelled(each_app, ending):
+    app, record, events = each_app, each_app.recorder(), []
+    first = record.options(delay=10, expires=5 if ending == "expired" else None).send(app.engine, "first")
+    second = record.options(after=first, despite_cancelled=False, despite_dead=True).send(app.engine, "second")
+    third = record.options(after=second, despite_cancelled=False, queue="reports").send(app.engine, "third")
+    anyway = record.options(after=first).send(app.engine, "anyway")
+    free = record.options(after=None, despite_cancelled=False).send(app.engine, "free")
+    if ending == "cancelled":
+        app.tasks.cancel(app.engine, first)
+    if ending == "deleted":
+        app.queue("default").delete(first.id)
+    app.clock.advance(60)
+    app.drain(on_event=lambda event: events.append(event.name))
+
+    is_cancelled = ending in ("cancelled", "expired")
+    assert states(app, second, third) == ["cancelled" if is_cancelled else "succeeded"] * 2
+    assert (states(app, anyway, free), events.count("cancelled")) == (["succeeded"] * 2, 2 * is_cancelled)
+    assert (app.tasks.status(app.engine, third).attempts, app.rows_of_waiting()) == (not is_cancelled, {})
+
+
+def test_pruning_spares_only_the_cancelled_calls_that_a_waiting_call_lists(each_database):
+    app, record = each_database, each_database.recorder()
+    listed, other, slow = (record.options(delay=3 * 86400).send(app.engine) for _ in range(3))
+    sent = record.options(after=[listed, slow], despite_cancelled=False).send(app.engine)
+    record.options(after=[other, slow]).send(app.engine)
+    for each in (listed, other):
+        app.tasks.cancel(app.engine, each)
+
+    def known_after_two_days():
+        app.clock.advance(2 * 86400)
+        prune(app)
+        return [app.tasks.status(app.engine, each) is not None for each in (listed, other)]
+
+    assert [known_after_two_days(), known_after_two_days()] == [[True, False]] * 2
+    app.drain()
+    assert (state_of(app, sent), known_after_two_days()) == ("cancelled", [False, False])
+
+
+@no_statements
+def test_the_new_arguments_are_checked(app):
+    with pytest.raises(qstore.InvalidInput, match="despite_cancelled"):
+        app.recorder().options(despite_cancelled=0)
+    with pytest.raises(qstore.InvalidInput, match="despite_dead"):
+        steps.wait_for("done", [], despite_dead="yes")  # type: ignore[arg-type]  # wrong on purpose
+    with pytest.raises(qstore.QstoreError, match="wait_for needs a worker"):
+        steps.wait_for("done", [])
+    with app.sessions() as session, pytest.raises(qstore.InvalidInput, match="time_out"):
+        app.tasks.drain(session, time_out=1)
+
+
+def in_test_session(app, work):
+    """Call `work(session, drain)` in a transaction that is rolled back. An async application drains an AsyncSession."""
+    if not app.is_async:
+        with app.sessions() as session:
+            return work(session, lambda **options: app.tasks.drain(session, **options))
+
+    async def run():
+        async with app.async_engine() as engine, AsyncSession(engine) as session:
+            return await session.run_sync(work, lambda **options: await_only(app.tasks.drain(session, **options)))
+
+    return asyncio.run(run())
+
+
+def test_drain_waits_for_calls_and_cancels_chains(each_app):
+    app, record = each_app, each_app.recorder()
+
+    @workflow(app)
+    async def publish(flow):
+        await flow.wait_for("done", await flow.run("part", record.options(delay=60).send, flow.session, "part"))
+        await flow.run("publish", app.calls.append, "published")
+        try:
+            await flow.wait_for("chain", "default:2")
+        except qstore.CallFailed as error:
+            app.calls.append(str(error))
+
+    def test(session, drain):
+        first = record.send(session, "first")
+        record.options(after=first, despite_cancelled=False).send(session, "second")
+        publish.send(session)
+        app.tasks.cancel(session, first)
+        assert (drain(), app.tasks.sent(session)) == (2, [])
+
+    in_test_session(app, test)
+    assert app.calls == ["part", "published", "the call default:2 was cancelled"]
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_drain_times_out_the_open_waits_but_not_later_ones(each_app, queue):
+    app = each_app
+
+    @workflow(app, queue=queue)
+    async def remind(flow):
+        for name in ("early", "first", "second"):
+            try:
+                await flow.wait(name, name, 86400)
+            except steps.NoSignal:
+                await flow.run(f"remind {name}", flow.note, name)
+
+    @workflow(app)
+    async def approve(flow):
+        await flow.run("signal", app.tasks.signal, flow.session, "early")
+
+    def test(session, drain):
+        assert drain(time_out=True) == 0
+        remind.send(session)
+        approve.send(session)
+        assert (drain(time_out=True), notes_in(session)) == (1, ["first"])
+        assert (drain(), notes_in(session)) == (0, ["first"])
+        assert (drain(time_out=True), notes_in(session)) == (1, ["first", "second"])
+
+    in_test_session(app, test)
