@@ -61,6 +61,8 @@ def end_calls(
             now = stores.now()
             trails = {trail_key(f"{queue}:{id}"): trail.encode(each, now) for id, each in steps.items()}
             stores.localkv.put_many(trails, ttl=seconds)
+    if history and calls[0].started_at is not None:  # its attempt has a later `sent_at` than the call
+        kept_for = max(kept_for or 0, history)
     if kept_for is not None and ending not in ("dead", "replaced"):
         stores.activity.note_ended(_record(call, ending, kept_for) for call in calls)
 

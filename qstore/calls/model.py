@@ -19,6 +19,7 @@ from sqlalchemy import (
     TypeDecorator,
     case,
     cast,
+    func,
     literal_column,
     select,
     type_coerce,
@@ -32,7 +33,7 @@ from typing_extensions import override
 from qstore.backends.binds import write_for
 from qstore.calls import sql
 from qstore.calls.places import Tables, rows_in
-from qstore.calls.rows import NO_TEXT, Sql, constant
+from qstore.calls.rows import NO_TEXT, NO_TIME, Sql, constant
 from qstore.clock import Clock
 
 
@@ -169,7 +170,9 @@ def _selects(queue: Tables, clock: Clock | None, *, for_view: bool) -> list[Sele
         json = sql.document(part.json)
         task = sql.task_in(json) if part.task is None else part.task
         sent_at = sql.sent_at_in(json) if part.sent_at is None else part.sent_at
-        started_at = rows.started_at(part.id)
+        started_at = rows.started_at(part.id, NO_TIME if part.sent_at is None else part.sent_at)
+        if part.task is None:
+            started_at = func.coalesce(sql.started_at_in(json), started_at)
         columns: dict[str, Sql] = {
             "ref": constant(f"{queue.name}:").concat(cast(part.id, Text)),
             "id": part.id,
@@ -186,8 +189,9 @@ def _selects(queue: Tables, clock: Clock | None, *, for_view: bool) -> list[Sele
         }
         if for_view:
             has_run = part.state.in_([constant("succeeded"), constant("dead")])
-            duration = case((part.finished_at < started_at, literal_column("0")), else_=part.finished_at - started_at)
-            columns |= {"wait": started_at - sent_at, "duration": case((has_run, duration))}
+            passed = sql.greatest(part.finished_at - started_at, literal_column("0"))
+            duration = sql.least(passed, func.coalesce(rows.run_time(part.id), passed))
+            columns |= {"wait": started_at - sent_at, "duration": case((has_run & started_at.is_not(None), duration))}
         waits_for = case((part.state == constant("queued"), rows.waits_for(part.id)))
         columns["waits_for"] = type_coerce(waits_for, Text) if "queued" in part.states else NO_TEXT
         labelled = (column.label(name) for name, column in columns.items())

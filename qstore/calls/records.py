@@ -44,7 +44,7 @@ class CallStatus:
     sent_at: datetime | None
     """None if its sender or its worker has not recorded the time."""
     started_at: datetime | None
-    """The start of the last attempt that has ended, as far as the history has it."""
+    """The start of the last attempt that has ended, as far as the history has it. With steps, the first start."""
     finished_at: datetime | None
     """None while the call is queued or running."""
     error: str | None
@@ -53,6 +53,8 @@ class CallStatus:
     """None unless the present attempt has reported and still runs."""
     waits_for: str | None = None
     """Why a queued call is parked: for a limit, for other calls, in a sleep or for a signal."""
+    _run_time: float | None = field(default=None, repr=False, compare=False)
+    """The seconds of all attempts in the history."""
 
     @property
     def id(self) -> int:
@@ -66,10 +68,12 @@ class CallStatus:
 
     @property
     def duration(self) -> timedelta | None:
-        """`finished_at` minus `started_at`, if the call has succeeded or is dead."""
+        """`finished_at` minus `started_at`, without sleeps and waits, if the call has succeeded or is dead."""
         if self.started_at and self.finished_at and self.state in ("succeeded", "dead"):
             # The attempt is recorded just after its dead letter, and `started_at` is counted back from then.
-            return max(self.finished_at - self.started_at, timedelta(0))
+            passed = max(self.finished_at - self.started_at, timedelta(0))
+            is_all = self._run_time is None or self._run_time >= passed.total_seconds()
+            return passed if is_all else timedelta(seconds=self._run_time)
         return None
 
 

@@ -88,10 +88,16 @@ class Rows:
         self.statements: dict[object, dict[str, Select[Any]]] = {}
         """Those that searches have built from the parts, by the shape of their filter."""
 
-    def started_at(self, id: Sql) -> Sql:
-        """Return when the last recorded attempt of a call began."""
+    def started_at(self, id: Sql, sent_at: Sql) -> Sql:
+        """Return when the last recorded attempt of a call began. For a call with steps, return its first start."""
         rows = self._attempts()
-        return _lookup(rows, sql.epoch(rows.c.started_at), rows.c.id == self._last_attempt(id, has_failed=False))
+        started_at = sql.epoch(rows.c.started_at) - _delay_of(rows, sent_at)
+        return _lookup(rows, started_at, rows.c.id == self._last_attempt(id, has_failed=False))
+
+    def run_time(self, id: Sql) -> Sql:
+        """Return the seconds of all recorded attempts of a call."""
+        rows = self._attempts()
+        return _lookup(rows, func.sum(rows.c.duration), rows.c.queue == self._name, rows.c.message_id == id)
 
     def error(self, id: Sql, reason: Sql) -> Sql:
         """Return the error of the last failed attempt. Without a history, a dead letter still has its reason."""
@@ -185,13 +191,14 @@ class Rows:
         rows, later, ended = self._attempts(), self._attempts(), self._calls()
         id = rows.c.message_id
         is_later = later.c.queue == self._name, later.c.message_id == id, later.c.id > rows.c.id
+        is_better = self._is_kept(ended) | (_delay_of(rows, sql.epoch(ended.c.sent_at)) > _ZERO)
         return Part(
             id=id,
             in_queue=(rows.c.queue == self._name,),
             is_shown=(
                 _has_succeeded(rows),
                 rows.c.kind.is_not(None),
-                _is_absent(ended, ended.c.queue == self._name, ended.c.message_id == id, self._is_kept(ended)),
+                _is_absent(ended, ended.c.queue == self._name, ended.c.message_id == id, is_better),
                 _is_absent(later, *is_later, _has_succeeded(later)),
                 *self._has_left(id),
             ),
@@ -252,6 +259,15 @@ def _dead(rows: FromClause, **columns: Any) -> Part:
 
 def _seconds(milliseconds: Sql) -> Sql:
     return cast(milliseconds, Double).op("/", return_type=Double)(_THOUSAND)
+
+
+def _delay_of(attempts: FromClause, sent_at: Sql) -> Sql:
+    """The seconds from the first start of a call with steps to `started_at` of an attempt. For other calls, 0.
+
+    The worker has added them to `sent_at` of the attempt. Less than a millisecond is a rounding error.
+    """
+    delay = sql.epoch(attempts.c.sent_at) - sent_at
+    return case((delay * _THOUSAND > _ONE, delay), else_=_ZERO)
 
 
 def _has_succeeded(attempts: FromClause) -> Sql:

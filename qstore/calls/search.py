@@ -44,7 +44,7 @@ class Scan:
     """The calls of a queue that match a filter.
 
     `is_dated`: only the calls with a `sent_at`, or only those without. `states`: narrows those of the filter.
-    `with_history`: whether to read `started_at`, `error` and `waits_for`.
+    `with_history`: whether to read `started_at`, `duration`, `error` and `waits_for`.
     """
 
     def __init__(
@@ -138,15 +138,19 @@ class Scan:
         parts = [select(self._of_part(part, by_ids=by_ids).subquery()) for part in self._parts]
         united = union_all(*parts).subquery()
         found = select(united).order_by(united.c.id.desc()).limit(_MOST).subquery()
-        history = [NO_TIME, NO_TEXT, NO_TEXT]
+        history = [NO_TIME, NO_TIME, NO_TEXT, NO_TEXT]
         if self._with_history:
             rows, id = self._rows, found.c.id
-            history = [rows.started_at(id), rows.error(id, found.c.reason), rows.waits_for(id)]
+            history = [
+                rows.started_at(id, found.c.sent_at),
+                rows.run_time(id),
+                rows.error(id, found.c.reason),
+                rows.waits_for(id),
+            ]
         columns = found.c.id, found.c.state, found.c.task, found.c.json, found.c.group, found.c.attempts
-        times = found.c.sent_at, found.c.finished_at, history[0].label("started_at")
-        return select(*columns, *times, history[1].label("error"), history[2].label("waits_for")).order_by(
-            found.c.id.desc()
-        )
+        names = "started_at", "run_time", "error", "waits_for"
+        labelled = (column.label(name) for column, name in zip(history, names, strict=True))
+        return select(*columns, found.c.sent_at, found.c.finished_at, *labelled).order_by(found.c.id.desc())
 
     def _of_part(self, part: Part, *, by_ids: bool) -> Select[Any]:
         columns = {
@@ -210,12 +214,13 @@ class Scan:
         return [call for call in map(self._match, rows) if call is not None]
 
     def _match(self, row: Sequence[Any]) -> CallStatus | None:
-        id, state, task, json, group, attempts, sent, finished, started, error, waits_for = row
+        id, state, task, json, group, attempts, sent, finished, started, run_time, error, waits_for = row
         arguments = _object(json)
         if task is None:
             if (call := StoredCall.of(self.queue.name, id, arguments, enqueued_at=sent)) is None:
                 return None
             task, arguments, sent = call.task, call.arguments if isinstance(call.arguments, dict) else {}, call.sent_at
+            started = call.started_at or started
         if self._filter.task not in (None, task) or not self._filter.accepts_arguments(arguments):
             return None
         if not self._is_in_time(sent_at := _datetime(sent)):
@@ -233,6 +238,7 @@ class Scan:
             finished_at=_datetime(finished),
             error=error,
             waits_for=waits_for if state == "queued" else None,
+            _run_time=run_time,
         )
 
     def _is_in_time(self, sent_at: datetime | None) -> bool:

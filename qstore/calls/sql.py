@@ -44,6 +44,8 @@ by_dialect = _function(NullType(), "<0>", "<1>")
 
 now = _function(Double(), "(julianday('now') - 2440587.5) * 86400", f"SELECT {SERVER_NOW}")
 contains = _function(Boolean(), "instr(<0>, <1>) > 0", "strpos(<0>, <1>) > 0")
+least = _function(Double(), "min(<0>, <1>)", "least(<0>, <1>)")
+greatest = _function(Double(), "max(<0>, <1>)", "greatest(<0>, <1>)")
 undecoded = _function(NullType(), "CAST(<0> AS BLOB)", "<0>")
 """A text that is safe to fetch. On SQLite, another program can store one that is not UTF-8."""
 
@@ -94,7 +96,7 @@ def _as_jsonb(compiler: SQLCompiler) -> str:
 
 
 document = _function(NullType(), "CASE WHEN json_valid(<0>) THEN <0> END", _as_jsonb)
-"""A text as JSON, or NULL. The next three functions read a field of a message from it."""
+"""A text as JSON, or NULL. The next functions read a field of a message from it."""
 
 task_in = _function(
     Text(),
@@ -106,11 +108,18 @@ arguments_in = _function(
     "CASE json_type(<0>, '$.data') WHEN 'object' THEN json_extract(<0>, '$.data') ELSE '{}' END",
     """coalesce(jsonb_path_query_first(<0>, 'strict $.data ? (@.type() == "object")', '{}', true), '{}')""",
 )
-sent_at_in = _function(
-    Double(),
-    f"SELECT v FROM (SELECT json_extract(<0>, '$.sent_at') AS v) WHERE v BETWEEN 0 AND {LAST_SECOND}",
-    f"CAST(jsonb_path_query_first(<0>, 'strict $.sent_at ? (@ >= 0 && @ <= {LAST_SECOND})', '{{}}', true) AS float8)",
-)
+
+
+def _time_in(field: str) -> Function:
+    path = f"strict $.{field} ? (@ >= 0 && @ <= {LAST_SECOND})"
+    return _function(
+        Double(),
+        f"SELECT v FROM (SELECT json_extract(<0>, '$.{field}') AS v) WHERE v BETWEEN 0 AND {LAST_SECOND}",
+        f"CAST(jsonb_path_query_first(<0>, '{path}', '{{}}', true) AS float8)",
+    )
+
+
+sent_at_in, started_at_in = _time_in("sent_at"), _time_in("started_at")
 
 text_at = _function(
     Text(),

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple, Required, TypedDict
 from qstore.errors import UndecodablePayload
 from qstore.queues.cancelling import Locked
 from qstore.queues.records import QueuedMessage
+from qstore.serialization import dump_json
+from qstore.validation import HIGHEST_INTEGER
 
 LAST_SECOND = 253_402_214_400
 """The epoch seconds of the last day that a datetime can have."""
@@ -28,6 +30,8 @@ class Fields(TypedDict, total=False):
     sent_at: float
     expires_at: float
     after: float
+    started_at: float
+    run_time: float
 
 
 class CallId(NamedTuple):
@@ -119,6 +123,21 @@ class StoredCall:
     def sent_at(self) -> float | None:
         """The epoch seconds at which the call was sent. Version 0.2.0 did not store them in an ordered queue."""
         return self._time("sent_at") if self.enqueued_at is None else self.enqueued_at
+
+    @property
+    def started_at(self) -> float | None:
+        """The epoch seconds of the first start, once a run with steps has ended without a success."""
+        return self._time("started_at") if "started_at" in self._fields else None
+
+    @property
+    def run_time(self) -> float:
+        """The seconds of the earlier runs of the present attempt."""
+        return self._time("run_time") or 0
+
+    def with_runs(self, started_at: float, run_time: float) -> str:
+        """Return the JSON of the message with other values for `started_at` and `run_time`."""
+        changed = {"started_at": round(started_at, 6), "run_time": round(run_time, 6)}
+        return dump_json("message", self._fields | changed, at_most=HIGHEST_INTEGER)
 
     @property
     def scheduled_for(self) -> datetime | None:

@@ -142,11 +142,12 @@ class TaskHandler(Handler):
             time_left = self._check_ready(delivery, stored) if stored.has_conditions else math.inf
             call = self._read(delivery, stored)
         try:
-            if call.task.limits or stored.has_conditions:
+            if call.task.limits or stored.has_conditions or stored.started_at is not None:
                 with used_for(Use.QSTORE), self._before_task(stored):
                     if call.task.limits:
                         leave = self._admission.enter(call.task, stored, time_left, partial(write_with_lease, delivery))
                     free_unique_keys(self._stores, [stored])  # so the task sees the changes of each skipped sender
+                    call.resume()
             with call.as_current():
                 yield
         except (Exception, Interrupted, BaseExceptionGroup) as error:

@@ -16,6 +16,7 @@ from qstore.calls.deadlines import until_deadline
 from qstore.calls.dependencies import PARKED_FOR, Dependencies
 from qstore.calls.ending import KEPT_FOR, end_calls
 from qstore.calls.readiness import readiness
+from qstore.calls.runs import Runs
 from qstore.calls.steps import Steps
 from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
@@ -25,7 +26,7 @@ from qstore.tasks.checkpoints import Checkpoints
 from qstore.tasks.current import CurrentMessage
 from qstore.tasks.steps import Park, StepLog
 from qstore.tasks.task import Catalog, Task
-from qstore.worker.delivery import Delivery
+from qstore.worker.delivery import Delivery, Write
 from qstore.worker.outcomes import Dropped, Reject, Retry
 
 LOST_LIST = (
@@ -152,8 +153,15 @@ class RunningCall:
             self._steps = StepLog(
                 Checkpoints(self.stored, self.message, session, self.stores, clock, self.commit_in_test)
             )
-            self._end_with_ack()
+            self._time_runs()
         return self._steps
+
+    def resume(self) -> None:
+        """Let the attempt count the earlier runs of a call that has `started_at`, and not the time between them."""
+        if (delivery := self.delivery) is not None and (started_at := self.stored.started_at) is not None:
+            delivery.earlier_runs = self.stored.run_time
+            delivery.start_shift = max(self.stores.now() - started_at - delivery.earlier_runs - delivery.duration, 0)
+            self._time_runs()  # also if this run ends before its first step
 
     def keep_result(self, value: object) -> None:
         """Let the end of the call store its return value. Reject if that is impossible."""
@@ -165,7 +173,7 @@ class RunningCall:
 
     def succeed(self, stores: CallStores, *, kept_for: float | None = None) -> None:
         """End the call, in the transaction that removes its message. `kept_for`: for a task without `keep_result`."""
-        has_rows = self._steps is not None or self.delivery is None
+        has_rows = self._steps is not None or self.delivery is None or self.stored.started_at is not None
         kept_for = self.task.keep_result or kept_for
         if self._steps is not None and self._steps.last_error is not None:  # for the trail
             Steps(stores).save(self.stored.queue, self.stored.id, self._steps.last_error)
@@ -178,6 +186,17 @@ class RunningCall:
             result=self._result,
             has_rows=has_rows,
         )
+
+    def _time_runs(self) -> None:
+        """Prepare each end of a run of a call with steps: a success ends the call, and the others store its times."""
+        if (delivery := self.delivery) is None:
+            return
+
+        def keep_runs(run_time: float) -> Write:
+            return lambda join: Runs(self.stores.joined(join)).save(self.stored, delivery.duration, run_time)
+
+        delivery.keep_runs = keep_runs
+        self._end_with_ack()
 
     def _end_with_ack(self) -> None:
         """A call without steps and result has nothing to settle, so its ack is all."""

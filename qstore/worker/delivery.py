@@ -251,6 +251,12 @@ class Delivery:
     """Whether the worker shuts down."""
     progress: tuple[str, bytes] | None = None
     """The key and the value that the localkv should have while the handler runs."""
+    earlier_runs = 0.0
+    """Seconds for which the handler has run in earlier deliveries of this attempt."""
+    start_shift = 0.0
+    """Seconds by which the recorded start of this attempt is later than the first start. They are no waiting time."""
+    keep_runs: Callable[[float], Write] | None = None
+    """Returns the write that stores `earlier_runs` for the next delivery. None if the handler has no steps."""
     longest_delay = math.inf
     """Seconds. A later retry could not start any more."""
     last_writes: tuple[Write, ...] = ()

@@ -24,7 +24,8 @@ from qstore.calls.records import CallStatus
 from qstore.cli import app, calls
 from tests.databases import empty_database
 
-NAMES = [each.name for each in fields(CallStatus) if each.name != "waits_for"] + ["wait", "duration", "waits_for"]
+NAMES = [each.name for each in fields(CallStatus) if each.name not in ("waits_for", "_run_time")]
+NAMES += ["wait", "duration", "waits_for"]
 # Before click 8.2, a runner mixes stderr into stdout by default.
 SEPARATE_STDERR: Any = {"mix_stderr": False} if "mix_stderr" in signature(CliRunner).parameters else {}
 

@@ -94,8 +94,14 @@ class History:
         if not self.activity.exists:
             return partial(method, queue)
         attempt = self._attempt(delivery, outcome, error_line(reason), traceback_of(error))
-        writes = self._settings.handler.dead_letter_writes(delivery.message) if outcome == "dead-lettered" else ()
+        writes = [] if delivery.keep_runs is None else [delivery.keep_runs(0)]
+        if outcome == "dead-lettered":
+            writes += self._settings.handler.dead_letter_writes(delivery.message)
         return partial(self._call_and_record, queue, method, [attempt], writes, needs_writes=False)
+
+    def postponing(self, delivery: Delivery) -> list[Write]:
+        """Return the writes that let the attempt count a run which ends in a sleep, a wait or another postponement."""
+        return [] if delivery.keep_runs is None else [delivery.keep_runs(delivery.earlier_runs + delivery.duration)]
 
     def ack_in_session(self, consumer: Consumer, delivery: Delivery, connection: Connection) -> None:
         """Ack and record a success in the handler's transaction. NotRecorded if the row has ended this transaction."""
@@ -152,7 +158,7 @@ class History:
         """Count an attempt for the totals."""
         if not self.activity.exists:
             return
-        kind, duration = delivery.message.kind, delivery.duration
+        kind, duration = delivery.message.kind, delivery.earlier_runs + delivery.duration
         with self._counting:
             if (tally := self._tallies.get(kind)) is None:
                 if len(self._kinds) <= MOST_KINDS:
@@ -190,11 +196,11 @@ class History:
             attempt=message.attempt if is_own else max(1, message.attempt - 1),
             outcome=outcome,
             worker_id=self._settings.worker_id if is_own else None,
-            duration=delivery.duration,
+            duration=delivery.earlier_runs + delivery.duration,
             error=error,
             traceback=trace,
             data=data,
-            sent_at=sent_at,
+            sent_at=sent_at and sent_at + delivery.start_shift,
         )
 
     def _call_and_record(

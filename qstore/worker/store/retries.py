@@ -46,7 +46,8 @@ class Retries:
             delay = self._delay(delivery) if wish is None or wish.delay is None else wish.delay
             delay = min(delay, delivery.longest_delay)
             writes = [wish.write] if isinstance(wish, Interrupted) else []
-            call: Callable[[Message, float], None] = queue.with_writes(writes).give_back
+            call: Callable[[Message, float], None]
+            call = queue.with_writes([*writes, *self._history.postponing(delivery)]).give_back
             if not is_postponed:
                 call = self._history.failing(queue, Queue.nack, delivery, name, reason, error)
             is_settled = self._settle(call, delivery, delay)

@@ -1,0 +1,34 @@
+"""A call with steps has several runs. Its message carries the time of the first start, and the time of its runs.
+
+So the figures count no sleep and no wait, and a call without steps reads and writes nothing for this.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from qstore.calls.stored import StoredCall
+from qstore.calls.stores import Table
+from qstore.errors import InvalidInput
+
+
+class Runs(Table):
+    """The fields `started_at` and `run_time` in messages and dead letters."""
+
+    def save(self, call: StoredCall, duration: float, run_time: float) -> None:
+        """Update the message of a run that ends now, in the transaction that has given it back or set it aside.
+
+        `duration`: the seconds of this run. `run_time`: the seconds of the runs that no attempt has counted yet.
+        """
+        started_at = self._stores.now() - duration if call.started_at is None else call.started_at
+        key, tables = self._stores.tables_of(call.queue, "messages", "dead_letters")
+        column, of_call = "event" if key == "seq" else "payload_data", f"{key} = CAST(:id AS bigint)"
+        for table in tables:
+            # The task can have changed the objects in `call`, such as its headers.
+            for (text,) in self._returning(f"SELECT {column} FROM {table} WHERE {of_call}", id=call.id):
+                if (stored := StoredCall.parse(call.queue, call.id, text)) is not None:
+                    with suppress(InvalidInput):  # another program has written a value that qstore cannot store
+                        changed = stored.with_runs(started_at, run_time)
+                        update = f"UPDATE {table} SET {column} = CAST(:json AS text) WHERE {of_call}"
+                        self._change(update, id=call.id, json=changed)
+                return
