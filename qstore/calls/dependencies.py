@@ -119,8 +119,9 @@ class Dependencies(Parked):
         return self.wake(free)
 
     def remove(self, queue: str, id: int) -> None:
-        """Delete the list of a call whose dependencies have ended."""
-        self._delete_where(f"{OF_CALL} AND {HAS_DEPENDENCIES}", queue=queue, id=id)
+        """Delete the list of a call that starts. That of `steps.wait_for` stays, to show that the call resumes."""
+        is_new = f"NOT EXISTS (SELECT 1 FROM {{steps}} WHERE {OF_CALL})"
+        self._delete_where(f"{OF_CALL} AND {HAS_DEPENDENCIES} AND {is_new}", queue=queue, id=id)
 
     def without_list(self) -> list[CallId]:
         """Return the messages that are delayed as for `after=`, but have no row.

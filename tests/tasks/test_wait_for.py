@@ -138,6 +138,20 @@ def test_the_outcome_of_a_wait_is_stored_when_the_call_is_woken(each_app):
     )
 
 
+@pytest.mark.parametrize("has_after", [False, True])
+def test_going_on_after_other_calls_is_no_start_for_a_rate(each_app, has_after):
+    app, record = each_app, each_app.recorder()
+
+    @workflow(app, limit=qstore.Limit(rate=1, period=3600))
+    async def publish(flow):
+        await flow.wait_for("done", await flow.run("part", record.send, flow.session))
+
+    sent = publish.options(after=record.send(app.engine) if has_after else None).send(app.engine)
+    app.drain()
+
+    assert state_of(app, sent) == "succeeded"
+
+
 @pytest.mark.parametrize("whom", ["itself", "its group"])
 def test_waiting_for_itself_or_its_group_is_a_mistake(each_app, whom):
     app, record = each_app, each_app.recorder(queue="orders")
