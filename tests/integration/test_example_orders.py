@@ -306,6 +306,29 @@ def test_an_order_waits_for_its_transfer_although_the_worker_is_killed(shop: Sho
     assert shop.rows("SELECT order_id, cents FROM charges") == [(order["id"], 4000)]
 
 
+@pytest.mark.slow  # starts a server and a worker
+def test_one_workflow_compensates_and_another_waits_for_its_children(shop: Shop) -> None:
+    shop.start_server(SERVERS[0])
+    shop.start_worker()
+    with closing(shop.client()) as client:
+
+        def run(path: str) -> Any:
+            ref = _ask(client, "POST", f"/workflows/{path}")[1]["ref"]
+            _until(lambda: _ask(client, "GET", f"/workflows/{ref}")[1]["state"] not in ("queued", "running"))
+            return _ask(client, "GET", f"/workflows/{ref}")[1]
+
+        for customer in ("ada", "bob"):
+            _ask(client, "POST", "/orders", {"customer": customer, "cents": 1000}, customer)
+        _until(lambda: shop.count("charges") == 2)
+        shipped, refunded, closed = map(run, ("express/ada?city=Berlin", "express/bob?city=Ulm", "close-month"))
+
+    assert (shipped["state"], refunded["state"], closed["state"]) == ("succeeded", "dead", "succeeded")
+    assert "no courier delivers to Ulm" in refunded["steps"]["book a courier"]
+    assert list(closed["steps"]) == ["send statements", "statements", "record the balance"]
+    assert shop.rows("SELECT order_id, sum(cents) FROM charges GROUP BY 1 ORDER BY 1") == [("ada", 1900), ("bob", 1000)]
+    assert shop.rows("SELECT cents FROM balances") == [(2900,)]
+
+
 def test_the_pages_of_exports_do_not_reach_other_calls(shop: Shop, engine: Engine) -> None:
     seq = STORES.transport(engine, name="orders").publish("ada", _call("charge", customer="ada", order_id="a", cents=1))
     shop.start_server(SERVERS[0])

@@ -7,7 +7,7 @@ from uuid import uuid4
 from fastapi import HTTPException, status
 
 from qstore import write_session
-from shop import exports, transfers
+from shop import exports, transfers, workflows
 from shop.answers import ClientsId, NewOrder, OrderShown, new_app
 from shop.database import Session
 from shop.models import Order
@@ -18,6 +18,7 @@ __all__ = ["app"]
 app = new_app()
 app.include_router(exports.router)
 app.include_router(transfers.router)
+app.include_router(workflows.router)
 
 
 @app.post("/orders", status_code=status.HTTP_201_CREATED)

@@ -9,13 +9,17 @@ from datetime import timedelta
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from qstore import current_message, steps
+from qstore import Reject, current_message, steps
 from shop.answers import OrderShown
 from shop.models import Balance, Charge, Order, tasks
 
-__all__ = ["charge", "collect_transfer", "export_orders", "record_balance", "tasks"]
+__all__ = ["charge", "close_month", "collect_transfer", "export_orders", "record_balance", "ship_express", "tasks"]
 
 logger = logging.getLogger(__name__)
+
+EXPRESS_CENTS = 900
+
+COURIER_CITIES = ("Berlin", "Hamburg")
 
 
 @tasks.task(queue="orders", group="customer", max_attempts=20, retry_delay=5)
@@ -31,6 +35,50 @@ def collect_transfer(session: Session, order_id: str, cents: int) -> None:
     steps.run("invoice", logger.info, "sending the invoice for the order %s", order_id)
     steps.wait("payment", f"paid:{order_id}", timeout=timedelta(days=14))
     session.add(Charge(order_id=order_id, cents=cents))  # commits with the ack, so exactly once
+
+
+class NoCourierError(Exception):
+    """The courier does not deliver to a city."""
+
+
+def book_courier(order_id: str, city: str) -> str:
+    """Stand in for a request to the courier's API. Returns the tracking number."""
+    if city not in COURIER_CITIES:
+        raise NoCourierError(f"no courier delivers to {city}")
+    return f"EX-{order_id}"
+
+
+def add_charge(session: Session, order_id: str, cents: int) -> None:
+    """Charge an amount, or refund a negative one."""
+    session.add(Charge(order_id=order_id, cents=cents))
+
+
+@tasks.task(queue="reports", atomic=False)
+def ship_express(session: Session, order_id: str, city: str) -> None:
+    """Charge the express fee and book a courier. Without a courier, a compensation refunds the fee."""
+    steps.run("charge the fee", add_charge, session, order_id, EXPRESS_CENTS)
+    try:
+        tracking = steps.run("book a courier", book_courier, order_id, city)
+    except NoCourierError as error:
+        steps.run("refund the fee", add_charge, session, order_id, -EXPRESS_CENTS)
+        raise Reject from error  # a retry could ship the order although its fee is refunded
+    steps.run("tell the customer", logger.info, "the order %s has the tracking number %s", order_id, tracking)
+
+
+@tasks.task(queue="reports")
+def send_statement(session: Session, customer: str) -> None:
+    """Tell a customer the sum of their charges."""
+    cents = session.scalar(select(func.sum(Charge.cents)).join(Order).where(Order.customer == customer))
+    logger.info("sending %r a statement of %d cents", customer, cents or 0)
+
+
+@tasks.task(queue="reports", atomic=False)
+def close_month(session: Session) -> None:
+    """Send each customer a statement, in a call of its own. When all have gone out, record the balance."""
+    customers = [{"customer": each} for each in session.scalars(select(Order.customer).distinct())]
+    statements = steps.run("send statements", send_statement.send_many, session, customers)
+    steps.wait_for("statements", statements)
+    steps.run("record the balance", record_balance, session)
 
 
 @tasks.task(queue="reports", cron="0 4 * * *")
