@@ -157,6 +157,9 @@ class Application:
     def wait_step(self, name, signal):
         return done((steps.wait_async if self.is_async else steps.wait)(name, signal, 3600))
 
+    def wait_for_step(self, name, calls):
+        done((steps.wait_for_async if self.is_async else steps.wait_for)(name, calls))
+
     def worker(self, queue="default", **options):
         settings = {"on_event": self.events.append, "around": self.around, "handle_signals": False}
         return self.tasks.worker(self.sessions, queues=[queue], **settings, **options)

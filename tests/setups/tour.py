@@ -273,6 +273,41 @@ def steps_and_signals(app):
     app.expect("closed", "refunded")
 
 
+def workflows(app):
+    """A caught error, a retry after a step, children, a cancelled chain, and the trail."""
+    write = writer(app, "workflow part")
+
+    def fail_once(session: Session, what: str) -> None:
+        app.work(session, what)
+        if app.effects.count(what) == 1:
+            raise Planned(what)
+
+    def send_parts(session: Session):
+        app.begin(session)
+        return done(write.send_many(session, [{"what": "part 1"}, {"what": "part 2"}]))
+
+    @app.task(atomic=False, max_attempts=2, retry_delay=0)
+    def publish(session: Session, chain: str) -> None:
+        app.step("upload", fail_once, session, "upload")
+        with pytest.raises(Planned, match="card"):
+            app.step("card", fail_once, session, "card")
+        app.wait_for_step("parts done", app.step("parts", send_parts, session))
+        with pytest.raises(qstore.CallFailed, match=chain):
+            app.wait_for_step("chain", chain)
+        app.step("announce", fail_once, session, "announce")
+
+    with app.request() as session:
+        first = done(write.send(session, "cancelled charge"))
+        second = done(write.options(after=first, despite_cancelled=False).send(session, "cancelled parcel"))
+        call = done(publish.send(session, second.ref))
+    assert done(app.tasks.cancel(app.engine, first))
+    app.drain()
+    assert states(app, second, call) == ["cancelled", "succeeded"]
+    trail = done(app.tasks.steps(app.engine, call))
+    assert [each.name for each in trail] == ["upload", "card", "parts", "parts done", "chain", "announce"]
+    app.expect("upload", "part 1", "part 2", "announce", effects=["upload", "card", "announce"])
+
+
 def finding(app):
     write, Call, Note = writer(app, "found"), app.tasks.Call, app.Note  # noqa: N806  they are classes
     ended = done(write.send(app.engine, "joined"))
@@ -294,6 +329,8 @@ def draining_in_tests(app):
 
     @app.task(atomic=False)
     def tested_steps(session: Session) -> None:
+        with pytest.raises(qstore.steps.NoSignal):
+            app.wait_step("answer", "never")
         app.step("only", app.work, session, "tested step")
 
     for is_committed in (False, True):
@@ -301,7 +338,7 @@ def draining_in_tests(app):
             first = done(write.options(delay=3600).send(session, "tested"))
             tested_steps.options(after=[first]).send_on_commit(session)
             assert [call.name for call in done(app.tasks.sent(session))] == ["tested", "tested_steps"]
-            assert done(app.tasks.drain(session, around=app.around)) == 2
+            assert done(app.tasks.drain(session, around=app.around, time_out=True)) == 2
         work = ["tested", "tested step"]
         app.expect(rows=work if is_committed else [], effects=work)
 
@@ -315,7 +352,7 @@ def views_and_exports(app):
         with view.engine.connect() as connection:
             query = text("SELECT ref, state FROM qstore_calls_view WHERE task = 'shown'")
             assert [tuple(row) for row in connection.execute(query)] == [(call.ref, "queued")]
-        assert {row["kind"] for row in view.activity.attempts(failed=True)} == {"flaky"}
+        assert {row["kind"] for row in view.activity.attempts(failed=True)} == {"flaky", "publish"}
     url = app.command_url().render_as_string(hide_password=False)
     command.lines("export", url, "backup.jsonl", *app.command_options, cwd=app.folder)
     exported = (app.folder / "backup.jsonl").read_text(encoding="utf-8")
@@ -366,7 +403,7 @@ def schedules(app):
 FEATURES = [
     *(sending, sending_from_tasks, kinds_of_session, ordered_queues, results, retries, conflicts, cancelling),
     *(deadlines, unique_calls, concurrency_limits, rate_limits, lists_of_limits),
-    *(dependencies, steps_and_signals, finding),
+    *(dependencies, steps_and_signals, workflows, finding),
     *(draining_in_tests, views_and_exports, progress_and_stopping),
     schedules,  # the last one, because each later `run()` would send ticks
 ]
