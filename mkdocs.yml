@@ -53,6 +53,7 @@ nav:
           - how-to/limits.md
           - how-to/after.md
           - how-to/steps.md
+          - how-to/workflows.md
       - Ask about calls:
           - how-to/results.md
           - how-to/progress.md
