@@ -57,7 +57,7 @@ class View(FrameMethods, ChartMethods):
         self._owned = owned
         self._is_closed = False
         self.activity = Activity(lambda queue: self._choose(None, queue))
-        """`attempts`, `totals`, `workers` and `pauses` as lists of dicts, which need no library."""
+        """`attempts`, `totals`, `workers`, `pauses` and `limits` as lists of dicts, which need no library."""
         self.browse = Browse(self._choose, self.activity)
         """Capped counts and pages of rows, which are quick also in a large store."""
 

@@ -42,6 +42,7 @@ ADDRESSES = [
     "dead-letters?queue=mails",
     "workers",
     "schedules",
+    "limits",
     "signals",
     "keys",
     "key?key=a",

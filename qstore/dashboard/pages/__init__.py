@@ -8,6 +8,7 @@ from qstore.dashboard.pages.calls import call, calls, message
 from qstore.dashboard.pages.confirm import confirm
 from qstore.dashboard.pages.failures import dead_letters, failures
 from qstore.dashboard.pages.keys import key, keys
+from qstore.dashboard.pages.limits import limits
 from qstore.dashboard.pages.overview import overview
 from qstore.dashboard.pages.queues import queue
 from qstore.dashboard.pages.signals import signals
@@ -28,6 +29,7 @@ PAGES: dict[str, Callable[[Visit], str]] = {
     "dead-letters": dead_letters,
     "workers": workers,
     "schedules": schedules,
+    "limits": limits,
     "signals": signals,
     "keys": keys,
     "key": key,

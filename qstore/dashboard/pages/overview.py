@@ -101,6 +101,8 @@ def _link(problem: Problem) -> tuple[str, str]:
             return url("failures", queue=queue), "See the failures"
         case "no worker" | "killed worker" | "backlog" | "unknown kind":
             return url("workers"), "See the workers"
+        case "limit":
+            return url("limits"), "See the limits"
         case "missed schedule":
             return url("schedules"), "See the schedules"
     return url("queue", name=queue), "Open the queue"

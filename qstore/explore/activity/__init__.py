@@ -1,4 +1,4 @@
-"""Read attempts, totals, workers and pauses as plain dicts. This needs no library for data frames."""
+"""Read attempts, totals, workers, pauses and limits as plain dicts. This needs no library for data frames."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from sqlalchemy import ColumnElement
 
 from qstore.activity.records import OUTCOMES
 from qstore.errors import InvalidInput, InvalidType
+from qstore.explore.activity.limits import limits_of
 from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, Record, Source, sources_of
 from qstore.explore.activity.workers import workers_of
 from qstore.explore.rows.filters import contains
@@ -100,6 +101,15 @@ class Activity:
         """Return the paused queues, each with its `queue`, `reason` and `paused_at`."""
         found = (source.records(source.select(PAUSES)) for source in self.sources(queue))
         return sorted(chain.from_iterable(found), key=lambda pause: pause["queue"])
+
+    def limits(self, *, queue: str | None = None, most: int | None = None) -> list[Record]:
+        """Return the calls that run and wait under each limit and key. See `View.limits`.
+
+        `most`: read at most this number of keys of each queue. A key counts once for its running calls, and once for
+        each task that waits.
+        """
+        most = HIGHEST_INTEGER if most is None else check_int("most", most, at_least=1, at_most=HIGHEST_INTEGER)
+        return limits_of(self._choose(queue), most)
 
 
 def totals_of_kind(kind: str | None) -> list[ColumnElement[bool]]:

@@ -14,6 +14,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from qstore.backends.database.dialects import has_one_writer
 from qstore.backends.database.errors import display_name, in_one_line
 from qstore.errors import QstoreError
+from qstore.explore.activity.limits import waiting_rows
 from qstore.explore.rows import limits, lookups, states
 from qstore.explore.rows.columns import Column, to_dicts, to_seconds
 from qstore.explore.rows.limits import Count, Counts, Matches, Page, capped
@@ -261,16 +262,18 @@ def count_queue(reader: Reader) -> Counts:
     except (QstoreError, SQLAlchemyError) as error:
         place, unknown = reader.place, Count(0, is_capped=True)
         reason = str(error) if isinstance(error, QstoreError) else f"{display_name(place.engine)}: {in_one_line(error)}"
-        return Counts(place.name, place.store, reason, unknown, unknown, unknown, unknown, None)
+        return Counts(place.name, place.store, reason, unknown, unknown, unknown, unknown, None, unknown)
 
 
 def _counts(reader: Reader) -> Counts:
     dead = "SELECT 1 FROM {dead_letters} LIMIT :cap" if reader.has("dead_letters") else "SELECT 1 WHERE 1 = 0"
+    waiting = waiting_rows(reader) or "WHERE 1 = 0"
     query = f"""SELECT * FROM (SELECT count(*) AS backlog, min(since) FROM ({lookups.backlog(reader)}) AS b) AS b,
       (SELECT count(*) AS held, count(CASE state WHEN 'in flight' THEN 1 END) AS in_flight
         FROM (SELECT state FROM ({lookups.held(reader)}) AS h LIMIT :searched) AS h) AS h,
-      (SELECT count(*) AS dead FROM ({dead}) AS d) AS d"""
-    now, [(backlog, since, held, in_flight, dead_letters)] = fetch(reader, query, **limits.binds())
+      (SELECT count(*) AS dead FROM ({dead}) AS d) AS d,
+      (SELECT count(*) AS limited FROM (SELECT 1 {waiting} LIMIT :cap) AS w) AS w"""
+    now, [(backlog, since, held, in_flight, dead_letters, limited)] = fetch(reader, query, **limits.binds())
     is_partial = held > limits.SEARCHED
     return Counts(
         name=reader.place.name,
@@ -281,4 +284,5 @@ def _counts(reader: Reader) -> Counts:
         delayed=capped(held - in_flight, is_partial=is_partial),
         dead=capped(dead_letters),
         oldest_ready=None if since is None else max(now - to_seconds(since, 1000), 0.0),
+        limited=capped(limited),
     )

@@ -9,7 +9,7 @@ from typing import Any, Literal
 from qstore.calls.filter import CallFilter
 from qstore.calls.operations import Calls
 from qstore.explore import frames
-from qstore.explore.activity import Activity
+from qstore.explore.activity import Activity, limits
 from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, WORKERS
 from qstore.explore.frames import Library
 from qstore.explore.rows import calls
@@ -206,6 +206,14 @@ class FrameMethods(ABC):
     def pauses(self, *, queue: str | None = None, library: Library | None = None) -> Any:
         """Return a data frame of the paused queues, with the reason and the time."""
         return frames.of_records(PAUSES.columns, self.activity.pauses(queue=queue), library)
+
+    def limits(self, *, queue: str | None = None, library: Library | None = None) -> Any:
+        """Return a data frame with a row for each limit and key under which calls are `running` or `waiting`.
+
+        `key` is the argument of the parameter `by`, as text. `first_call` is the ref of the first call in line,
+        and `tasks` are those of the waiting calls. The rows with the earliest `waiting_since` come first.
+        """
+        return frames.of_records(limits.COLUMNS, self.activity.limits(queue=queue), library)
 
     @abstractmethod
     def _choose(self, store: str | None, queue: str | None) -> list[Reader]:

@@ -39,6 +39,8 @@ class Counts:
     dead: Count
     oldest_ready: float | None
     """The most seconds for which a message has been ready. None in the transport, which does not store this."""
+    limited: Count = Count(0)
+    """The delayed calls that a limit of their task holds back."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -59,10 +59,14 @@ class Reader:
         """Whether the store is a localkv with a version for each key. That can change while a view is open."""
         return self.place.store == LOCALKV.name and self.has(VERSIONS)
 
+    def beside(self) -> Reader:
+        """Return the activity store of the same mount or native file, without a check that it exists."""
+        place = self.place
+        return Reader(StoreLocation(place.bind, place.mount, ACTIVITY.name, columns=place.columns), self.clock)
+
     def activity(self) -> Reader | None:
         """Return the activity store of the same mount or native file. None if it has none, or only a part of it."""
-        place = self.place
-        found = Reader(StoreLocation(place.bind, place.mount, ACTIVITY.name, columns=place.columns), self.clock)
+        found = self.beside()
         with found.connected() as reader:
             is_complete = all(
                 reader._columns(table) - later_columns(ACTIVITY.name, table) == set(all_)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
-from qstore.explore.rules import messages, schedules, workers
+from qstore.explore.rules import limits, messages, schedules, workers
 from qstore.explore.rules.records import Facts, Inquiry, Problem
 
 QUICK: tuple[Callable[[Facts], Iterator[Problem]], ...] = (
@@ -26,6 +26,7 @@ READING: tuple[Callable[[Inquiry], Iterator[Problem]], ...] = (
     workers.waiting_groups,
     workers.unknown_kinds,
     messages.failing_message,
+    limits.long_waits,
     schedules.unfinished_schedules,
 )
 """These read rows. The dashboard applies them in the background, with `doctor`."""

@@ -1,0 +1,27 @@
+"""The page of limits: whom each of them holds back, and since when."""
+
+from __future__ import annotations
+
+from qstore.dashboard.call_search import search_for
+from qstore.dashboard.rendering import render
+from qstore.dashboard.visit import Visit
+from qstore.explore.activity.limits import by_limit
+from qstore.explore.rows.limits import CAP
+
+MOST_KEYS, MOST_KEYS_OF_ONE = 10, 500
+"""The keys that the page lists for each limit, and for a chosen one."""
+
+
+def limits(visit: Visit) -> str:
+    """Show the calls that run and wait under each limit, or under the one with a name."""
+    records, name = visit.view.activity.limits(queue=visit.args.get("queue"), most=CAP), visit.args.get("name")
+    return render(
+        "limits.html",
+        visit,
+        "limits",
+        limits={each: keys for each, keys in sorted(by_limit(records).items()) if name in (None, each)},
+        most=MOST_KEYS if name is None else MOST_KEYS_OF_ONE,
+        search_for=search_for,
+        is_costly=sum(each["waiting"] for each in records) > CAP,
+        is_cut=sum(len(each["tasks"]) + bool(each["running"]) for each in records) >= CAP,
+    )

@@ -1,0 +1,97 @@
+"""Reads how many calls run and wait under each limit and key."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from qstore.calls.limits import RESUMING, parse_key
+from qstore.calls.places import stored_name
+from qstore.explore.activity.tables import Record, utc
+from qstore.explore.rows import limits, lookups
+from qstore.explore.rows.columns import Column
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.statements import fetch
+from qstore.stores import ACTIVITY
+from qstore.validation import HIGHEST_INTEGER
+
+COLUMNS = (
+    Column("limit", "text"),
+    Column("by", "text"),
+    Column("key", "text"),
+    Column("running", "integer"),
+    Column("waiting", "integer"),
+    Column("waiting_since", "instant"),
+    Column("first_call", "text"),
+    Column("tasks", "texts"),
+    Column("queues", "texts"),
+)
+
+
+class _Row(NamedTuple):
+    """The running calls of a key in one queue, or the waiting calls of one task. `since`: epoch milliseconds."""
+
+    key: str
+    task: str | None
+    running: int
+    waiting: int
+    since: int | None
+    first: int | None
+
+
+def waiting_rows(queue: Reader) -> str | None:
+    """Return FROM and WHERE for the calls of a queue that a limit holds back. None if the queue can have no limits."""
+    place = queue.place
+    if place.naming.native or place.queue is None or not queue.beside().has("parked.witness"):
+        return None
+    return f"""FROM {place.mount.of(ACTIVITY.name)["parked"]} AS p WHERE reason = 'limit'
+       AND queue = '{stored_name(place)}' AND until > CAST(:now_microseconds AS DOUBLE PRECISION) / 1000000"""
+
+
+def limits_of(queues: Sequence[Reader], most: int = HIGHEST_INTEGER) -> list[Record]:
+    """Return a record for each key under which calls run or wait. Those that have waited longest come first.
+
+    `most`: the number of rows that are read for each queue.
+    """
+    found: dict[object, Record] = {}
+    rows = [(queue.place, row) for queue in queues if queue.place.kind.is_queue for row in _rows(queue, most)]
+    for place, row in sorted(rows, key=lambda each: each[1].since or HIGHEST_INTEGER):
+        record = found.setdefault((place.engine, place.mount, row.key), _new_record(row.key))
+        if row.waiting and not record["waiting"]:
+            record.update(waiting_since=row.since and utc(row.since / 1000), first_call=f"{place.name}:{row.first}")
+        record["running"] += row.running
+        record["waiting"] += row.waiting
+        record["tasks"] = sorted({*record["tasks"], row.task} - {None})
+        record["queues"] = sorted({*record["queues"], place.name})
+    return list(found.values())
+
+
+def by_limit(records: Sequence[Record]) -> dict[str, list[Record]]:
+    """Group the result of `limits_of` by the name of the limit, in the same order."""
+    groups: dict[str, list[Record]] = {}
+    for record in records:
+        groups.setdefault(record["limit"], []).append(record)
+    return groups
+
+
+def _rows(queue: Reader, most: int) -> list[_Row]:
+    with queue.connected() as reader:
+        if (waiting := waiting_rows(reader)) is None:
+            return []
+        query = f"""SELECT * FROM (
+            SELECT ltrim(p.key, '{RESUMING}') AS key, kind, 0 AS running, count(*) AS waiting, min(witness) AS since,
+                   min(message_id) AS first {waiting} GROUP BY p.key, kind
+            UNION ALL
+            SELECT key, NULL, count(DISTINCT message_id), 0, NULL, NULL
+              FROM {reader.place.mount.of(ACTIVITY.name)["starts"]} WHERE queue = '{stored_name(reader.place)}'
+               AND message_id IN (SELECT id FROM ({lookups.held(reader)}) AS h WHERE state = 'in flight') GROUP BY key
+          ) AS r ORDER BY running DESC, since NULLS LAST, key LIMIT :most"""
+        return [_Row(*row) for row in fetch(reader, query, most=most, **limits.binds())[1]]
+
+
+def _new_record(key: str) -> Record:
+    name, by, value = parse_key(key)
+    shown = json.loads(value) if value and value.startswith('"') else value
+    empty: Record = {"running": 0, "waiting": 0, "waiting_since": None, "first_call": None, "tasks": [], "queues": []}
+    return {"limit": name, "by": by, "key": shown, **empty}
