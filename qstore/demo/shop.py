@@ -12,7 +12,7 @@ from functools import lru_cache
 from sqlalchemy import delete, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from qstore import Tasks
+from qstore import Limit, Tasks
 
 CREDIT_LIMIT = Decimal(5000)
 VAT = {"DE": Decimal("0.19"), "GB": Decimal("0.20"), "NL": Decimal("0.21")}
@@ -63,6 +63,7 @@ def charge(session: Session, customer: str, order_id: int, amount: Decimal) -> N
     order.paid = True
     send_receipt.send(session, to=order.email, order_id=order_id)
     write_invoice.send(session, order_id=order_id, country=order.country, amount=amount)
+    update_crm.send(session, customer=customer)
     if amount > 90:
         ask_for_review.options(delay=120).send(session, customer=customer, order_id=order_id)
 
@@ -84,6 +85,16 @@ def write_invoice(session: Session, order_id: int, country: str, amount: Decimal
     """Keep the invoice of an order for an hour."""
     invoice = json.dumps({"amount": str(amount), "vat": f"{amount * VAT[country]:.2f}"})
     tasks.stores.localkv(session).put(f"invoice:{order_id}", invoice.encode(), ttl=3600)
+
+
+@tasks.task(
+    queue="accounting",
+    limit=[Limit(name="crm customer", rate=1, period=30, by="customer"), Limit(name="crm", at_once=1, rate=2)],
+    expires=600,
+)
+def update_crm(customer: str) -> None:  # noqa: ARG001  the limit needs it
+    """Act as a call to a service with rate limits. Calls wait behind them."""
+    time.sleep(0.3)
 
 
 @tasks.task(queue="accounting", every=10)
