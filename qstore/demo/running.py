@@ -55,12 +55,7 @@ class Customers:
 
     def keep_ordering(self, engine: Engine) -> float:
         """Place an order unless a queue is full. Returns the seconds until the next one."""
-        stores = shop.tasks.stores
-        queues = (
-            stores.transport(engine, name="orders"),
-            stores.localqueue(engine, name="mails"),
-            stores.localqueue(engine, name="accounting"),
-        )
+        queues = (shop.tasks.repository(engine, name) for name in shop.tasks.all_queues)
         if all(queue.count_ready() < MOST_WAITING for queue in queues):
             self.order(engine, 1)
         return random.uniform(0.3, 1.7)  # noqa: S311  not a secret
@@ -78,7 +73,7 @@ def running_shop(path: str) -> Iterator[Engine]:
         logger = logging.getLogger("qstore.worker")
         stack.callback(logger.setLevel, logger.level)
         logger.setLevel(logging.CRITICAL)  # the failures are intended, and the dashboard shows them
-        for queues, periodic in ((["orders"], [customers.keep_ordering]), (["mails", "accounting"], [])):
+        for queues, periodic in ((["orders"], [customers.keep_ordering]), (shop.tasks.queues, [])):
             worker = shop.tasks.worker(
                 sessionmaker(engine),
                 queues=queues,

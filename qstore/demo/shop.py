@@ -12,7 +12,7 @@ from functools import lru_cache
 from sqlalchemy import delete, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from qstore import Limit, Tasks
+from qstore import Limit, Tasks, steps
 
 CREDIT_LIMIT = Decimal(5000)
 VAT = {"DE": Decimal("0.19"), "GB": Decimal("0.20"), "NL": Decimal("0.21")}
@@ -42,7 +42,7 @@ class PaymentDeclined(Exception):
     """The bank has refused a payment."""
 
 
-tasks = Tasks(Base, queues=["mails", "accounting"], ordered_queues=["orders"])
+tasks = Tasks(Base, queues=["mails", "accounting", "shipping"], ordered_queues=["orders"])
 
 
 def place_order(session: Session, customer: str, email: str, country: str, amount: Decimal) -> None:
@@ -64,6 +64,7 @@ def charge(session: Session, customer: str, order_id: int, amount: Decimal) -> N
     send_receipt.send(session, to=order.email, order_id=order_id)
     write_invoice.send(session, order_id=order_id, country=order.country, amount=amount)
     update_crm.send(session, customer=customer)
+    ship.send(session, order_id=order_id, country=order.country)
     if amount > 90:
         ask_for_review.options(delay=120).send(session, customer=customer, order_id=order_id)
 
@@ -97,6 +98,28 @@ def update_crm(customer: str) -> None:  # noqa: ARG001  the limit needs it
     time.sleep(0.3)
 
 
+@tasks.task(queue="shipping", atomic=False)
+def ship(session: Session, order_id: int, country: str) -> None:
+    """A workflow: pack the parcel, wait for the courier's signal, and tell the customer."""
+    steps.run("pack", time.sleep, 0.4)
+    steps.run("call the courier", call_courier, session, order_id, country)
+    steps.wait("pickup", f"picked-up:{order_id}", timeout=3600)
+    steps.run("tell the customer", send_mail, "customer@example.org", f"Order {order_id} is on its way")
+
+
+def call_courier(session: Session, order_id: int, country: str) -> str:
+    """Return the number of the parcel. No courier comes for Switzerland: `qstore signal` helps."""
+    if country != "CH":
+        pick_up.options(delay=20).send(session, order_id=order_id)
+    return f"{country}-{order_id:06}"
+
+
+@tasks.task(queue="shipping")
+def pick_up(session: Session, order_id: int) -> None:
+    """Act as the courier, who reports that a parcel was picked up."""
+    tasks.signal(session, f"picked-up:{order_id}", {"by": "Speedy Parcels"}, keep=600)
+
+
 @tasks.task(queue="accounting", every=10)
 def count_unpaid_orders(session: Session) -> None:
     """Keep the number of unpaid orders in a key."""
@@ -109,7 +132,7 @@ def tidy_up(session: Session) -> None:
     """Delete the paid orders and the dead letters, so that the file does not grow without limit."""
     session.execute(delete(Order).where(Order.paid))
     tasks.stores.transport(session, name="orders").delete_dead_letters()
-    for name in ("mails", "accounting"):
+    for name in tasks.queues:
         tasks.stores.localqueue(session, name=name).delete_dead_letters()
 
 

@@ -100,6 +100,7 @@ def test_web_demo_shows_a_running_shop_and_leaves_nothing_after_sigterm(tmp_path
             wait_until(lambda: "checked the stores" in get(port, "/")[1])
             assert "count_unpaid_orders" in get(port, "/schedules")[1]
             wait_until(lambda: "update_crm" in get(port, "/limits")[1])
+            wait_until(lambda: "picked-up:" in get(port, "/signals")[1])
             assert "last-order:ada" in get(port, "/keys?prefix=last")[1]
             [file] = tmp_path.glob("*/shop.sqlite")
             with open_view(file) as view:
