@@ -74,7 +74,11 @@ class Calls:
 
     def steps(self, ref: str) -> list[trail.StepStatus]:
         """Return the steps, sleeps and waits of a call, oldest first. A finished call has its last 100."""
-        for queue, [id] in self._named([ref]) if self.status(ref) is not None else ():
+        return [] if (call := self.status(ref)) is None else self.steps_of(call)
+
+    def steps_of(self, call: CallStatus) -> list[trail.StepStatus]:
+        """As `steps`, for a call that is known."""
+        for queue, [id] in self._named([call.ref]):
             names, key = COLUMNS.split(", "), trail_key(f"{stored_name(queue)}:{id}")
             steps = table(queue.mount, ACTIVITY.name, "steps", "queue", "message_id", *names).c
             query = select(rows_in(queue, self._clock).now, *(steps[name] for name in names))

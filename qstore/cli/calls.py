@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import sys
 from collections.abc import Iterable, Iterator
+from dataclasses import asdict
 from datetime import datetime, timedelta
 from io import StringIO
 from itertools import chain, islice
@@ -17,6 +18,7 @@ from qstore import View
 from qstore.calls.filter import CallFilter
 from qstore.calls.operations import Calls
 from qstore.calls.records import CallStatus, Progress
+from qstore.calls.trail import StepStatus
 from qstore.cli.call_filter import check_refs, with_filter
 from qstore.cli.history import show_attempts
 from qstore.cli.inspect import viewing
@@ -36,8 +38,8 @@ from qstore.cli.output import (
 )
 from qstore.errors import InvalidInput
 from qstore.escaping import escape
-from qstore.explore.durations import format_duration
-from qstore.explore.rows.calls import COLUMNS, as_record
+from qstore.explore.durations import format_duration, format_short_duration
+from qstore.explore.rows.calls import COLUMNS, as_record, state_of_step
 
 IN_TABLE, PAGE, MOST_ATTEMPTS = 20, 2000, 20
 
@@ -69,7 +71,7 @@ def calls(
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Find calls of tasks, the newest first, or show one. Exit code 1 if REF is unknown.
+    """Find calls of tasks, the newest first, or show one with its steps. Exit code 1 if REF is unknown.
 
     A call that has succeeded is known while its result or its history is kept, a cancelled or expired one for a day.
     """
@@ -87,8 +89,11 @@ def calls(
         elif (call := source.status(ref)) is None:
             echo(unknown(ref, view), err=True)
             raise typer.Exit(1)
-        elif json or as_csv:
-            _print_csv([call]) if as_csv else _print_json([call])
+        elif as_csv:
+            _print_csv([call])
+        elif json:
+            steps = [asdict(step) | {"duration": step.duration} for step in source.steps_of(call)]
+            print_json(as_record(call) | {"steps": steps})
         else:
             _show_one(view, source, call)
 
@@ -144,9 +149,28 @@ def _show_one(view: View, source: Calls, call: CallStatus) -> None:
             echo(f"{column.name}: {_cell(value)}{' UTC' if isinstance(value, datetime) else ''}")
     if (result := source.result_json(call.ref)) is not None:
         echo(f"result: {result.decode(errors='replace')}")
+    if steps := source.steps_of(call):
+        echo()
+        _show_steps(call, steps, view.browse.now())
     if attempts := view.activity.attempts(queue=call.queue, message_id=call.id, limit=MOST_ATTEMPTS):
         echo()
         show_attempts(attempts)
+
+
+def _show_steps(call: CallStatus, steps: list[StepStatus], now: datetime) -> None:
+    rows = [
+        (
+            shortened(step.name, 60),
+            step.kind,
+            state_of_step(call, step),
+            clock_time(step.started_at),
+            format_short_duration(max(((step.finished_at or now) - step.started_at).total_seconds(), 0)),
+            "" if step.result is None else shortened(json_line(step.result), 80),
+            shortened(step.error or "", 100),
+        )
+        for step in steps
+    ]
+    print_list(("step", "kind", "state", "started (UTC)", "took", "result", "error"), rows, right=("took",), long=2)
 
 
 def _cell(value: object) -> str:

@@ -29,7 +29,7 @@ from qstore.cli.output import (
 from qstore.cli.workers import say_that_nothing_is_recorded
 from qstore.errors import InvalidInput
 from qstore.explore import View
-from qstore.explore.durations import format_duration
+from qstore.explore.durations import format_short_duration
 
 Record = dict[str, Any]
 
@@ -138,7 +138,7 @@ def show_attempts(attempts: list[Record]) -> None:
         if _was_cut_off(each):
             echo(f"  noticed {time}. Its start and its worker are not recorded: `qstore workers` lists lost workers")
         else:
-            echo(f"  started {time}, took {_took(each['duration'])}, on {each['worker_id']}")
+            echo(f"  started {time}, took {format_short_duration(each['duration'])}, on {each['worker_id']}")
         if each["traceback"] and each["traceback"] == before:
             echo("  the same traceback as above")
         else:
@@ -162,7 +162,7 @@ def _show_list(attempts: list[Record], *, has_several: bool) -> None:
             each["kind"] or "",
             str(each["attempt"]),
             "dead" if each["outcome"] == "dead-lettered" else each["outcome"],
-            "" if _was_cut_off(each) else _took(each["duration"]),
+            "" if _was_cut_off(each) else format_short_duration(each["duration"]),
             each["group_id"] or "",
             each["error"] or "",
         )
@@ -203,8 +203,10 @@ def _show_hours(hours: list[Record], *, has_several: bool) -> None:
             f"{each['hour']:%Y-%m-%d %H:%M}",
             f"{each['succeeded']:,}",
             f"{each['failed']:,}",
-            _took(each["total_duration"] / count) if (count := each["succeeded"] + each["failed"]) else "",
-            _took(each["longest_duration"]) if count else "",
+            format_short_duration(each["total_duration"] / count)
+            if (count := each["succeeded"] + each["failed"])
+            else "",
+            format_short_duration(each["longest_duration"]) if count else "",
             "" if each["backlog"] is None else f"{each['backlog']:,}",
         )
         for each in hours
@@ -214,7 +216,3 @@ def _show_hours(hours: list[Record], *, has_several: bool) -> None:
 
 def _hour(time: datetime) -> datetime:
     return time.astimezone(UTC).replace(minute=0, second=0, microsecond=0)
-
-
-def _took(seconds: float) -> str:
-    return f"{seconds * 1000:.0f} ms" if seconds < 1 else format_duration(seconds)

@@ -16,7 +16,7 @@ from markupsafe import escape as as_html
 
 from qstore.dashboard.visit import Visit
 from qstore.escaping import escape
-from qstore.explore.durations import format_duration
+from qstore.explore.durations import format_short_duration
 from qstore.naming import NATIVE
 
 _DONE = {
@@ -148,10 +148,6 @@ def _span(seconds: float) -> str:
     return f"{max(seconds, 0):.0f} s"
 
 
-def _duration(seconds: float) -> str:
-    return f"{seconds * 1000:.0f} ms" if seconds < 1 else format_duration(seconds)
-
-
 def _commands(command: str, visit: Visit) -> list[str]:
     """Fill in PLACE. With a naming, the commands must look at the same mount as the dashboard."""
     place, naming = shlex.quote(visit.place), visit.naming or NATIVE
@@ -176,7 +172,7 @@ _TEMPLATES.filters.update(
     commands=_commands,
     counted=counted,
     cut=_cut,
-    duration=_duration,
+    duration=format_short_duration,
     lines=_lines,
     number=_number,
     one_line=_one_line,

@@ -25,6 +25,11 @@ def format_duration(seconds: float) -> str:
     return " ".join(parts)
 
 
+def format_short_duration(seconds: float) -> str:
+    """As `format_duration`, with milliseconds for less than a second."""
+    return f"{seconds * 1000:.0f} ms" if seconds < 1 else format_duration(seconds)
+
+
 def format_time(epoch: float) -> str:
     """Format epoch seconds as a time in UTC."""
     try:

@@ -15,6 +15,7 @@ from sqlalchemy.orm import DeclarativeBase, sessionmaker
 from werkzeug import Response
 
 import qstore
+from qstore import steps
 from qstore.tasks.schedules import Ticker
 from tests.dashboard import served
 
@@ -47,6 +48,13 @@ def send_mail(to: str) -> None:
 @tasks.task(queue="orders", group="customer", max_attempts=1)
 def charge(customer: str) -> None:
     raise LookupError(customer)
+
+
+@tasks.task(atomic=False)
+def fulfil(order: str) -> None:
+    steps.run(order, lambda: order)
+    steps.run("reserve", lambda: "x" * 300)
+    steps.wait("payment", f"paid:{order}", timeout=3600)
 
 
 tasks.schedule(send_mail, cron="0 4 * * *", arguments={"to": "report@example.org"})
@@ -131,6 +139,8 @@ def each_page(page: Page, engine: Engine, text: str) -> Iterator[bool]:
     """Put a text wherever users can store one, and open each page. Yields whether the page must show the text."""
     charge.send(engine, text)
     tasks.stores.localqueue(engine, name="mails").send({"kind": text})
+    workflow = fulfil.send(engine, text)
+    tasks.signal(engine, text, text)
     tasks.worker(sessionmaker(engine), worker_id=text, max_attempts=1).drain()
     charge.send(engine, text)
     tasks.repository(engine, "orders").pause(text)
@@ -149,6 +159,8 @@ def each_page(page: Page, engine: Engine, text: str) -> Iterator[bool]:
         ("calls", {}),
         ("call", {"ref": "orders:2"}),
         ("confirm", {"action": "cancel", "group": text}),
+        ("call", {"ref": workflow.ref}),
+        ("signals", {}),
         ("tasks", {}),
         ("task", {"name": text}),
     ):
@@ -202,6 +214,20 @@ def test_an_operator_searches_for_a_call_and_sees_what_happened(page: Page) -> N
     expect(page.get_by_role("link", name="mails:")).to_have_text(["mails:2"])
     link(page, "mails:2").click()
     expect(page.locator("pre", has_text="Traceback")).to_contain_text("ValueError: linus is no address")
+
+
+def test_an_operator_sees_which_step_an_order_has_reached_and_whether_its_signal_has_come(
+    page: Page, shop: Engine
+) -> None:
+    call = fulfil.send(shop, "17")
+    work(shop)
+    link(page, "Signals").click()
+    link(page, call.ref).click()
+    reserve, payment = (page.locator(".timeline tr", has_text=name) for name in ("reserve", "payment"))
+    expect(payment).to_contain_text("waiting")
+    assert reserve.locator("th .text").evaluate("name => name.offsetHeight") < 30  # one line, beside a long result
+    tasks.signal(shop, "paid:17")
+    expect(payment).to_contain_text("done")
 
 
 def test_an_operator_cancels_all_calls_that_match(page: Page, shop: Engine) -> None:

@@ -15,8 +15,8 @@ MOST = 12
 
 NEEDS_MORE = {
     "queue?name=orders&group=a": 15,
-    "message?queue=mails&id=1": 14,
-    "message?queue=orders&id=2": 15,
+    "message?queue=mails&id=1": 15,
+    "message?queue=orders&id=2": 16,
     "calls": 19,
 }
 """A comment in the code of each of these pages says why."""

@@ -1,6 +1,8 @@
 """Parked calls and steps in the dashboard, in `explain` and in `doctor`."""
 
 import re
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from importlib import import_module
 
 import pytest
@@ -9,6 +11,7 @@ from sqlalchemy.orm import sessionmaker
 
 import qstore
 from qstore import steps
+from qstore.dashboard.pages.timeline import timeline
 from qstore.explore import doctor
 from tests.dashboard.reading import browsing
 
@@ -32,6 +35,19 @@ def fulfil(customer: str) -> None:
 def fail() -> None:
     steps.run("pay", pay)
     raise LookupError
+
+
+def refuse() -> None:
+    raise ValueError("<b>declined input_value=4111")
+
+
+@tasks.task(atomic=False)
+def refund(rounds: int = 1) -> None:
+    for number in range(rounds):
+        steps.run(f"<i>ticket {number}", lambda: "<b>T-17")
+    with suppress(ValueError):
+        steps.run("card", refuse)
+    steps.wait("approval", "approved", timeout=86400)
 
 
 @pytest.fixture
@@ -152,3 +168,52 @@ def test_the_page_of_signals_says_whether_a_signal_has_come(engine, monkeypatch)
         assert ('approved:17 sent {"by":"grace"}' in kept, "paid" in kept, "the first 1" in kept) == (True, False, True)
     with browsing(engine, show_payloads=False) as get:
         assert "approved:17 sent hidden" in get("signals").text
+
+
+def steps_on(page):
+    """Return the text of the timeline, without its times."""
+    text = page.text.partition("Steps")[2].partition("Arguments")[0]
+    return re.sub(r"(just now|\d+ s ago) [\d.]+ m?s", "…", text)
+
+
+def test_the_page_of_a_call_shows_its_steps_while_it_waits_and_after_its_end(engine):
+    cancelled, succeeded = refund.send_many(engine, [{}, {}])
+    worker, address = tasks.worker(sessionmaker(engine)), f"call?ref={cancelled.ref}"
+    worker.drain()
+
+    with browsing(engine, show_payloads=False) as get:
+        assert "<i>ticket 0 done … hidden" in (text := steps_on(get(address)))
+        assert ("declined" in text, "4111" in text, "T-17" in text) == (True, False, False)
+    with browsing(engine) as get:
+        assert steps_on(get(address)).endswith(
+            '<i>ticket 0 done … "<b>T-17" card failed … ValueError: <b>declined input_value=4111'
+            " approval wait waiting … so far "
+        )
+        assert get(address).names.isdisjoint("bi")
+        tasks.cancel(engine, cancelled)
+        tasks.signal(engine, "approved", "secret")
+        worker.drain()
+        assert "approval wait cancelled" in steps_on(get(address))
+        assert "approval wait done … A finished call" in steps_on(get(f"call?ref={succeeded.ref}"))
+
+
+def test_a_long_timeline_shows_its_end(engine, monkeypatch):
+    monkeypatch.setattr(import_module("qstore.dashboard.pages.calls"), "MOST_KEPT", 3)
+    call = refund.send(engine, 3)
+    tasks.worker(sessionmaker(engine)).drain()
+
+    with browsing(engine) as get:
+        text = steps_on(get(f"call?ref={call.ref}"))
+    assert ("the last 3 of 5 steps" in text, "ticket 1" in text, "ticket 2" in text) == (True, False, True)
+
+
+def test_the_bars_of_a_timeline_have_the_proportions_of_the_times(engine):
+    start, second = datetime(2030, 1, 1, tzinfo=UTC), timedelta(seconds=1)
+    taken = [
+        qstore.StepStatus("quick", "step", start, start),
+        qstore.StepStatus("slow", "step", start, start + 33 * second),
+        qstore.StepStatus("open", "sleep", start + 33 * second, None),
+    ]
+    bars = timeline(tasks.status(engine, refund.send(engine)), taken, start + 99 * second)
+    found = [(bar.state, bar.seconds, bar.x, bar.width) for bar in bars]
+    assert found == [("done", 0, 0, 1), ("done", 33, 0, 34), ("sleeping", 66, 33, 67)]

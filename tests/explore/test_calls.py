@@ -6,6 +6,7 @@ import csv
 import io
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import fields
 from datetime import UTC, datetime, timedelta
 from inspect import signature
@@ -94,7 +95,7 @@ def test_command_shows_one_call_with_its_result_or_traceback(shop: Shop) -> None
     assert 'result: "paid"' in shop.run("calls", "default:1").stdout
     assert 'raise ValueError("the card has expired")' in shop.run("calls", "default:2").stdout
     call = json.loads(shop.run("calls", "default:1", "--json").stdout)
-    assert (list(call), call["arguments"]) == (NAMES, {"order_id": 17})
+    assert (list(call), call["arguments"], call["steps"]) == ([*NAMES, "steps"], {"order_id": 17}, [])
     assert "no longer kept" in shop.run("calls", "default:9", code=1).stderr
     assert "The queues are default, orders" in shop.run("calls", "mails:1", code=1).stderr
 
@@ -258,3 +259,28 @@ def test_command_refuses_a_signal_that_could_not_arrive(shop: Shop, tmp_path: Pa
     LocalQueueRepository.open(tmp_path / "data").close()
     shop.place = str(tmp_path / "data")
     assert "found no mounted queue" in error_of("approved")
+
+
+def test_command_shows_the_steps_of_a_call(shop: Shop) -> None:
+    @shop.tasks.task(atomic=False)
+    def refund() -> None:
+        steps.run("ticket\x1b[2J", lambda: "T-17")
+        with suppress(ValueError):
+            steps.run("parse", int, "x")
+        steps.wait("approval", "approved", 600)
+
+    ref = refund.send(shop.engine).ref
+    shop.work()
+
+    _, ticket, parse, approval = map(str.split, shop.run("calls", ref).stdout.partition("\n\n")[2].splitlines())
+    assert (ticket[:3], ticket[-1]) == (["ticket\\x1b[2J", "step", "done"], '"T-17"')
+    assert (parse[:3], "ValueError:" in parse) == (["parse", "step", "failed"], True)
+    assert approval[:3] == ["approval", "wait", "waiting"]
+    first, _, last = json.loads(shop.run("calls", ref, "--json").stdout)["steps"]
+    assert list(first) == ["name", "kind", "started_at", "finished_at", "result", "error", "duration"]
+    assert (first["result"], first["duration"] >= 0, last["finished_at"], last["duration"]) == (
+        "T-17",
+        True,
+        None,
+        None,
+    )

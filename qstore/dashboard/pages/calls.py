@@ -9,10 +9,12 @@ from werkzeug.exceptions import NotFound
 
 from qstore.calls.operations import Calls
 from qstore.calls.records import STATES, CallPage, CallStatus, parse_ref
+from qstore.calls.trail import MOST_KEPT
 from qstore.dashboard.call_search import CONDITIONS, call_filter, call_stores, search_for
 from qstore.dashboard.pages.arguments import chosen_queue, integer, required
 from qstore.dashboard.pages.payloads import indented
 from qstore.dashboard.pages.queues import about_message
+from qstore.dashboard.pages.timeline import timeline
 from qstore.dashboard.rendering import render, url
 from qstore.dashboard.visit import Visit
 from qstore.errors import InvalidInput, short_repr
@@ -76,7 +78,7 @@ def message(visit: Visit) -> str:
 
 
 def _message_or_call(visit: Visit, address: str, queue: str, id: int) -> str:
-    """Show a call with its arguments, progress, result and attempts. Any other message is shown with its payload."""
+    """Show a call with its arguments, progress, steps, result and attempts, or another message with its payload."""
     reader, status = Calls(call_stores(visit.view)), None
     lacks_revision = visit.has_calls(queue) and not _keeps_calls(visit, queue)
     if visit.has_calls(queue) and not lacks_revision:
@@ -84,15 +86,19 @@ def _message_or_call(visit: Visit, address: str, queue: str, id: int) -> str:
     if status is None:
         about = about_message(visit, queue, id)
         return render("message.html", visit, address, **about, lacks_revision=lacks_revision and address == "call")
-    # With `explain`, a dead call or one in an ordered queue needs more than 12 statements.
+    # With `explain` and the steps, a dead call or one in an ordered queue needs more than 12 statements.
     result = reader.result_json(status.ref) if status.state == "succeeded" and visit.show_payloads else None
+    steps, now = reader.steps_of(status), visit.view.browse.now()
     return render(
         "call.html",
         visit,
         address,
         **about_message(visit, queue, id, has_left=status.state not in ("queued", "running", "dead")),
         call=status,
-        steps=visit.view.browse.steps(queue, id) if status.state in ("queued", "running", "dead") else [],
+        now=now,
+        timeline=timeline(status, steps[-MOST_KEPT:], now),
+        earlier_steps=len(steps[:-MOST_KEPT]),
+        most_steps=MOST_KEPT,
         arguments=_arguments(status) if visit.show_payloads else None,
         result=None if result is None else _shortened(indented(result.decode(errors="replace"))),
     )

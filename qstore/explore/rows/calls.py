@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from datetime import timedelta
 from typing import Any
 
 from qstore.calls.operations import Calls
 from qstore.calls.records import CallStatus
+from qstore.calls.trail import StepStatus
 from qstore.explore.rows.columns import Column
 from qstore.explore.rows.reading import Reader
 
@@ -28,6 +30,9 @@ COLUMNS = (
     Column("waits_for", "text"),
 )
 
+_ONE_TRANSACTION = timedelta(seconds=0.5)
+"""The most time between two readings of the clock in the transaction that ends a call."""
+
 
 def as_record(call: CallStatus) -> dict[str, Any]:
     """Return the values of `COLUMNS`. Durations are seconds."""
@@ -43,3 +48,13 @@ def status_of(queue: Reader, id: int) -> CallStatus | None:
         if activity is None or not activity.has("calls"):
             return None
         return Calls([reader.place], reader.clock).status(f"{reader.place.name}:{id}")
+
+
+def state_of_step(call: CallStatus, step: StepStatus) -> str:
+    """Return `done`, `failed`, `sleeping`, `waiting`, or `cancelled` for a sleep or wait that ended with its call."""
+    if step.finished_at is None:
+        return "sleeping" if step.kind == "sleep" else "waiting"
+    if step.error is not None:
+        return "failed"
+    ends_with_call = call.finished_at is not None and (call.finished_at - step.finished_at) < _ONE_TRANSACTION
+    return "cancelled" if call.state == "cancelled" and step.kind != "step" and ends_with_call else "done"

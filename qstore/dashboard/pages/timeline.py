@@ -1,0 +1,43 @@
+"""The steps of a call as the rows of a timeline."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from datetime import datetime
+from typing import NamedTuple
+
+from qstore.calls.records import CallStatus
+from qstore.calls.trail import StepStatus
+from qstore.explore.rows.calls import state_of_step
+
+WIDTH = 100
+"""The width of the timeline in the units of its SVG."""
+
+_LEAST_WIDTH = 1
+"""A step of milliseconds must be visible beside a wait of days."""
+
+
+class Bar(NamedTuple):
+    """A step on the timeline. `seconds`: until now, if it has not ended. `result`: JSON."""
+
+    step: StepStatus
+    state: str
+    seconds: float
+    result: str | None
+    x: float
+    width: float
+
+
+def timeline(call: CallStatus, steps: Sequence[StepStatus], now: datetime) -> list[Bar]:
+    """Place steps between the start of the first one and the end of the last one."""
+    if not steps:
+        return []
+    first, bars = steps[0].started_at, []
+    scale = (WIDTH - _LEAST_WIDTH) / max(((steps[-1].finished_at or now) - first).total_seconds(), 0.001)
+    for step in steps:
+        seconds = max(((step.finished_at or now) - step.started_at).total_seconds(), 0)
+        result = None if step.result is None else json.dumps(step.result, ensure_ascii=False)
+        x, width = (step.started_at - first).total_seconds() * scale, seconds * scale + _LEAST_WIDTH
+        bars.append(Bar(step, state_of_step(call, step), seconds, result, round(x, 2), round(width, 2)))
+    return bars
