@@ -55,15 +55,18 @@ def limits_of(queues: Sequence[Reader], most: int = HIGHEST_INTEGER) -> list[Rec
     `most`: the number of rows that are read for each queue.
     """
     found: dict[object, Record] = {}
-    rows = [(queue.place, row) for queue in queues if queue.place.kind.is_queue for row in _rows(queue, most)]
-    for place, row in sorted(rows, key=lambda each: each[1].since or HIGHEST_INTEGER):
-        record = found.setdefault((place.engine, place.mount, row.key), _new_record(row.key))
+    rows: list[tuple[_Row, str, object]] = []
+    for queue in (each for each in queues if each.place.kind.is_queue):
+        name, mount = queue.place.name, (queue.place.engine, queue.place.mount)
+        rows += [(row, name, mount) for row in _rows(queue, most)]
+    for row, name, of_mount in sorted(rows, key=lambda each: each[0].since or HIGHEST_INTEGER):
+        record = found.setdefault((of_mount, row.key), _new_record(row.key))
         if row.waiting and not record["waiting"]:
-            record.update(waiting_since=row.since and utc(row.since / 1000), first_call=f"{place.name}:{row.first}")
+            record.update(waiting_since=row.since and utc(row.since / 1000), first_call=f"{name}:{row.first}")
         record["running"] += row.running
         record["waiting"] += row.waiting
         record["tasks"] = sorted({*record["tasks"], row.task} - {None})
-        record["queues"] = sorted({*record["queues"], place.name})
+        record["queues"] = sorted({*record["queues"], name})
     return list(found.values())
 
 
