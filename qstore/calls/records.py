@@ -72,8 +72,9 @@ class CallStatus:
         if self.started_at and self.finished_at and self.state in ("succeeded", "dead"):
             # The attempt is recorded just after its dead letter, and `started_at` is counted back from then.
             passed = max(self.finished_at - self.started_at, timedelta(0))
-            is_all = self._run_time is None or self._run_time >= passed.total_seconds()
-            return passed if is_all else timedelta(seconds=self._run_time)
+            if self._run_time is not None and self._run_time < passed.total_seconds():
+                return timedelta(seconds=self._run_time)
+            return passed
         return None
 
 

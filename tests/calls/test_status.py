@@ -180,6 +180,7 @@ def test_a_call_that_find_has_returned_can_be_passed_on(each_app):
     follower = double.options(after=found).send(app.engine, 6)
 
     assert (scene.ask("status", succeeded), double.result(app.engine, succeeded)) == (succeeded, 8)
+    assert scene.ask("steps", succeeded) == []
     assert queued.ref in scene.ask("status", follower).waits_for
     assert (scene.ask("cancel", queued), scene.state(queued.ref)) == (True, "cancelled")
     with pytest.raises(qstore.InvalidType, match="one call that `send` or `find` has returned"):

@@ -105,14 +105,14 @@ def test_failures_and_a_redrive_count_each_run_once(app, queue):
 
     @app.task(queue=queue, atomic=False, max_attempts=2, retry_delay=60)
     def publish(session: Session) -> None:
-        message().headers["changed"] = True
+        message().headers["by"].append("the task")
         flow.run("render", app.clock.advance, 20)
         flow.sleep("cool off", DAY)
         flow.run("upload", upload)
 
-    call = publish.options(headers={"by": "ada"}).send(app.engine)
+    call = publish.options(headers={"by": ["ada"]}).send(app.engine)
     start(app, call)
-    assert app.waiting(queue)[0].payload["headers"] == {"by": "ada"}
+    assert app.waiting(queue)[0].payload["headers"] == {"by": ["ada"]}
     run(app, after=DAY + 1)
     assert (times(app, call), figures(app)) == ((5, None), (1, 30, 30, 5))
     run(app, after=61)
