@@ -129,9 +129,9 @@ def test_in_drain_the_commits_of_a_task_that_is_not_atomic_survive_it(each_app: 
 
 
 def test_after_an_async_drain_the_test_can_read_its_objects(new_engine: Engine) -> None:
-    tasks = qstore.Tasks(Base)
+    tasks = qstore.Tasks(Base, queues=[new_engine.name])  # both cases share the base
 
-    @tasks.task(atomic=False)
+    @tasks.task(queue=new_engine.name, atomic=False)
     async def charge(session: AsyncSession) -> None:
         async with session.begin():
             (await session.get_one(Order, 1)).paid = True
