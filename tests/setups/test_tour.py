@@ -36,6 +36,7 @@ KEPT_TABLES = re.compile(
     r"|.*_transport_group\w+|.*_localqueue_(given_back|redeliver\w+)"  # the queues tidy these during later calls
 )
 KEPT_KEYS = re.compile(r"qstore:(result|schedule|schedule-message):.*")
+TRAIL = re.compile(r"qstore:trail:.*")
 
 
 def surprises(app, caplog):
@@ -57,9 +58,8 @@ def leftovers(app):
     """Return the number of rows in each table that is not kept, and the keys that are not."""
     names = [name for name in app.tables_in(app.schema) if not KEPT_TABLES.fullmatch(name)]
     with app.owner.connect() as connection:
-        left = Counter(
-            key for key in connection.scalars(select(app.tasks.stores.KvEntry.key)) if not KEPT_KEYS.fullmatch(key)
-        )
+        keys = connection.scalars(select(app.tasks.stores.KvEntry.key))
+        left = Counter(TRAIL.sub("trails", key) for key in keys if not KEPT_KEYS.fullmatch(key))
         for name in names:
             count = select(func.count()).select_from(table(name, schema=app.schema))
             left[name.rpartition("_activity_")[2]] += connection.scalar(count)
@@ -75,7 +75,8 @@ def take_tour(setup, database, folder, caplog):
         app.verify()
         app.expect()
         assert surprises(app, caplog) == []
-        assert leftovers(app) == {"starts": 6, "signals": 2 + (setup is databases.TwoTasks)}  # until their time is over
+        until_they_expire = {"starts": 6, "signals": 2 + (setup is databases.TwoTasks), "trails": 3}
+        assert leftovers(app) == until_they_expire
 
 
 @pytest.mark.parametrize(("setup", "database"), CASES)
