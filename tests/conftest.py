@@ -126,7 +126,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rest", action="store_true", help="run the cases that are not slow, and that a plain `pytest` omits"
     )
-    parser.addoption("--thin", action="store_true", help="run only a share of the tests of the contract")
+    parser.addoption("--thin", action="store_true", help="run only a share of the tests of the stores")
     rotation = os.environ.get("QSTORE_TEST_ROTATION", "")
     parser.addoption(
         "--rotation", default=rotation, help="any text; it decides which cases are chosen. CI passes the commit"

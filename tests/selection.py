@@ -26,26 +26,20 @@ NEEDS_TEST_ALL = {
 EXHAUSTIVE = {"test_each_message_takes_effect_once_although_workers_are_killed_200_times"}
 """Longer runs of other tests. Only `--all` runs them."""
 
-OLDER_RELEASES = re.compile(
-    r"test_programs\.py.*\[(11ec57e|96f4214)]"
-    r"|test_deployment\.py.*\[(11ec57e|392be8a-)"
-    r"|test_stored_data\.py.*\[(02f065f-(files|sqlite)|11ec57e-(postgresql|turso)|96f4214-postgresql|392be8a-\w+)]"
-    r"|test_stored_data\.py.*\[(?!392be8a).* calls]"
-)
-"""Cases that only `--all` runs. With `--ci`, a similar release stands for each of them."""
+THINNED = ("concurrency/", "contract/", "explore/", "integration/", "migration/", "transfer/")
+"""Folders with the tests of the stores and their tools, which take most of the time. CI runs a share of them."""
 
-SAMPLED = (
-    *("concurrency/", "contract/", "explore/", "integration/", "tasks/", "transfer/", "worker/"),
-    *("migration/test_killed.py", "releases/test_installation.py"),
+WHOLE = re.compile(
+    r"(applications|benchmarks|calls|dashboard|fuzz|life_cycle|plans|setups|unit)/|docs/test_(?!types)"
+    r"|releases/test_(programs\.py.*\[392be8a]|stored_data\.py.*\[392be8a-\w+ calls]|running_worker)"
 )
-"""Folders and files with so many cases, or such long ones, that `--ci` runs a sample of each test."""
+"""Slow cases that `--ci` always runs. Of each other test, it runs a sample."""
 
-NOT_SAMPLED = (
-    *("concurrency/test_kill.py", "concurrency/test_sequences.py", "transfer/test_layouts.py"),
-    "transfer/test_histories.py",
-    *("integration/test_alienplatform.py", "integration/test_harel.py"),
-)
-"""Files in these folders whose cases all run."""
+SAMPLE_SIZES = {
+    "concurrency/test_harness.py::test_stores_lose_and_repeat_nothing_during_random_faults": 1,
+    "docs/test_types.py::test_code_blocks_pass_mypy_strict": 10,
+}
+"""Tests whose cases are too long to run them all, and how many of them `--ci` runs."""
 
 ON_POSTGRESQL = ("calls/", "tasks/", "worker/")
 """Folders in which CI runs each test on PostgreSQL, if it has such a case."""
@@ -60,7 +54,7 @@ NEW_PYTHON = (
 """Tests of annotations and signatures, which differ between versions of Python. `--rest` repeats all their cases."""
 
 SHARE = 4
-"""Of the other tests, `--rest` repeats one in so many. `--thin` runs as few of the tests of the contract."""
+"""Of the other tests, `--rest` repeats one in so many. `--thin` and `--ci` run as few of those in `THINNED`."""
 
 SAMPLE_SIZE = 1
 """The number of cases of one test in a sample."""
@@ -100,8 +94,15 @@ class Selection:
         return {item for of_test in cases.values() for item in of_test[:size]}
 
     def thin(self, items: Iterable[pytest.Item]) -> set[pytest.Item]:
-        """Leave out most tests of the contract."""
-        return {item for item in items if not name_of(item).startswith("contract/") or self._has_turn(item)}
+        """Leave out most tests in `THINNED`, but no guarantee and no file."""
+        ranked = sorted(items, key=lambda item: self._rank(name_of(item)))
+        one_of_each_file = {item.path: name_of(item) for item in reversed(ranked)}
+        named = guaranteed() | set(one_of_each_file.values())
+        return {
+            item
+            for item in ranked
+            if name_of(item) in named or not name_of(item).startswith(THINNED) or self._has_turn(item)
+        }
 
     def quick(self, items: list[pytest.Item]) -> set[pytest.Item]:
         """Return the cases of a `pytest` without a path: some of each test, and all of a guarantee."""
@@ -117,17 +118,18 @@ class Selection:
 
     def for_ci(self, items: list[pytest.Item]) -> set[pytest.Item]:
         """Return the slow cases that CI runs."""
-        named = guaranteed()
-        slow = [
+        named = guaranteed() - SAMPLE_SIZES.keys()
+        slow = self.thin(
             item for item in items if not _runs_by_default(item) and name_of(item).split("::")[-1] not in EXHAUSTIVE
-        ]
-        slow = [item for item in slow if not OLDER_RELEASES.search(item.nodeid)]
-        whole = {item for item in slow if name_of(item) in named or not _is_sampled(item)}
+        )
+        whole = {item for item in slow if name_of(item) in named or WHOLE.match(item.nodeid.removeprefix("tests/"))}
+        for name, size in SAMPLE_SIZES.items():
+            whole |= self.sample((item for item in slow if name_of(item) == name), size)
         on_server = {name_of(item) for item in items if is_on_postgresql(item.nodeid) and _runs_by_default(item)}
         lacking = [item for item in slow if name_of(item).startswith(ON_POSTGRESQL) and name_of(item) not in on_server]
         added = self.sample(item for item in lacking if is_on_postgresql(item.nodeid))
-        covered = {name_of(item) for item in added}
-        return whole | added | self.sample(item for item in slow if item not in whole and name_of(item) not in covered)
+        covered = {name_of(item) for item in whole | added if not name_of(item).startswith("releases/")}
+        return whole | added | self.sample(item for item in slow - whole if name_of(item) not in covered)
 
     def _has_turn(self, item: pytest.Item) -> bool:
         return self._rank(name_of(item))[0] % SHARE == 0
@@ -144,8 +146,3 @@ def is_on_postgresql(case: str) -> bool:
 def _runs_by_default(item: pytest.Item) -> bool:
     parts = name_of(item).partition("::")[0].split("/")
     return not item.get_closest_marker("slow") and (SLOW | NEEDS_TEST_ALL).isdisjoint(parts)
-
-
-def _is_sampled(item: pytest.Item) -> bool:
-    is_on_v2 = hasattr(item, "callspec") and item.callspec.params.get("kv_format") == "localkv.v2"
-    return is_on_v2 or (name_of(item).startswith(SAMPLED) and not name_of(item).startswith(NOT_SAMPLED))
