@@ -94,6 +94,17 @@ class Workflows(WithActivity):
                 expect("the value of a signal", steps.wait("answer", f"for {text}", seconds), ANSWER)
             steps.run("last", note, "retried after its signal" if text == "answered" else text)
 
+        def with_errors() -> None:
+            try:
+                steps.run("parse", int, "no number")
+            except ValueError:
+                steps.run("fall back", note, "fallback")
+            try:
+                steps.wait("answer", "for errors", DAY)
+                steps.run("use", note, "between errors")
+            finally:
+                steps.run("clean up", note, "cleanup")
+
         tasks.task(note, retry_delay=DAY)
         tasks.task(of_customer, name="ordered", queue="orders", group="customer", retry_delay=DAY)
         tasks.task(note, name="alone", limit=Limit(at_once=1))
@@ -102,6 +113,7 @@ class Workflows(WithActivity):
         tasks.task(address, queue="reports", keep_result=DAY)
         tasks.task(untyped)
         tasks.task(flow, atomic=False, retry_delay=DAY)
+        tasks.task(with_errors, atomic=False)
         return tasks.stores
 
     def rows(self) -> dict[str, list[str]]:
@@ -162,14 +174,15 @@ class Workflows(WithActivity):
         tasks.signal(engine, "for answered", ANSWER)
         for text in ("sleeping", "waiting", "signalled", "answered", "dead with a step"):
             sent[text] = send("flow", text)
-        self.drain()
+        sent["with errors"] = send("with_errors")
+        has_cleaned_up = "cleanup" in self.drain()  # 0.3.0 does that too early
 
         tasks.signal(engine, "for signalled", ANSWER)  # no worker has seen it
         sent["late"], sent["later secret"] = send("note", "late", expires=PAST), send("secret", "later secret")
         send("note", "in time", expires=DAY)
         send("untyped", UNTYPED, IN_ZONE)
         sent["unique"] = send("ordered", "cy", "to be replaced", unique="key")
-        return {name: each.ref for name, each in sent.items()}
+        return {"has cleaned up": has_cleaned_up, **{name: each.ref for name, each in sent.items()}}
 
     def use(self, stored: dict[str, Any]) -> None:
         engine, tasks, send = self.engine, self.tasks, self.send
@@ -207,6 +220,10 @@ class Workflows(WithActivity):
         tasks.signal(engine, "for waiting", ANSWER)
         release("answered")
         runs("after a signal, and at a retry", "retried after its signal", "waiting")
+        tasks.signal(engine, "for errors", None)
+        runs("after a caught error, and in finally", "between errors", *["cleanup"] * (not stored["has cleaned up"]))
+        trail = {each.name: bool(each.error) for each in tasks.steps(engine, stored["with errors"])}
+        expect("a trail", trail, {"parse": True, "fall back": False, "answer": False, "use": False, "clean up": False})
         release("delayed")
         runs("after a delay", "delayed", "despite a dead call")
         release("retried")
