@@ -6,20 +6,25 @@ from random import Random
 from typing import Any
 
 import qstore
-from tests.life_cycle.application import ERRORS, TICK, Definition, Plan, Step
+from tests.life_cycle.application import TICK
 from tests.life_cycle.database import DAY, ORDERED, QUEUES
 from tests.life_cycle.model import LONGEST_POSTPONEMENT, Model
-from tests.life_cycle.records import Call
+from tests.life_cycle.records import Call, Code
+from tests.life_cycle.workflow import ERRORS, Definition, Plan, Step
 
 FEATURES = (
     *("limit", "steps", "expires", "unique", "after", "delay", "queues", "schedule", "failures", "slow tasks"),
-    *("cancel", "delete", "pause", "old worker"),
+    *("cancel", "delete", "pause", "old worker", "workflows"),
 )
 
 OWNERS, SIGNALS = ("ada", "ada", "bob"), ("paid", "packed")
 
 DURATIONS = (20, 40, 100)
 """Seconds. Each move of the clock has a fraction, so it never stops exactly where a duration ends."""
+
+
+def growing_delay(attempt: int) -> int:
+    return DURATIONS[min(attempt, len(DURATIONS)) - 1]
 
 
 class Choices(Random):
@@ -37,12 +42,13 @@ class Choices(Random):
         return [self._definition(name, shared) for name in ("first", "second", "third")[: self.randint(2, 3)]]
 
     def _definition(self, name: str, shared: qstore.Limit) -> Definition:
-        steps = [self._step(f"step {each}") for each in range(self.randint(1, 3) * self.chance(0.7, "steps"))]
+        has_steps = self.chance(0.7, "steps") or self.chance(0.8, "workflows")
+        steps = [self._step(f"step {each}") for each in range(self.randint(1, 3) * has_steps)]
         options: dict[str, Any] = {
             "queue": self.choice(self.queues),
             "atomic": not steps and self.chance(0.6),
             "max_attempts": self.choice((1, 2, 3, None)),
-            "retry_delay": self.choice((0, *DURATIONS)),
+            "retry_delay": self.choice((0, *DURATIONS, growing_delay)),
         }
         if options["queue"] == ORDERED and self.chance(0.8):
             options["group"] = "owner"
@@ -58,16 +64,21 @@ class Choices(Random):
             options["limit"] = self.sample([shared, self._limit(None)], self.choice((1, 1, 2)))
         if self.chance(0.5, "schedule"):
             options["every"] = TICK
-        return Definition(name, options, has_session=self.chance(0.6), steps=steps)
+        cleans_up = has_steps and self.chance(0.35, "workflows")
+        return Definition(name, options, has_session=self.chance(0.6), steps=steps, cleans_up=cleans_up)
 
     def _limit(self, name: str | None) -> qstore.Limit:
         at_once, rate = self.choice(((1, None), (1, None), (2, None), (None, 1), (None, 2), (1, 2)))
         return qstore.Limit(at_once, rate, self.choice(DURATIONS), self.choice((None, "owner")), name)
 
     def _step(self, name: str) -> Step:
-        seconds = self.choice(DURATIONS)
-        wait = Step(name, "wait", 2 * seconds, self.choice(SIGNALS), catches=self.chance(0.5))
-        return self.choice((Step(name, "run"), Step(name, "sleep", seconds), wait))
+        step, seconds = Step(name, on_error=self.choice(("raise", "ignore", "alert"))), self.choice(DURATIONS)
+        if self.chance(0.25, "workflows"):
+            return step._replace(kind="wait_for", despite_dead=self.chance(0.4))
+        if self.chance(0.6, "steps"):
+            wait = step._replace(kind="wait", seconds=2 * seconds, signal=self.choice(SIGNALS))
+            return self.choice((Step(name, "sleep", seconds=seconds), wait))
+        return step
 
     def task(self, definitions: list[Definition], model: Model) -> Definition:
         """Return the task of a send, often one whose call has a key."""
@@ -90,7 +101,7 @@ class Choices(Random):
             options |= {"delay": self.choice(DURATIONS)} if self.chance(0.7) else {"at": self._time(model)}
         if "unique" not in options and model.calls and self.chance(0.55, "after"):
             options["after"] = [self.call(model) for _ in range(self.randint(1, 3))]
-            options["despite_dead"] = self.chance(0.3)
+            options["despite_dead"], options["despite_cancelled"] = self.chance(0.3), self.chance(0.5)
         return options
 
     def _time(self, model: Model) -> datetime:
@@ -114,11 +125,22 @@ class Choices(Random):
             return 10 * math.ceil(self.choice(ahead) / 10)
         return self.choice((10, 10, *DURATIONS))
 
-    def plan(self, task: Definition, token: int, *, may_cancel: bool) -> Plan:
-        if self.chance(0.45, "failures"):
-            return Plan(
-                token, self.choice(["error", *ERRORS]), self.choice([None, *(step.name for step in task.steps)])
-            )
+    def plan(self, call: Call, token: int, model: Model, code: Code, *, is_calm: bool, may_cancel: bool) -> Plan:
+        task, waits = call.task, [step for step in call.task.steps if step.kind == "wait_for"]
+        plan = Plan(token, lists={step.name: self._list(call, step, model, code) for step in waits})
+        if is_calm:
+            return plan
+        if self.chance(0.45, "failures") or (task.steps and self.chance(0.45, "workflows")):
+            places = self.choices(task.places, k=self.randint(1, 3))
+            return plan._replace(errors={each: self.choice(["error"] * 3 + [*ERRORS]) for each in places})
         if may_cancel and task.has_session and self.chance(0.1, "cancel"):
-            return Plan(token, cancels=self.choice(OWNERS))
-        return Plan(token)
+            return plan._replace(cancels=self.choice(OWNERS))
+        return plan
+
+    def _list(self, call: Call, step: Step, model: Model, code: Code) -> list[str]:
+        """Return the refs for a `wait_for`. `tasks.drain` does not report when it drops a call, so it gets no such."""
+        if step.name in call.steps:
+            return [each.ref for each in call.steps[step.name].calls]
+        calls = [each for _ in range(self.randint(2, 4)) if (each := self.call(model)).queue in code.queues]
+        calls = [each for each in calls if not (each is call or each.shares_group(call)) or self.chance(0.05)]
+        return [each.ref for each in calls if not (model.in_test and model.may_be_dropped(each))]

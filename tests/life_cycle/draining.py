@@ -27,8 +27,8 @@ class Drained(NamedTuple):
 class Drain:
     """A worker with one thread for one queue, or `tasks.drain` if the queue is None. It reports to its release."""
 
-    def __init__(self, release: Release, queue: str | None) -> None:
-        self.release, self.queue = release, queue
+    def __init__(self, release: Release, queue: str | None, *, time_out: bool = False) -> None:
+        self.release, self.queue, self._time_out = release, queue, time_out
         self.deliveries: list[str] = []
         """The refs of the calls that the worker has begun to handle."""
         self._worker: Any = None
@@ -63,7 +63,7 @@ class Drain:
         async def drain() -> None:
             async with database.sessions() as session:
                 try:
-                    await tasks.drain(session)
+                    await tasks.drain(session, time_out=self._time_out)
                 finally:
                     await session.commit()
 
@@ -71,11 +71,11 @@ class Drain:
             return drain()
         with database.sessions() as session:
             try:
-                return tasks.drain(session)
+                return tasks.drain(session, time_out=self._time_out)
             finally:
                 session.commit()
 
     def _report(self, event: qstore.WorkerEvent) -> None:
-        if event.name in ("started", "postponed", "expired", "dead-lettered"):  # the others can come at any time
+        if event.name in ("started", "postponed", "expired", "cancelled", "dead-lettered"):  # others come at any time
             id = event.message.seq if isinstance(event.message, qstore.Lease) else event.message.id
             self.release.reports.put(Delivered(event.name, f"{event.queue}:{id}"))

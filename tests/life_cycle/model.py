@@ -4,16 +4,18 @@ It does not choose the order of runs. A history tells it what has happened, and 
 """
 
 import math
-from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from datetime import datetime
 from typing import Any
 
-from tests.life_cycle.application import RETRY_DELAY, TICK, Definition, Plan, Step
+from qstore import steps
+from tests.life_cycle.application import TICK
 from tests.life_cycle.database import ORDERED
 from tests.life_cycle.draining import LEASE
-from tests.life_cycle.records import ENDS, Call, Code, Run, Wait
-from tests.life_cycle.rules import Rules
+from tests.life_cycle.records import Call, Code, Run
+from tests.life_cycle.replay import Replay
+from tests.life_cycle.rules import DOOMED, Rules
+from tests.life_cycle.workflow import RETRY_DELAY, Definition, Plan
 
 POSTPONEMENT, LONGEST_POSTPONEMENT = 5, 3600
 
@@ -24,8 +26,8 @@ TURN = 30
 class Model(Rules):
     def __init__(self, now: float, *, in_test: bool) -> None:
         super().__init__(now, in_test=in_test)
-        self.effects: Counter[tuple[str, str]] = Counter()
-        self.signals: dict[str, tuple[Any, float]] = {}
+        self.times_out = False
+        """Whether `tasks.drain` has yet to let the open waits time out."""
         self.periods: dict[tuple[str, str], tuple[Call, float]] = {}
         self.ticks: dict[str, tuple[float, Call | None]] = {}
         """For each schedule: when a worker has last looked, and the call of the last tick that was sent."""
@@ -39,8 +41,8 @@ class Model(Rules):
         due = max(self.now, options["at"].timestamp()) if "at" in options else self.now + options.get("delay", 0)
         call = Call(task, arguments, queue, group if queue == ORDERED else None, due, _deadline(task, options, due))
         call.first_due = due
-        call.despite_dead, call.listed = options.get("despite_dead", False), options.get("after", ())
-        call.awaited = {each for each in call.listed if self.holds_back(each, call)}
+        call.despite_cancelled = options.get("despite_cancelled", True)
+        call.wait_for(options.get("after", ()), despite_dead=options.get("despite_dead", False))
         if unique is None:
             return call
         if "unique_for" in options:
@@ -81,7 +83,7 @@ class Model(Rules):
         self.ticks[task.name] = self.now, last
 
     def cancel(self, call: Call) -> bool:
-        if call.state in ENDS:
+        if call.has_ended:
             return False
         for run in self.runs:
             if run.call is call and run.counts and call.group is not None:
@@ -96,7 +98,7 @@ class Model(Rules):
         """`retry_all` redrives a dead letter, and makes a call due unless it is parked."""
         if call.state == "dead":
             call.state, call.attempts, call.due, call.latest = "queued", 0, self.now, 0
-            call.has_lost_lease = call.has_extra_attempt = False
+            call.uncounted, call.has_lost_lease, call.has_extra_attempt = 0, False, False
             for each in self.others_of_group(call):
                 each.was_overtaken |= each.id > call.id
         elif call.state == "queued" and call.listed:  # its list can have ended without a worker having seen it
@@ -105,13 +107,13 @@ class Model(Rules):
             call.due = min(call.due, self.now)
 
     def signal(self, name: str, value: Any, keep: float) -> bool:
-        if self._kept_signal(name) is not None:
+        if self.kept_signal(name) is not None:
             return False
         self.signals[name] = value, self.now + keep
         for call in self.having("queued", "running", "dead"):
-            if (wait := call.wait) and wait.signal == name and wait.value is None:
+            if (wait := call.wait) and wait.step.signal == name and wait.result is None:
                 if wait.until > self.now:
-                    wait.value, call.due = value, self.now
+                    wait.result, call.due = value, self.now
                 else:
                     wait.late_values.append(value)
         return True
@@ -138,6 +140,10 @@ class Model(Rules):
         assert self.is_overdue(call), f"{call} has expired, but was not overdue"
         self._settle(call, "expired")
 
+    def cancel_for_list(self, call: Call) -> None:
+        assert self.is_doomed(call), f"{call} is cancelled without a reason"
+        self._settle(call, "cancelled")
+
     def postpone(self, call: Call, code: Code) -> None:
         if call.task.name not in code.tasks:
             assert self.now < call.surely_unread_since + LONGEST_POSTPONEMENT, f"{call} is postponed for over an hour"
@@ -153,50 +159,58 @@ class Model(Rules):
         """A worker has made a dead letter of a call without running it."""
         if call.task.name in code.tasks:
             assert call.has_lost_lease, f"{call} is dead without a run"
-            assert call.attempts >= call.max_attempts, f"{call} has attempts left"
+            assert call.attempts >= call.last_attempt, f"{call} has attempts left"
         else:
             assert self.now >= call.unread_since + LONGEST_POSTPONEMENT, f"{call} was not postponed for an hour"
         call.attempts += 1
         self._settle(call, "dead")
 
-    def start(self, call: Call, arguments: dict[str, Any], attempt: int) -> Run:
-        if self.in_test:  # `tasks.drain` has no events, so only this start shows that earlier calls have expired
-            for each in (*call.awaited, *(each for each in self.others_of_group(call) if each.id < call.id)):
-                if self.is_overdue(each):
-                    self.expire(each)
+    def start(self, call: Call, arguments: dict[str, Any], attempt: int, *, is_last: bool) -> Run:
+        self._infer_drops(each for each in self.others_of_group(call) if each.id < call.id)
+        if self.in_test and call.wait_for_calls:  # each `tasks.drain` can run it up to its wait again
+            call.awaited = set()
+        self._infer_drops(call.awaited)
         assert not (reason := self.obstacle(call)), f"{call} has started, but {reason}"
         assert arguments == {"number": 0, "owner": "ada"} | call.arguments, f"{call} has got {arguments}"
-        if not (call.was_overtaken and attempt == 1):
-            assert attempt == call.attempts + 1, f"{call} is at attempt {attempt} after {call.attempts} attempts"
-        assert call.has_extra_attempt or attempt <= call.max_attempts, f"{call} has no attempts left"
+        if call.was_overtaken and attempt == 1:
+            call.attempts = call.uncounted = 0
+        assert attempt == call.attempts + 1, f"{call} is at attempt {attempt} after {call.attempts} attempts"
+        assert call.has_extra_attempt or attempt <= call.last_attempt, f"{call} has no attempts left"
+        assert is_last == (attempt >= call.last_attempt), f"the last attempt of {call} is {call.last_attempt}"
         for key in () if self.in_test else call.limits:
             self._check_turn(call, key)
             if not call.resumes:
                 self.starts[key].append(self.now)
-        call.state, call.attempts, call.listed = "running", attempt, ()
+        call.state, call.attempts, call.listed, call.despite_cancelled = "running", attempt, (), True
         call.has_lost_lease, call.resumes, call.in_line_at = False, False, -math.inf
         self.runs.append(run := Run(call, self.now + LEASE))
         if not (self.in_test and call.task.options["atomic"]):  # a failure undoes all of such a call
             call.unique = None
         return run
 
-    def end(self, run: Run, plan: Plan, passed: dict[str, Any], code: Code) -> str:
+    def end(self, run: Run, plan: Plan, seen: dict[str, Any], code: Code) -> str:
         """The function of a task has ended. Returns how: `stale`, `returned`, `parked`, or a key of `ERRORS`."""
         self.runs.remove(run)
         if not run.counts:
             run.call.surely_unread_since = math.inf
             return "stale"
-        call, expected = run.call, dict[str, Any]()
-        for step in call.task.steps:
-            call.has_begun_steps = True
-            if outcome := self._take(call, step, plan, passed.get(step.name)):
-                break
-            expected[step.name] = None if step.kind == "sleep" else call.steps[step.name]
-        else:
-            outcome = plan.error or "returned"
-        assert passed == expected, f"{call} has passed the steps {passed}, expected {expected}"
+        call = run.call
+        if self.times_out and (wait := call.wait) and wait.until > self.now and seen.get(wait.step.name) == "NoSignal":
+            self.time_out(code)
+        if (wait := call.wait_for_calls) and wait.step.name in seen:
+            self._infer_drops(wait.calls)
+        outcome = Replay(self, call, plan, seen).outcome()
         self._conclude(call, plan, outcome, code)
         return outcome
+
+    def time_out(self, code: Code) -> None:
+        """`tasks.drain` has found nothing else to run, and lets the open waits time out."""
+        self.times_out = False
+        for call in self.having("queued"):
+            assert self.obstacle(call) or self.may_stay(call, code), f"waits time out, but {call} can start"
+        for call in self.having("queued", "running"):
+            if call.wait:
+                call.wait.close(steps.NoSignal())
 
     def check_drained(self, queues: Collection[str], code: Code) -> None:
         """A worker has found nothing more to do."""
@@ -205,8 +219,14 @@ class Model(Rules):
                 continue
             assert not self.is_overdue(call), f"{call} is past its deadline, but has not expired"
             assert self.obstacle(call), f"{call} can start, but the worker has left it"
+            assert self.obstacle(call) != DOOMED, f"{call} is not cancelled, although {DOOMED}"
             if self.obstacle(call) == "its limit is reached":
                 call.in_line_at = self.now if call.in_line_at == -math.inf else call.in_line_at
+
+    def _infer_drops(self, earlier: Iterable[Call]) -> None:
+        """`tasks.drain` has no events. That it has dropped calls shows only when one that waits for them goes on."""
+        for each in list(filter(self.may_be_dropped, earlier)) if self.in_test else ():
+            self._settle(each, "expired" if self.is_overdue(each) else "cancelled")
 
     def _check_turn(self, call: Call, key: object) -> None:
         """An older call with several limits can wait in another line, so it can be overtaken."""
@@ -218,31 +238,8 @@ class Model(Rules):
         assert has_place, f"{call} has started, but the places are for {older}"
         assert call.resumes or starts < starts_left, f"{call} has started, but it is the turn of {older}"
 
-    def _take(self, call: Call, step: Step, plan: Plan, seen: Any) -> str | None:
-        """Take a step. Returns how it ends the run, if it does."""
-        if step.kind == "run":
-            if step.name not in call.steps:
-                if plan.error and plan.fails_in == step.name:
-                    return plan.error
-                call.steps[step.name] = plan.token
-                self.effects[call.ref, step.name] += call.task.has_session
-            return None
-        if step.kind == "sleep":
-            if self.in_test or call.steps.setdefault(step.name, self.now + step.seconds) < self.now:
-                return None
-            call.due = call.steps[step.name]
-            return "parked"
-        wait = call.steps.setdefault(step.name, Wait(step.signal, self.now + step.seconds))
-        if isinstance(wait, Wait):
-            value = wait.value or (seen if seen in wait.late_values else self._kept_signal(step.signal))
-            if value is None and wait.until > self.now:
-                call.due = wait.until
-                return "parked"
-            call.steps[step.name] = value
-        return "reject" if call.steps[step.name] is None and not step.catches else None
-
     def _conclude(self, call: Call, plan: Plan, outcome: str, code: Code) -> None:
-        options = call.task.options
+        options, call.was_rejected = call.task.options, outcome == "reject"
         is_retried = outcome != "reject" and not (outcome == "other error" and "retry_on" in options)
         if outcome == "returned":
             call.result = plan.token
@@ -254,8 +251,10 @@ class Model(Rules):
         elif outcome in ("parked", "postpone") or self.in_test:
             call.state, call.attempts, call.resumes = "queued", call.attempts - 1, outcome == "parked"
             call.due = call.due if outcome == "parked" else self.now + RETRY_DELAY
-        elif is_retried and call.attempts < call.max_attempts:
-            call.state, call.due = "queued", self.now + (RETRY_DELAY if outcome == "retry" else options["retry_delay"])
+        elif is_retried and call.attempts < call.last_attempt:
+            delay = RETRY_DELAY if outcome == "retry" else options["retry_delay"]
+            call.state = "queued"
+            call.due = self.now + (delay(call.attempts - call.uncounted) if callable(delay) else delay)
         else:
             self._settle(call, "dead")
 
@@ -266,16 +265,10 @@ class Model(Rules):
             if run.call is call:
                 run.counts = run.can_ack_late = False
         for each in self.calls.values():
-            if not self.holds_back(call, each):
-                each.awaited.discard(call)
+            each.look_at_list()
 
     def _is_asleep(self, call: Call) -> bool:
-        sleeps = [call.steps.get(step.name) for step in call.task.steps if step.kind == "sleep"]
-        return call.wait is not None or call.due in sleeps
-
-    def _kept_signal(self, name: str) -> Any:
-        value, until = self.signals.get(name, (None, 0))
-        return value if until > self.now else None
+        return call.wait is not None or any(each.is_open and each.until == call.due for each in call.steps.values())
 
 
 def _deadline(task: Definition, options: dict[str, Any], due: float) -> float:

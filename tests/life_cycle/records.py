@@ -5,8 +5,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from tests.life_cycle.application import Definition
 from tests.life_cycle.database import QUEUES
+from tests.life_cycle.workflow import Definition, Step
 
 ENDS = ("succeeded", "cancelled", "expired", "deleted")
 
@@ -19,12 +19,24 @@ class Code(NamedTuple):
 
 
 @dataclass(eq=False)
-class Wait:
-    signal: str
-    until: float
-    value: Any = None
+class Record:
+    """A step, a sleep or a wait in the trail of a call."""
+
+    step: Step
+    result: Any = None
+    error: BaseException | None = None
+    is_forgotten: bool = False
+    """The next run calls the step again, although it has an error."""
+    is_open: bool = False
+    """No run has passed this sleep or wait."""
+    until: float = math.inf
     late_values: list[Any] = field(default_factory=list)
     """Those of signals after the timeout, and before the next run. The call can get one."""
+    calls: Sequence["Call"] = ()
+    """The list of `wait_for`."""
+
+    def close(self, error: BaseException | None) -> None:
+        self.is_open, self.error = False, error
 
 
 @dataclass(eq=False, repr=False)
@@ -40,6 +52,8 @@ class Call:
     state: str = "queued"
     """One of the six states, or `deleted`."""
     attempts: int = 0
+    uncounted: int = 0
+    """The attempts before the one that has last kept the result or the error of a step."""
     first_due: float = 0
     """The end of the delay of its send."""
     latest: float = 0
@@ -47,13 +61,17 @@ class Call:
     unique: str | None = None
     """The key, until the call gives it up."""
     listed: Sequence["Call"] = ()
-    """The list of `after=`, until the first run."""
+    """The list of `after=` or of `wait_for`, until the next run."""
     awaited: set["Call"] = field(default_factory=set)
     """The listed calls that have held it back without a break."""
     despite_dead: bool = False
+    despite_cancelled: bool = True
+    was_free: bool = False
+    """At some time, no listed call has held it back or had failed. It can go on, whatever these have done since."""
     has_begun_steps: bool = False
-    steps: dict[str, Any] = field(default_factory=dict)
-    """The result of a step, the end of a sleep, or a `Wait` and later its value."""
+    steps: dict[str, Record] = field(default_factory=dict)
+    """By name, oldest first."""
+    was_rejected: bool = False
     result: int | None = None
     has_lost_lease: bool = False
     has_extra_attempt: bool = False
@@ -83,8 +101,12 @@ class Call:
         return self.state in ("queued", "running")
 
     @property
-    def max_attempts(self) -> float:
-        return float(self.task.options["max_attempts"] or math.inf)
+    def has_ended(self) -> bool:
+        return self.state in ENDS
+
+    @property
+    def last_attempt(self) -> float:
+        return self.uncounted + float(self.task.options["max_attempts"] or math.inf)
 
     @property
     def limits(self) -> dict[object, Any]:
@@ -95,9 +117,43 @@ class Call:
     def shares_limit(self, other: "Call") -> bool:
         return not self.limits.keys().isdisjoint(other.limits)
 
+    def shares_group(self, other: "Call") -> bool:
+        return self.group is not None and self.group == other.group
+
     @property
-    def wait(self) -> Wait | None:
-        return next((each for each in self.steps.values() if isinstance(each, Wait)), None)
+    def wait(self) -> Record | None:
+        """Its open wait for a signal."""
+        return self._open("wait")
+
+    @property
+    def wait_for_calls(self) -> Record | None:
+        """Its open `wait_for`."""
+        return self._open("wait_for")
+
+    def _open(self, kind: str) -> Record | None:
+        return next((each for each in self.steps.values() if each.is_open and each.step.kind == kind), None)
+
+    @property
+    def has_had_list(self) -> bool:
+        """Whether it has a list of `after=`, or has come to a `wait_for` with calls."""
+        return bool(self.listed) or any(each.calls for each in self.steps.values())
+
+    @property
+    def failures(self) -> list["Call"]:
+        return [each for each in self.listed if each.state in ("cancelled", "expired")]
+
+    def holds_back(self, other: "Call") -> bool:
+        return self.is_live or (self.state == "dead" and not other.despite_dead)
+
+    def wait_for(self, calls: Sequence["Call"], *, despite_dead: bool = False) -> None:
+        self.listed, self.awaited, self.despite_dead, self.was_free = calls, set(calls), despite_dead, False
+        self.look_at_list()
+
+    def look_at_list(self) -> None:
+        if self.has_ended:
+            return
+        self.awaited = {each for each in self.awaited if each.holds_back(self)}
+        self.was_free |= bool(self.listed) and not self.awaited and not self.failures
 
 
 @dataclass(eq=False)

@@ -8,7 +8,8 @@ from sqlalchemy import Engine, select
 import qstore
 from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES
 from tests.life_cycle.model import Model
-from tests.life_cycle.records import ENDS, Call
+from tests.life_cycle.records import Call, Record
+from tests.life_cycle.workflow import brief, describe
 
 
 class Rows:
@@ -16,6 +17,8 @@ class Rows:
         self._tasks, self._engine, self._model = tasks, engine, model
         self.awaiting_sweep: set[str] = set()
         """The calls that were deleted since the last sweep. Their rows may stay."""
+        self._trails: dict[Call, object] = {}
+        """The state and the trail with which each call was last checked."""
 
     def statuses(self) -> dict[str, qstore.CallStatus]:
         return {each.ref: each for each in self._tasks.find(self._engine, limit=10_000)}
@@ -25,6 +28,7 @@ class Rows:
         refs = self._refs_by_table()
         self._check_messages(refs)
         self._check_leftovers(refs)
+        self._check_trails()
 
     def check_swept(self) -> None:
         """After a sweep, only rows that still count are left."""
@@ -53,13 +57,40 @@ class Rows:
             assert (state := status.state if status else "deleted") == call.state, f"{call} is {state}: {status}"
             if status is None:
                 continue
-            is_forgotten = call.state in ENDS and not call.task.options.get("keep_arguments", True)
+            is_forgotten = call.has_ended and not call.task.options.get("keep_arguments", True)
             if call.state != "dead":
                 assert status.arguments == (None if is_forgotten else call.arguments), f"{call}: {status}"
             assert status.group == call.group, f"{call}: {status}"
             assert status.attempts == call.attempts or call.was_overtaken, f"{call}: {status}"
             assert status.waits_for is None or call.state == "queued", f"{call}: {status}"
         assert not found, "there are calls that nobody has sent"
+
+    def _check_trails(self) -> None:
+        """Compare `tasks.steps` with the model, for the calls that have changed."""
+        calls = [call for call in self._model.calls.values() if call.task.steps]
+        for call in calls:
+            records = [] if call.state == "deleted" else list(call.steps.values())
+            expected = [self._as_in_trail(call, each) for each in records]
+            if self._trails.get(call, (call.state, [])) == (call.state, expected):
+                continue
+            self._trails[call], found = (call.state, expected), self._tasks.steps(self._engine, call.ref)
+            problem = f"the trail of {call} is {found}, expected {expected}"
+            assert len(found) == len(expected), problem
+            for each, fields in zip(found, expected, strict=True):
+                assert _fields(each)[: len(fields)] == fields, problem
+        keys = {key.removeprefix("qstore:trail:") for key in self._keys("trail")} if calls else set()
+        ended = [call for call in self._model.having("succeeded", "cancelled") if call.has_begun_steps]
+        assert {call.ref for call in ended if call.steps} <= keys <= {call.ref for call in ended}
+
+    def _as_in_trail(self, call: Call, record: Record) -> tuple[object, ...]:
+        """Return the name, the kind, whether it is open, the result and the error. Only two if a wait can be over."""
+        name, kind = record.step.name, {"run": "step", "sleep": "sleep"}.get(record.step.kind, "wait")
+        is_open = record.is_open and record.until > self._model.now
+        must_wait = call.awaited if record.calls else is_open and record.result is None
+        if record.is_open and kind == "wait" and not must_wait:
+            return name, kind
+        result = None if call.has_ended else record.result
+        return name, kind, is_open and not call.has_ended, result, record.error and describe(record.error)
 
     def _check_messages(self, refs: dict[str, set[str]]) -> None:
         model = self._model
@@ -71,8 +102,8 @@ class Rows:
         calls = self._model.calls
         refs["places"] -= {run.call.ref for run in self._model.runs if run.has_stub}
         may_have = {
-            "parked": lambda call: call.is_live or (call.state == "dead" and call.listed),
-            "steps": lambda call: call.state not in ENDS and call.has_begun_steps,
+            "parked": lambda call: call.is_live or (call.state == "dead" and call.has_had_list),
+            "steps": lambda call: not call.has_ended and call.has_begun_steps,
             "places": lambda call: call.state == "running" or (call.state == "queued" and call.has_lost_lease),
         }
         for table, is_allowed in may_have.items():
@@ -111,3 +142,10 @@ class Rows:
     def _read(self, sql: str) -> list[Any]:
         with self._engine.connect() as connection:
             return list(connection.exec_driver_sql(sql))
+
+
+def _fields(status: qstore.StepStatus) -> tuple[object, ...]:
+    """Return what `Rows._as_in_trail` predicts. As in a dead letter, the text of a `Reject` is only its reason."""
+    name, has_class, _ = (status.error or "").partition(": ")
+    error = status.error and brief(name if has_class else "Reject", status.error)
+    return status.name, status.kind, status.finished_at is None, status.result, error

@@ -1,9 +1,12 @@
 """The questions that the model answers: whether a call may start, and whether it must."""
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
+from typing import Any
 
 from tests.life_cycle.records import Call, Code, Run
+
+DOOMED = "a call in its list was cancelled or has expired"
 
 
 class Rules:
@@ -16,12 +19,31 @@ class Rules:
         self.paused: set[str] = set()
         self.starts: defaultdict[object, list[float]] = defaultdict(list)
         """The times at which runs have started, by the key of their limit."""
+        self.effects: Counter[tuple[str, str]] = Counter()
+        self.signals: dict[str, tuple[Any, float]] = {}
 
     def having(self, *states: str) -> list[Call]:
         return [call for call in self.calls.values() if call.state in states]
 
     def is_overdue(self, call: Call) -> bool:
         return call.state == "queued" and self.now > call.deadline and not call.has_begun_steps
+
+    def is_doomed(self, call: Call) -> bool:
+        """Whether a worker may cancel a call because of its list."""
+        return call.state == "queued" and not call.despite_cancelled and bool(call.failures)
+
+    def may_be_dropped(self, call: Call) -> bool:
+        """Whether a drain can end a call without running any task."""
+        is_in_chain = call.state == "queued" and not call.despite_cancelled
+        return (
+            self.is_overdue(call)
+            or self.is_doomed(call)
+            or (is_in_chain and any(map(self.may_be_dropped, call.listed)))
+        )
+
+    def kept_signal(self, name: str) -> Any:
+        value, until = self.signals.get(name, (None, 0))
+        return value if until > self.now else None
 
     def out_of_reach(self, call: Call) -> str | None:
         """Return why no worker may get the message of a call."""
@@ -45,6 +67,8 @@ class Rules:
             return f"it waits for {call.awaited}"
         if call.due > self.now and not self.in_test:
             return "it is not due"
+        if self.is_doomed(call) and not call.was_free:
+            return DOOMED
         return None if self.in_test or all(self.room(call, key) > 0 for key in call.limits) else "its limit is reached"
 
     def may_stay(self, call: Call, code: Code) -> bool:
@@ -58,16 +82,20 @@ class Rules:
             return is_in_first_delay or call.task.name not in code.tasks
         if call.wait and call.due > self.now:
             return True
-        if any(self.holds_back(each, call) or each.queue not in code.queues for each in call.listed):
+        if any(each.holds_back(call) or each.queue not in code.queues for each in call.listed):
             return True
         if any(run.has_stub and run.call in call.listed for run in self.runs):
             return True
         return bool(call.limits) and self._may_stay_in_line(call, code)
 
     def needs_operator(self, call: Call) -> bool:
-        """Whether a call never ends by itself. `tasks.drain` raises `NoSignal` again each time."""
-        waits = [step for step in call.task.steps if step.kind == "wait" and not step.catches]
-        return call.state == "dead" or (self.in_test and any(call.steps.get(it.name, 0) is None for it in waits))
+        """Whether a call may never end by itself. `tasks.drain` makes no dead letters, and waits can form a circle."""
+        blockers, found = [call], set[Call]()
+        for each in blockers:
+            in_group = (it for it in self.others_of_group(each) if it.id < each.id or it.was_overtaken)
+            blockers += (new := {*in_group, *(it for it in each.listed if it.is_live)} - found)
+            found |= new
+        return call.state == "dead" or (self.in_test and call.was_rejected) or (bool(call.listed) and call in found)
 
     def _may_stay_in_line(self, call: Call, code: Code) -> bool:
         if call.task.name not in code.tasks:
@@ -97,14 +125,7 @@ class Rules:
         return float((limit.rate or math.inf) - sum(time > self.now - limit.period for time in self.starts[key]))
 
     def others_of_group(self, call: Call) -> list[Call]:
-        return [each for each in self.having("queued", "running") if each is not call and _is_same_group(each, call)]
+        return [each for each in self.having("queued", "running") if each is not call and each.shares_group(call)]
 
     def _stubs_in_group(self, call: Call) -> list[Run]:
-        return [run for run in self.runs if run.has_stub and _is_same_group(run.call, call)]
-
-    def holds_back(self, listed: Call, call: Call) -> bool:
-        return listed.is_live or (listed.state == "dead" and not call.despite_dead)
-
-
-def _is_same_group(one: Call, other: Call) -> bool:
-    return one.group is not None and one.group == other.group
+        return [run for run in self.runs if run.has_stub and run.call.shares_group(call)]

@@ -8,13 +8,14 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.life_cycle.application import Ended, Plan, Release, Started
+from tests.life_cycle.application import Ended, Release, Started
 from tests.life_cycle.choices import Choices
 from tests.life_cycle.database import QUEUES
 from tests.life_cycle.draining import Delivered, Drain, Drained
 from tests.life_cycle.model import Model
 from tests.life_cycle.records import Code, Run
 from tests.life_cycle.rows import Rows
+from tests.life_cycle.workflow import Plan
 
 MOST_IDLE_DELIVERIES = 3
 """How often one drain may deliver a call between two of its runs."""
@@ -45,8 +46,10 @@ class Workers:
 
     def drain(self, release: Release, queue: str, *, is_calm: bool = False) -> None:
         """`is_calm`: whether all tasks succeed at once."""
-        self.log.append("tasks.drain" if self.model.in_test else f"{release.name} drains {queue}")
-        self._drains.append(drain := Drain(release, None if self.model.in_test else queue))
+        in_test = self.model.in_test
+        time_out = self.model.times_out = in_test and self.random.chance(0.3)
+        self.log.append(f"tasks.drain({time_out=})" if in_test else f"{release.name} drains {queue}")
+        self._drains.append(drain := Drain(release, None if in_test else queue, time_out=time_out))
         self._follow(drain, is_calm=is_calm)
 
     def finish(self, slow: Slow, *, is_calm: bool = False) -> None:
@@ -72,7 +75,7 @@ class Workers:
             del idle_deliveries[report.ref]
             self.log.append(f"  {model.calls[report.ref]} starts")
             try:
-                run = model.start(model.calls[report.ref], report.arguments, report.attempt)
+                run = model.start(model.calls[report.ref], report.arguments, report.attempt, is_last=report.is_last)
             except AssertionError:
                 report.plan.set_result(Plan(0))
                 raise
@@ -86,14 +89,15 @@ class Workers:
 
     def _let_run(self, drain: Drain, started: Started, run: Run, *, is_calm: bool) -> str:
         token, may_cancel = next(self._tokens), run.counts and len(drain.deliveries) < BEFORE_PREFETCH
-        if self.model.in_test and any(map(self.model.is_overdue, self.model.calls.values())):
-            may_cancel = False  # `tasks.drain` does not report whether such a call has expired before
-        plan = Plan(token) if is_calm else self.random.plan(run.call.task, token, may_cancel=may_cancel)
+        if self.model.in_test and any(map(self.model.may_be_dropped, self.model.calls.values())):
+            may_cancel = False  # `tasks.drain` does not report whether such a call was dropped before
+        code = _code(drain.release)
+        plan = self.random.plan(run.call, token, self.model, code, is_calm=is_calm, may_cancel=may_cancel)
         started.plan.set_result(plan)
         ended = self._next_report()
         assert isinstance(ended, Ended), ended
-        self.log.append(f"    {plan} passes {ended.passed}")
-        outcome = self.model.end(run, plan, ended.passed, _code(drain.release))
+        self.log.append(f"    {plan} sees {ended.seen}")
+        outcome = self.model.end(run, plan, ended.seen, code)
         self.log.append(f"    {outcome}")
         return outcome
 
@@ -106,6 +110,8 @@ class Workers:
         self.log.append(f"  {call} is {event.name}")
         if event.name == "expired":
             model.expire(call)
+        elif event.name == "cancelled":
+            model.cancel_for_list(call)
         elif call.state != "queued":  # the outcome of a run
             return
         elif event.name == "postponed":
@@ -119,17 +125,28 @@ class Workers:
             raise error
         assert error is not None or not has_failed, "tasks.drain has not raised the error of the task"
         if self.model.in_test:
-            for ref, status in self.rows.statuses().items():
-                if status.state == "expired" != self.model.calls[ref].state:
-                    self.model.expire(self.model.calls[ref])
+            states = {ref: status.state for ref, status in self.rows.statuses().items()}
+            for state, drop in ("expired", self.model.expire), ("cancelled", self.model.cancel_for_list):
+                for call in self.model.having("queued"):
+                    if states[call.ref] == state:
+                        drop(call)
         if not has_failed:
+            if self.model.times_out:
+                self.model.time_out(_code(drain.release))
             self.model.check_drained([drain.queue] if drain.queue else QUEUES, _code(drain.release))
 
     def _next_report(self) -> Any:
         try:
-            return self.reports.get(timeout=PATIENCE)
+            while self._is_old_news(report := self.reports.get(timeout=PATIENCE)):
+                pass
         except Empty:
             pytest.fail("the worker hangs")
+        return report
+
+    def _is_old_news(self, report: Any) -> bool:
+        """A worker can notice at any time that the application has cancelled a call which it runs."""
+        is_cancelled = isinstance(report, Delivered) and report.name == "cancelled"
+        return is_cancelled and self.model.calls[report.ref].state == "cancelled"
 
     def stop(self) -> None:
         """After a failure, some are left."""
@@ -141,7 +158,7 @@ class Workers:
                 with suppress(Empty):
                     while True:
                         if isinstance(report := self.reports.get_nowait(), Started):
-                            report.plan.set_result(Plan(0, "reject"))
+                            report.plan.set_result(Plan(0, {"end": "reject"}))
                 if drain.has_ended(within=0.1):
                     break
 
