@@ -50,7 +50,7 @@ def test_release_and_delete_need_the_state_that_their_page_showed(mounted, empty
     take(mounted)
     assert_refused(release(), "as delayed. Now it is in flight")
     assert_refused(delete(), "as delayed. Now it is in flight")
-    release = button(app, page)
+    release = button(app, question.replace("delete", "release"))
     assert release().status_code == 303
     take(mounted)
     assert_refused(release(), "A worker has taken it again")
