@@ -27,7 +27,7 @@ def format_duration(seconds: float) -> str:
 
 def format_short_duration(seconds: float) -> str:
     """As `format_duration`, with milliseconds for less than a second."""
-    return f"{seconds * 1000:.0f} ms" if seconds < 1 else format_duration(seconds)
+    return f"{seconds * 1000:.0f} ms" if seconds < 0.9995 else format_duration(seconds)
 
 
 def format_time(epoch: float) -> str:
