@@ -1,6 +1,7 @@
 """Random tasks, options of sends, and plans of runs."""
 
 import math
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from random import Random
 from typing import Any
@@ -30,8 +31,8 @@ def growing_delay(attempt: int) -> int:
 class Choices(Random):
     """Each history has only some of the features, so that these meet often."""
 
-    def choose_features(self) -> None:
-        self.features = self.sample(FEATURES, self.randint(6, 11))
+    def choose_features(self, given: Sequence[str]) -> None:
+        self.features = given or self.sample(FEATURES, self.randint(6, 11))
         self.queues = QUEUES if "queues" in self.features else (self.choice(("default", "default", ORDERED)),)
 
     def chance(self, probability: float, feature: str | None = None) -> bool:
@@ -75,9 +76,9 @@ class Choices(Random):
         step, seconds = Step(name, on_error=self.choice(("raise", "ignore", "alert"))), self.choice(DURATIONS)
         if self.chance(0.25, "workflows"):
             return step._replace(kind="wait_for", despite_dead=self.chance(0.4))
-        if self.chance(0.6, "steps"):
+        if self.chance(0.5, "steps"):
             wait = step._replace(kind="wait", seconds=2 * seconds, signal=self.choice(SIGNALS))
-            return self.choice((Step(name, "sleep", seconds=seconds), wait))
+            return self.choice((Step(name, "sleep", seconds=seconds), wait, wait))
         return step
 
     def task(self, definitions: list[Definition], model: Model) -> Definition:
@@ -130,8 +131,9 @@ class Choices(Random):
         plan = Plan(token, lists={step.name: self._list(call, step, model, code) for step in waits})
         if is_calm:
             return plan
-        if self.chance(0.45, "failures") or (task.steps and self.chance(0.45, "workflows")):
-            places = self.choices(task.places, k=self.randint(1, 3))
+        if self.chance(0.45, "failures") or (task.steps and self.chance(0.6, "workflows")):
+            ahead = [each for each in task.places if each not in call.steps or call.steps[each].is_forgotten]
+            places = self.choices(ahead, k=self.randint(1, 3))
             return plan._replace(errors={each: self.choice(["error"] * 3 + [*ERRORS]) for each in places})
         if may_cancel and task.has_session and self.chance(0.1, "cancel"):
             return plan._replace(cancels=self.choice(OWNERS))

@@ -1,7 +1,7 @@
 """A random history. Each operation acts on the application and on the model, and then the two are compared."""
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import count
 from queue import SimpleQueue
@@ -28,13 +28,15 @@ class Sweep:
 
 
 class History:
-    """`in_test`: whether `tasks.drain` runs the calls, in place of workers."""
+    """`in_test`: whether `tasks.drain` runs the calls, in place of workers. Without `features`, the seed picks some."""
 
-    def __init__(self, database: Database, sweep: Sweep, seed: int, *, in_test: bool = False) -> None:
+    def __init__(
+        self, database: Database, sweep: Sweep, seed: int, *, in_test: bool = False, features: Sequence[str] = ()
+    ) -> None:
         database.empty()
         self.database, self.engine, self.sweep, self.seed = database, database.engine, sweep, seed
         self.random = random = Choices(seed)
-        random.choose_features()
+        random.choose_features(features)
         self.definitions = random.definitions()
         reports: SimpleQueue[Any] = SimpleQueue()
         self.releases = [Release("the present code", database, self.definitions, reports)]

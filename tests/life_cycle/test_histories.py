@@ -6,6 +6,7 @@
 import os
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -27,15 +28,15 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]
     sweep, original = Sweep(), Waker.sweep
     monkeypatch.setattr(Waker, "sweep", lambda *args, **kwargs: original(*args, **kwargs) if sweep.is_on else set())
 
-    def play(kind: str, seeds: range, length: int, *, in_test: bool = False) -> None:
+    def play(kind: str, seeds: range, length: int, **options: Any) -> None:
         with open_database(kind, tmp_path) as database:
             for seed in seeds:
-                History(database, sweep, seed, in_test=in_test).play(length)
+                History(database, sweep, seed, **options).play(length)
 
     return play
 
 
-@pytest.mark.parametrize(("kind", "seeds"), [("sqlite", range(8)), ("async sqlite", range(8, 10))])
+@pytest.mark.parametrize(("kind", "seeds"), [("sqlite", range(5)), ("async sqlite", range(8, 9))])
 def test_workers_on_sqlite_agree_with_the_model(play, kind, seeds):
     play(kind, seeds, SHORT)
 
@@ -48,6 +49,16 @@ def test_workers_on_postgresql_agree_with_the_model(play, kind, seeds):
 @pytest.mark.parametrize(("kind", "seeds"), [("sqlite", range(12, 14)), ("async postgresql", range(14, 15))])
 def test_tasks_drain_agrees_with_the_model(play, kind, seeds):
     play(kind, seeds, SHORT, in_test=True)
+
+
+def test_errors_in_workflows_agree_with_the_model(play):
+    play("sqlite", range(1, 5), SHORT, features=("workflows", "failures", "limit", "cancel"))
+
+
+@pytest.mark.parametrize(("runner", "seeds"), [("workers", range(3)), ("tasks.drain", range(4))])
+def test_waits_in_workflows_agree_with_the_model(play, runner, seeds):
+    features = "workflows", "steps", "after", "cancel", "expires"
+    play("sqlite", seeds, SHORT, in_test=runner == "tasks.drain", features=features)
 
 
 @pytest.mark.slow

@@ -47,7 +47,7 @@ class Workers:
     def drain(self, release: Release, queue: str, *, is_calm: bool = False) -> None:
         """`is_calm`: whether all tasks succeed at once."""
         in_test = self.model.in_test
-        time_out = self.model.times_out = in_test and self.random.chance(0.3)
+        time_out = self.model.times_out = in_test and self.random.chance(0.5)
         self.log.append(f"tasks.drain({time_out=})" if in_test else f"{release.name} drains {queue}")
         self._drains.append(drain := Drain(release, None if in_test else queue, time_out=time_out))
         self._follow(drain, is_calm=is_calm)

@@ -50,10 +50,10 @@ class Definition:
 
     @property
     def places(self) -> list[str]:
-        """The steps, and the places in the task's own code, at which a plan can raise an error."""
+        """Where a plan can raise an error: in the task's own code, or more often in a step."""
         alerts = [f"{step.name} {each}" for step in self.steps if step.on_error == "alert" for each in ("alert", "end")]
         runs = [step.name for step in self.steps if step.kind == "run"]
-        return [*runs, *runs, *alerts, *("before cleanup", "cleanup") * self.cleans_up, "end"]
+        return [*runs * 4, *alerts, *("before cleanup", "cleanup") * self.cleans_up, "end"]
 
 
 class Plan(NamedTuple):
