@@ -59,7 +59,11 @@ def end_calls(
         steps, seconds = Steps(stores).take(queue, ids), max(kept_for or 0, history or 0)
         if steps and seconds and stores.has_localkv:
             now = stores.now()
-            trails = {trail_key(f"{queue}:{id}"): trail.encode(each, now) for id, each in steps.items()}
+            trails = {
+                trail_key(call.ref): trail.encode(steps[call.id], now, is_secret=call.kept_arguments is None)
+                for call in calls
+                if call.id in steps
+            }
             stores.localkv.put_many(trails, ttl=seconds)
     if history and calls[0].started_at is not None:  # its attempt has a later `sent_at` than the call
         kept_for = max(kept_for or 0, history)

@@ -45,12 +45,16 @@ def of_checkpoints(checkpoints: Iterable[Checkpoint], now: float) -> list[StepSt
     return [_record(each, next_start, now) for each, next_start in zip(ordered, [*next_starts, None], strict=False)]
 
 
-def encode(checkpoints: Iterable[Checkpoint], now: float) -> bytes:
-    """Return the value that a call keeps if it ends now. It has no results, because they can be large or secret."""
-    rows = [
-        [each.name, each.kind, each.started_at.timestamp(), (each.finished_at or _time(now)).timestamp(), each.error]
-        for each in of_checkpoints(checkpoints, now)[-MOST_KEPT:]
-    ]
+def encode(checkpoints: Iterable[Checkpoint], now: float, *, is_secret: bool) -> bytes:
+    """Return the value that a call keeps if it ends now. It has no results, because they can be large or secret.
+
+    `is_secret`: keep only the type of each error, because its message can quote the arguments.
+    """
+    rows = []
+    for each in of_checkpoints(checkpoints, now)[-MOST_KEPT:]:
+        error = each.error.partition(":")[0] if each.error and is_secret else each.error
+        end = each.finished_at or _time(now)
+        rows.append([each.name, each.kind, each.started_at.timestamp(), end.timestamp(), error])
     return json.dumps(rows, separators=(",", ":")).encode()
 
 

@@ -149,3 +149,17 @@ def test_drain_leaves_a_trail_in_the_session_of_the_test(each_database):
             ("pause", "sleep", False, None, None),
             ("book", "step", False, None, None),
         ]
+
+
+def test_the_trail_of_a_call_that_keeps_no_arguments_has_only_the_types_of_errors(each_app):
+    app = each_app
+
+    @workflow(app, keep_arguments=False)
+    async def check(flow):
+        with suppress(ValueError):
+            await flow.run("parse", int, "secret")
+
+    sent = check.send(app.engine)
+    app.drain()
+
+    assert listed(app, sent) == [("parse", "step", False, None, "ValueError")]
