@@ -26,13 +26,13 @@ from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores, in_batches
 from qstore.errors import CallFailed, InvalidInput, PayloadTooLarge, QstoreError, short_repr
 from qstore.localqueue.repository import LARGEST_PAYLOAD
-from qstore.repository import Join
+from qstore.repository import Join, engine_behind
 from qstore.tasks import kept_errors
 from qstore.tasks.checkpoints import Checkpoints
 from qstore.tasks.message import Sent
 from qstore.tasks.parameters import Parameters
 from qstore.validation import check_text
-from qstore.worker.outcomes import Interrupted, LeaseLost, Reject, Retry, is_database_unavailable
+from qstore.worker.outcomes import Interrupted, LeaseLost, Reject, Retry, is_database_unavailable, is_of_other_database
 from qstore.worker.sessions.base import has_uncommitted_changes
 
 MOST_STEPS = 10_000
@@ -111,6 +111,7 @@ class StepLog:
         self._unkept: _Raised | None = None
         """The error of the last step. It is kept if the task begins another step."""
         self._kept_errors: list[_Raised] = []
+        self._errors_of_waits: list[BaseException] = []
         self._cleanups: list[tuple[BaseException, str]] = []
         """Errors, each with a step that has ended while the task was handling it."""
 
@@ -164,7 +165,9 @@ class StepLog:
                     waits_for = f"the signal {short_repr(signal)}, until {_utc(until)}"
                     raise self._park(ParkedCall(checkpoints.message.kind, "signal", signal, waits_for), until - now)
         if step.result is None:
-            raise NoSignal(f"the signal {short_repr(signal)} has not come before the timeout of {short_repr(name)}")
+            self._fail_wait(
+                NoSignal(f"the signal {short_repr(signal)} has not come before the timeout of {short_repr(name)}")
+            )
         return json.loads(step.result)
 
     def wait_for(self, name: str, calls: object, handled: BaseException | None, *, despite_dead: bool) -> None:
@@ -187,20 +190,23 @@ class StepLog:
                 step = checkpoints.keep(step._replace(kind=kind, result=failure and json.dumps(failure), until=now))
         if step.result is not None:
             failure = Failure(*json.loads(step.result))
-            raise ListedCallFailed(str(failure), state=failure.state, error=None)
+            self._fail_wait(ListedCallFailed(str(failure), state=failure.state, error=None))
 
     def finish(self, error: BaseException | None) -> None:
         """Called when the task has returned or raised. Raises the interruption of the run, if there was one.
 
-        If the task's own code has raised while it handled a kept error, the next attempt calls that step again.
+        If the task's own code has raised while it handled a kept error, the next run calls that step again. That
+        includes `Retry`, with which the task would otherwise get the same error for ever.
         """
         if self._interruption is not error:
             self._raise_if_interrupted()
-        if error is None or self._interruption is not None or self._interrupts(error):
+        if error is None or self._interruption is not None:
             return
         delivery = self._checkpoints.message._followed()
         for each in _with_contexts(error):
-            if self._unkept is not None and self._unkept.is_seen_as(each):
+            is_of_step = self._unkept is not None and self._unkept.is_seen_as(each)
+            is_interruption = self._interrupts(each) and not isinstance(each, Retry)
+            if is_of_step or is_interruption or any(each is other for other in self._errors_of_waits):
                 return
             cleanup = next((name for handled, name in self._cleanups if handled is each), None)
             if cleanup is not None and delivery is not None:
@@ -237,6 +243,10 @@ class StepLog:
             raise
         finally:
             self._current = None
+
+    def _fail_wait(self, error: Exception) -> Never:
+        self._errors_of_waits.append(error)
+        raise error
 
     def _raise_if_interrupted(self) -> None:
         if self._interruption is not None:
@@ -292,7 +302,11 @@ class StepLog:
         if isinstance(error, asyncio.CancelledError):
             return (delivery := self._checkpoints.message._followed()) is not None and delivery.is_abandoned
         interruptions = Interrupted, Retry, LeaseLost, UnfitTask, KeyboardInterrupt, GeneratorExit
-        return isinstance(error, interruptions) or is_database_unavailable(error)
+        if isinstance(error, interruptions):
+            return True
+        return is_database_unavailable(error) and not is_of_other_database(
+            error, engine_behind(self._stores.queue(self._call.queue)).url
+        )
 
     def _refuse(self, step: str, attribute: str) -> Never:
         found = f"the task uses `{attribute}` of the error of the step {short_repr(step)}, which was not kept"

@@ -6,6 +6,8 @@ import traceback
 from collections.abc import Iterator
 from typing import Literal
 
+from sqlalchemy import URL, Connection, Engine
+
 from qstore.backends.database.errors import ERRORS, is_busy, is_conflict_error, sqlstate
 from qstore.errors import InvalidType, QstoreError, StoreBusy, StoreFull
 from qstore.repository import Join
@@ -116,6 +118,13 @@ def is_disconnect(error: BaseException) -> bool:
         return True
     frames = traceback.walk_tb(error.__traceback__)  # a refused connection is an OSError with asyncpg
     return any(str(frame.f_globals.get("__name__")).startswith("sqlalchemy.pool.") for frame, _ in frames)
+
+
+def is_of_other_database(error: BaseException, own: URL) -> bool:
+    """Whether an error was raised in an engine of SQLAlchemy, and in none with this URL. Only its frames tell that."""
+    owners = (frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__))
+    urls = [each.engine.url for each in owners if isinstance(each, (Connection, Engine))]
+    return bool(urls) and all((url.host, url.port, url.database) != (own.host, own.port, own.database) for url in urls)
 
 
 def _is_of_driver(error: BaseException | None) -> bool:

@@ -41,6 +41,8 @@ class Replay:
             case Parked():
                 return "parked"
             case qstore.Retry(count=count):
+                if self._interruption is None:
+                    self._forget(error)
                 return "retry" if count else "postpone"
             case _:
                 if self._interruption is None:
@@ -130,6 +132,8 @@ class Replay:
     def _forget(self, error: BaseException) -> None:
         """Forget the kept error that the task has raised again, or that its own code was handling when it raised."""
         if self._unkept is not None and self._unkept.error is error:  # a step of the handler has raised it
+            return
+        if isinstance(error, (steps.NoSignal, qstore.CallFailed)):
             return
         failed = [each for each in self._call.steps.values() if each.step.kind == "run" and each.error]
         if found := [each for cause in (error, error.__context__) for each in failed if each.error is cause]:

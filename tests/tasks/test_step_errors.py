@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import asynccontextmanager, suppress
 
 import pytest
+from sqlalchemy import create_engine
 from sqlalchemy.exc import IntegrityError, OperationalError
 
 import qstore
@@ -416,3 +417,78 @@ def test_drain_keeps_and_forgets_errors_as_a_worker_does(each_database):
         assert app.calls == ["card"]
 
         assert (app.tasks.drain(session), app.calls, notes_in(session)) == (1, ["card", "card"], ["alert"])
+
+
+@pytest.mark.parametrize("count", [True, False])
+def test_a_retry_that_the_task_raises_in_its_handler_calls_the_failed_step_again(each_app, count, caplog):
+    app = each_app
+
+    @workflow(app)
+    async def pay(flow):
+        try:
+            await flow.run("card", failing(app.calls, "card", Declined()))
+        except Declined:
+            await flow.run("alert", app.calls.append, "alert")
+            raise qstore.Retry(30, count=count) from None
+
+    sent = pay.send(app.engine)
+    pass_sleeps(app)
+
+    assert (app.calls, state_of(app, sent)) == (["card", "alert", "card"], "succeeded")
+    assert "is tried again, but the task has run the step 'alert'" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["wait", "wait_for"])
+def test_a_wait_that_fails_in_the_handler_leaves_the_kept_error(each_app, kind):
+    app = each_app
+    other = app.recorder().options(delay=3600).send(app.engine)
+
+    @workflow(app)
+    async def pay(flow):
+        try:
+            await flow.run("card", failing(app.calls, "card", Declined()))
+        except Declined:
+            await flow.run("invoice", app.calls.append, "invoice")
+            await (flow.wait("paid", "paid", 60) if kind == "wait" else flow.wait_for("paid", other))
+
+    sent = pay.send(app.engine)
+    app.tasks.cancel(app.engine, other)
+    pass_sleeps(app)
+    assert app.tasks.retry_all(app.engine, state="dead") == 1
+    app.drain()
+
+    assert (app.calls, state_of(app, sent)) == (["card", "invoice"], "dead")
+
+
+@pytest.mark.parametrize(("retry_on", "calls"), [((), ["use", "give back"]), (KeyError, ["use", "give back", "use"])])
+def test_without_retries_a_timeout_is_not_retried_after_a_cleanup(each_app, retry_on, calls):
+    app = each_app
+
+    @workflow(app, retry_on=retry_on)
+    async def rent(flow):
+        try:
+            await flow.run("use", failing(app.calls, "use", TimeoutError()))
+        finally:
+            await flow.run("give back", app.calls.append, "give back")
+
+    rent.send(app.engine)
+    app.drain()
+
+    assert app.calls == calls
+
+
+def test_another_database_that_cannot_be_reached_is_an_ordinary_error(each_app, tmp_path):
+    app, warehouse = each_app, create_engine(f"sqlite:///{tmp_path}/missing/warehouse.sqlite")
+
+    @workflow(app, max_attempts=2)
+    async def report(flow):
+        try:
+            await flow.run("warehouse", warehouse.connect)
+        except OperationalError:
+            await flow.run("fall back", app.calls.append, "fallback")
+        await flow.sleep("pause", 60)
+
+    sent = report.send(app.engine)
+    pass_sleeps(app)
+
+    assert (app.calls, state_of(app, sent)) == (["fallback"], "succeeded")

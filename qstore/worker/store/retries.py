@@ -10,7 +10,7 @@ from qstore.validation import seconds
 from qstore.worker.backoff import exponential
 from qstore.worker.delivery import Delivery, Message
 from qstore.worker.events import Name, Reporter, log
-from qstore.worker.outcomes import Dropped, Interrupted, Reject, decision, describe, is_retried
+from qstore.worker.outcomes import Dropped, Interrupted, Reject, Retry, decision, describe, is_retried
 from qstore.worker.store.consumer import Consumer
 from qstore.worker.store.history import History
 from qstore.worker.store.queue import Queue
@@ -33,9 +33,7 @@ class Retries:
             return
         wish, reason = decision(error), describe(error)
         is_postponed = not (wish is None or isinstance(wish, Reject) or wish.count)
-        is_final = delivery.is_last_attempt or not (
-            delivery.has_store_failed or is_retried(error, delivery.rules.retry_on)
-        )
+        is_final = delivery.is_last_attempt or not (delivery.has_store_failed or _allows_retry(delivery, error))
         name: Name
         if isinstance(wish, Reject) or (is_final and not is_postponed):
             name, delay = "dead-lettered", None
@@ -55,7 +53,7 @@ class Retries:
             if not is_postponed:
                 self._history.count(delivery, has_succeeded=False)
             self._report(name, delivery, error=error, reason=reason, retry_delay=delay)
-            if name == "failed" and delivery.retry_warning is not None:
+            if name != "dead-lettered" and delivery.retry_warning is not None:
                 log(logging.WARNING, "%s is tried again, but %s", delivery, delivery.retry_warning)
         else:
             self._report("lost", delivery, error=error, reason=reason)
@@ -83,3 +81,10 @@ class Retries:
         except (Exception, SystemExit) as error:  # noqa: BLE001  it is logged
             log(logging.ERROR, "retry_delay failed for attempt %d. Using the default delay", attempt, error=error)
             return exponential(attempt)
+
+
+def _allows_retry(delivery: Delivery, error: BaseException) -> bool:
+    """After a step has cleaned up, `retry_on=()` also holds for the errors that it otherwise leaves out."""
+    if delivery.retry_warning is not None and delivery.rules.retry_on == ():
+        return isinstance(error, Retry)
+    return is_retried(error, delivery.rules.retry_on)
