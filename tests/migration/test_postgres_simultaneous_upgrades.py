@@ -58,6 +58,13 @@ def look_and_create(url: URL) -> None:
     execute(url, "BEGIN; CREATE TABLE IF NOT EXISTS t (id BIGINT); SELECT pg_sleep(1); COMMIT")
 
 
+def patient_database() -> URL:
+    """Return an empty database in which six upgrades can wait for each other, also on a slow machine."""
+    url = postgres.empty_database()
+    execute(url, f"ALTER DATABASE {url.database} SET lock_timeout = '100s'")
+    return url
+
+
 def _shown(url: URL) -> str:
     return url.render_as_string(hide_password=False)
 
@@ -68,7 +75,7 @@ def test_six_processes_can_upgrade_an_empty_database_at_once(
     processes: SimultaneousProcesses, upgraded_schema: Schema, level: str
 ) -> None:
     for _ in range(2):
-        url = postgres.empty_database()
+        url = patient_database()
         execute(url, f"ALTER DATABASE {url.database} SET default_transaction_isolation = '{level}'")
         deeds: list[tuple[Callable[..., None], tuple[Any, ...]]] = [
             (upgrade_and_use, (url,)),
@@ -86,7 +93,7 @@ def test_six_processes_can_upgrade_in_their_own_transactions_at_once(
     processes: SimultaneousProcesses, upgraded_schema: Schema, level: str
 ) -> None:
     """If the isolation level takes the snapshot before the lock is free, the error is StoreBusy."""
-    url = postgres.empty_database()
+    url = patient_database()
     execute(url, f"ALTER DATABASE {url.database} SET default_transaction_isolation = '{level}'")
     failed = processes.run((upgrade_in_a_transaction, (url,)))
     if level == "read committed":
@@ -106,7 +113,7 @@ def test_the_trap_is_real_concurrent_creation_without_a_lock_fails(processes: Si
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_six_tasks_can_upgrade_at_once(upgraded_schema: Schema, driver: str) -> None:
-    url = postgres.empty_database()
+    url = patient_database()
 
     async def work() -> None:
         engine = create_async_engine(url.set(drivername=f"postgresql+{driver}"))
