@@ -27,7 +27,7 @@ EXHAUSTIVE = {"test_each_message_takes_effect_once_although_workers_are_killed_2
 """Longer runs of other tests. Only `--all` runs them."""
 
 THINNED = ("concurrency/", "contract/", "explore/", "integration/", "migration/", "transfer/")
-"""Folders with the tests of the stores and their tools, which take most of the time. CI runs a share of them."""
+"""Folders with the tests of the stores and their tools, which take most of the time. Most runs take a share."""
 
 WHOLE = re.compile(
     r"(applications|benchmarks|calls|dashboard|fuzz|life_cycle|plans|setups|unit)/|docs/test_(?!types)"
@@ -54,7 +54,7 @@ NEW_PYTHON = (
 """Tests of annotations and signatures, which differ between versions of Python. `--rest` repeats all their cases."""
 
 SHARE = 4
-"""Of the other tests, `--rest` repeats one in so many. `--thin` and `--ci` run as few of those in `THINNED`."""
+"""Of the other tests, `--rest` repeats one in so many. `thin` keeps as few of those in `THINNED`."""
 
 SAMPLE_SIZE = 1
 """The number of cases of one test in a sample."""
@@ -105,16 +105,21 @@ class Selection:
         }
 
     def quick(self, items: list[pytest.Item]) -> set[pytest.Item]:
-        """Return the cases of a `pytest` without a path: some of each test, and all of a guarantee."""
+        """Return the cases of a `pytest` without a path: some of each test after `thin`, and all of a guarantee."""
         named, default = guaranteed(), list(filter(_runs_by_default, items))
-        return self.sample(default, QUICK_SIZE) | {item for item in default if name_of(item) in named}
+        return self.sample(self.thin(default), QUICK_SIZE) | {item for item in default if name_of(item) in named}
 
     def rest(self, items: list[pytest.Item]) -> set[pytest.Item]:
-        """Return the cases that are not slow and not in `quick`, and some to repeat on another version of Python."""
+        """Return the cases that `quick` leaves out, and some to repeat on another version of Python.
+
+        Of a test that `thin` leaves out, this is one case.
+        """
         default = list(filter(_runs_by_default, items))
         quick = self.quick(default)
         repeated = self.sample(item for item in quick if self._has_turn(item))
-        return (set(default) - quick) | repeated | {item for item in default if name_of(item).startswith(NEW_PYTHON)}
+        kept = self.thin(default)
+        others = (kept - quick) | self.sample(item for item in default if item not in kept)
+        return others | repeated | {item for item in default if name_of(item).startswith(NEW_PYTHON)}
 
     def for_ci(self, items: list[pytest.Item]) -> set[pytest.Item]:
         """Return the slow cases that CI runs."""

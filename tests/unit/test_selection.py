@@ -1,4 +1,4 @@
-"""CI runs `pytest`, `pytest --rest --thin` and `pytest --ci`. Together they leave out no file and no guarantee."""
+"""CI runs `pytest`, `pytest --rest` and `pytest --ci`. Together they leave out no file and no guarantee."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def names(cases):
 
 def test_ci_selects_every_guarantee_and_every_file_and_each_test_of_tasks_on_postgresql() -> None:
     """One test, because each process of a parallel run would collect again."""
-    quick, rest, slow = collected(), collected("--rest", "--thin"), collected("--ci")
+    quick, rest, slow = collected(), collected("--rest"), collected("--ci")
     selected = quick | rest | slow
 
     assert len(guaranteed()) > 10
