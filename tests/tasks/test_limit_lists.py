@@ -75,15 +75,15 @@ def test_a_call_that_moves_to_another_line_passes_its_turn_on_at_once(each_app, 
 
 
 def test_keys_are_locked_in_one_order_with_those_of_a_parameter_first(app, monkeypatch):
-    locked = []
-    monkeypatch.setattr(Starts, "lock", lambda _, key: locked.append(key.split(":")[1]))
+    locked: dict[object, list[str]] = {}  # by transaction: a sweep can lock a single key at any time
+    monkeypatch.setattr(Starts, "lock", lambda it, key: locked.setdefault(it._stores, []).append(key.split(":")[1]))
     limits = [Limit(at_once=1, name="b"), Limit(at_once=1, name="z", by="account"), Limit(at_once=1, name="a")]
     exporter(app, limits).send(app.engine, 1)
     exporter(app, limits[::-1], name="other").send(app.engine, 1)
 
     app.drain()
 
-    assert locked == ["z", "a", "b"] * 4
+    assert [keys for keys in locked.values() if len(keys) > 1] == [["z", "a", "b"]] * 4
 
 
 def test_workers_that_compete_keep_each_limit(each_app):
