@@ -282,7 +282,7 @@ def workflows(app):
         if app.effects.count(what) == 1:
             raise Planned(what)
 
-    def send_parts(session: Session):
+    def send_parts(session: Session):  # type: ignore[no-untyped-def]  # a step can return `Sent` unannotated
         app.begin(session)
         return done(write.send_many(session, [{"what": "part 1"}, {"what": "part 2"}]))
 
