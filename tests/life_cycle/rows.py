@@ -90,7 +90,10 @@ class Rows:
         if record.is_open and kind == "wait" and not must_wait:
             return name, kind
         result = None if call.has_ended else record.result
-        return name, kind, is_open and not call.has_ended, result, record.error and describe(record.error)
+        error = record.error and describe(record.error)
+        if error and call.has_ended and not call.task.options.get("keep_arguments", True):
+            error = error.split()[0]  # only its class, because its text can quote the arguments
+        return name, kind, is_open and not call.has_ended, result, error
 
     def _check_messages(self, refs: dict[str, set[str]]) -> None:
         model = self._model
@@ -146,6 +149,6 @@ class Rows:
 
 def _fields(status: qstore.StepStatus) -> tuple[object, ...]:
     """Return what `Rows._as_in_trail` predicts. As in a dead letter, the text of a `Reject` is only its reason."""
-    name, has_class, _ = (status.error or "").partition(": ")
-    error = status.error and brief(name if has_class else "Reject", status.error)
+    name = (status.error or "").partition(":")[0]
+    error = status.error and brief(name if name[0].isupper() else "Reject", status.error)
     return status.name, status.kind, status.finished_at is None, status.result, error
