@@ -38,23 +38,23 @@ class StepStatus:
         return None if self.finished_at is None else self.finished_at - self.started_at
 
 
-def of_checkpoints(checkpoints: Iterable[Checkpoint], now: float) -> list[StepStatus]:
-    """Return the records of an unfinished call, oldest first."""
+def of_checkpoints(checkpoints: Iterable[Checkpoint], now: float, *, is_secret: bool = False) -> list[StepStatus]:
+    """Return the records of an unfinished call, oldest first.
+
+    `is_secret`: give only the class of a step's error, because its message can quote the arguments.
+    """
     ordered = sorted((each for each in checkpoints if each.name != BEGUN.name), key=lambda it: (it.started_at, it.name))
     next_starts = [each.started_at for each in ordered[1:]]
-    return [_record(each, next_start, now) for each, next_start in zip(ordered, [*next_starts, None], strict=False)]
+    pairs = zip(ordered, [*next_starts, None], strict=False)
+    return [_record(each, next_start, now, is_secret=is_secret) for each, next_start in pairs]
 
 
 def encode(checkpoints: Iterable[Checkpoint], now: float, *, is_secret: bool) -> bytes:
-    """Return the value that a call keeps if it ends now. It has no results, because they can be large or secret.
-
-    `is_secret`: keep only the type of each error, because its message can quote the arguments.
-    """
-    rows = []
-    for each in of_checkpoints(checkpoints, now)[-MOST_KEPT:]:
-        error = each.error.partition(":")[0] if each.error and is_secret else each.error
-        end = each.finished_at or _time(now)
-        rows.append([each.name, each.kind, each.started_at.timestamp(), end.timestamp(), error])
+    """Return the value that a call keeps if it ends now. It has no results, because they can be large or secret."""
+    rows = [
+        [each.name, each.kind, each.started_at.timestamp(), (each.finished_at or _time(now)).timestamp(), each.error]
+        for each in of_checkpoints(checkpoints, now, is_secret=is_secret)[-MOST_KEPT:]
+    ]
     return json.dumps(rows, separators=(",", ":")).encode()
 
 
@@ -64,7 +64,7 @@ def decode(stored: bytes) -> list[StepStatus]:
     return [StepStatus(name, kind, _time(start), _time(end), None, error) for name, kind, start, end, error in rows]
 
 
-def _record(checkpoint: Checkpoint, next_start: float | None, now: float) -> StepStatus:
+def _record(checkpoint: Checkpoint, next_start: float | None, now: float, *, is_secret: bool) -> StepStatus:
     """Version 0.3.0 has stored only the end of a step, and the timeout in place of the end of a wait."""
     name, kind, stored, until, started_at = checkpoint
     value, result, error = json.loads(stored or "null"), None, None
@@ -73,7 +73,7 @@ def _record(checkpoint: Checkpoint, next_start: float | None, now: float) -> Ste
     elif kind == "signal":
         result = value
     elif kind in ("error", "forgotten error"):
-        error = value["summary"][:LONGEST_ERROR]
+        error = value["classes"][0][1] if is_secret else value["summary"][:LONGEST_ERROR]
     elif kind == "no signal":
         error = "NoSignal: the signal has not come before the timeout"
     elif kind == "call failed":

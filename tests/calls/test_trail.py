@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 from sqlalchemy.exc import IntegrityError
 
-from qstore import steps
+from qstore import Reject, steps
 from tests.tasks.application import BOTH_KINDS
 from tests.tasks.workflows import failing, pass_sleeps, workflow
 
@@ -158,8 +158,10 @@ def test_the_trail_of_a_call_that_keeps_no_arguments_has_only_the_types_of_error
     async def check(flow):
         with suppress(ValueError):
             await flow.run("parse", int, "secret")
+        with suppress(Reject):
+            await flow.run("check", failing(app.calls, "check", Reject("the card secret is bad")))
 
     sent = check.send(app.engine)
     app.drain()
 
-    assert listed(app, sent) == [("parse", "step", False, None, "ValueError")]
+    assert listed(app, sent) == [("parse", "step", False, None, "ValueError"), ("check", "step", False, None, "Reject")]

@@ -91,7 +91,7 @@ class Rows:
             return name, kind
         result = None if call.has_ended else record.result
         error = record.error and describe(record.error)
-        if error and call.has_ended and not call.task.options.get("keep_arguments", True):
+        if error and kind == "step" and call.has_ended and not call.task.options.get("keep_arguments", True):
             error = error.split()[0]  # only its class, because its text can quote the arguments
         return name, kind, is_open and not call.has_ended, result, error
 
