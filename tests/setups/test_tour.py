@@ -75,7 +75,8 @@ def take_tour(setup, database, folder, caplog):
         app.verify()
         app.expect()
         assert surprises(app, caplog) == []
-        until_they_expire = {"starts": 6, "signals": 2 + (setup is databases.TwoTasks), "trails": 3}
+        other = setup is databases.TwoTasks  # its second Tasks also runs a workflow
+        until_they_expire = {"starts": 6, "signals": 2 + other, "trails": 3 + other}
         assert leftovers(app) == until_they_expire
 
 
