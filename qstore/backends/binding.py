@@ -26,7 +26,7 @@ from qstore.backends.database.transaction import ConnectionTransaction, StoreCon
 from qstore.backends.database.watcher import Wait
 from qstore.backends.postgresql.database import PostgreSQLDatabase
 from qstore.backends.postgresql.engine import commits_each_statement
-from qstore.backends.postgresql.notifier import notify_listeners
+from qstore.backends.postgresql.notifier import Notifier
 from qstore.backends.postgresql.opened_database import OpenedPostgreSQLDatabase
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction, server_error
 from qstore.backends.sqlite.database import SQLiteDatabase
@@ -180,9 +180,7 @@ class CallerTransactionDatabase(Database):
         connection, context = self._connection()
         announce_write(self._bind)
         if connection.dialect.name == "postgresql":
-            # An operation with `undo` takes messages. All others can make some available.
-            notifies = undo is None and ALL_FORMATS[self.context.names.store].is_queue
-            return self._run_on_server(connection, context, operation, args, notifies=notifies)
+            return self._run_on_server(connection, context, operation, args, writes=True)
         try:
             with write_in_savepoint(connection):
                 return operation(ConnectionTransaction(connection, context, is_own=False), *args)
@@ -201,7 +199,7 @@ class CallerTransactionDatabase(Database):
         connection, context = self._connection()
         announce_write(self._bind)
         if connection.dialect.name == "postgresql":
-            return self._run_on_server(connection, context, operation, args, notifies=not deletes_row)
+            return self._run_on_server(connection, context, operation, args, writes=True)
         try:
             if not can_write_at_once(connection):
                 return self.write(operation, *args)
@@ -221,18 +219,22 @@ class CallerTransactionDatabase(Database):
         operation: Callable[[Transaction, *Ts], R],
         args: tuple[*Ts],
         *,
-        notifies: bool = False,
+        writes: bool = False,
     ) -> R:
         """Run an operation without a savepoint, which would take two more round trips.
 
         So after an SQL error, the caller has to roll back. Refusals such as StaleLease are not SQL errors.
         """
         is_autocommit = commits_each_statement(connection)
+        is_two_phase = isinstance(connection.get_transaction(), TwoPhaseTransaction)  # it allows no NOTIFY
+        notifies = writes and ALL_FORMATS[context.names.store].is_queue and not is_two_phase
+        notifier = Notifier.of(connection.engine) if notifies else None
         try:
-            transaction = PostgreSQLTransaction(connection, context, is_own=is_autocommit, is_callers_connection=True)
+            transaction = PostgreSQLTransaction(
+                connection, context, is_own=is_autocommit, is_callers_connection=True, notifier=notifier
+            )
             result = operation(transaction, *args)
-            if notifies and not isinstance(connection.get_transaction(), TwoPhaseTransaction):  # it allows no NOTIFY
-                notify_listeners(connection.engine, connection.exec_driver_sql, commits=is_autocommit)
+            transaction.notify()
             return result
         except ERRORS as error:
             target = display_name(connection.engine)

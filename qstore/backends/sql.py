@@ -159,5 +159,5 @@ class Rider(NamedTuple):
 
 @cache
 def with_rider(acked: str, insert: str) -> Statement:
-    """Return a statement that has a row if the ack has succeeded. `acked`: a WITH clause with a query of this name."""
-    return Statement(f"{cleandoc(acked)},\nrider AS ({insert} FROM acked)\nSELECT 1 FROM acked")
+    """Return a statement that has the row of `acked`: a WITH clause with a query of this name."""
+    return Statement(f"{cleandoc(acked)},\nrider AS ({insert} FROM acked)\nSELECT * FROM acked")

@@ -28,19 +28,24 @@ FIRST_DUE = FirstDue(statements.FIRST_DUE, is_relative=True)
 
 def send(tx: Transaction, payload_type: str, payload_data: str, delay: int) -> int:
     """Add a message that can be received after a delay. Returns its id."""
-    [(id,)] = tx.rows(statements.SEND, payload_type=payload_type, payload_data=payload_data, delay=delay)
+    [(id, _)] = tx.rows(
+        statements.SEND, payload_type=payload_type, payload_data=payload_data, delay=delay, notify=tx.notify_in_send()
+    )
     return int(id)
 
 
 def send_many(tx: Transaction, payloads: Sequence[tuple[str, str]], delay: int) -> list[int]:
     """Add messages in order, all with the same time. Returns their ids."""
     types, datas = [kind for kind, _ in payloads], [data for _, data in payloads]
-    rows = tx.rows(statements.SEND_MANY, payload_types=types, payload_datas=datas, delay=delay)
-    return sorted(int(id) for (id,) in rows)
+    rows = tx.rows(
+        statements.SEND_MANY, payload_types=types, payload_datas=datas, delay=delay, notify=tx.notify_in_send()
+    )
+    return sorted(int(id) for id, _ in rows)
 
 
 def receive(tx: Transaction, max_messages: int, visibility_timeout: int) -> list[ReceivedMessage]:
     """Deliver the first visible messages, each with a new receipt."""
+    tx.skip_notification()
     binds = {"max_messages": max_messages, "visibility_timeout": visibility_timeout}
     # RECEIVE finds nothing as long as an open transaction has locked a message whose timeout has expired.
     known = tx.context.locked_due
@@ -62,6 +67,7 @@ def count_available(tx: Transaction, at_most: int) -> Available:
 
 def ack(tx: Transaction, receipt: Receipt) -> None:
     """Remove a message, if it still has this receipt."""
+    tx.skip_notification()
     id, uuid = receipt
     if not tx.change(statements.ACK, id=id, receipt=uuid):
         _raise_if_stale(tx, id, "ack")
@@ -69,6 +75,7 @@ def ack(tx: Transaction, receipt: Receipt) -> None:
 
 def ack_many(tx: Transaction, receipts: Sequence[Receipt]) -> None:
     """Remove messages, if they still have these receipts. If one was delivered again, remove none."""
+    tx.skip_notification()
     rows = tx.rows(statements.ACK_MANY, ids=[id for id, _ in receipts], receipts=[uuid for _, uuid in receipts])
     for id, is_valid in rows:
         if not is_valid:
@@ -80,6 +87,7 @@ def ack_many(tx: Transaction, receipts: Sequence[Receipt]) -> None:
 
 def ack_strictly(tx: Transaction, receipt: Receipt) -> None:
     """Remove a message. StaleReceipt unless it has this receipt and was not given back."""
+    tx.skip_notification()
     id, uuid = receipt
     if not tx.change(statements.ACK_HELD, id=id, receipt=uuid):
         raise not_held_error(id, "ack", exists=_exists(tx, id))
@@ -87,6 +95,7 @@ def ack_strictly(tx: Transaction, receipt: Receipt) -> None:
 
 def ack_with_rider(tx: Transaction, receipt: Receipt, rider: Rider) -> None:
     """As `ack_strictly`. If it succeeds, the same statement writes to another store."""
+    tx.skip_notification()
     id, uuid = receipt
     if tx.row(with_rider(statements.ACKED, rider.insert), **rider.binds, id=id, receipt=uuid) is None:
         raise not_held_error(id, "ack", exists=_exists(tx, id))
@@ -94,6 +103,7 @@ def ack_with_rider(tx: Transaction, receipt: Receipt, rider: Rider) -> None:
 
 def ack_many_strictly(tx: Transaction, receipts: Sequence[Receipt]) -> None:
     """Remove all messages as `ack_strictly` does, or none. The receipts are distinct."""
+    tx.skip_notification()
     ids = [id for id, _ in receipts]
     rows = tx.rows(statements.ACK_MANY_HELD, ids=ids, receipts=[uuid for _, uuid in receipts])
     failed = {id for id, is_valid in rows if not is_valid} | (set(ids) - {id for id, _ in rows})
@@ -104,6 +114,7 @@ def ack_many_strictly(tx: Transaction, receipts: Sequence[Receipt]) -> None:
 
 def ack_unless_locked(tx: Transaction, receipts: Sequence[Receipt]) -> None:
     """As `ack_many_strictly`, but RowLocked in place of a wait for another transaction."""
+    tx.skip_notification()
     ids = [id for id, _ in receipts]
     is_valid = dict(map(tuple, tx.rows(statements.ACK_MANY_UNLOCKED, ids=ids, receipts=[uuid for _, uuid in receipts])))
     for id in ids:

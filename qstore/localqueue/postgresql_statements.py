@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from qstore.backends.postgresql.notifier import NOTIFY_IN_SEND
 from qstore.backends.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, NO_LIMIT, SERVER_MILLISECONDS, Statement
 from qstore.queues import states
 from qstore.queues.ids import is_chosen
@@ -15,7 +16,7 @@ SEND = Statement(f"""
     SELECT CAST(:payload_type AS text), CAST(:payload_data AS text), t.now, t.now + CAST(:delay AS bigint),
            CAST(:delay AS bigint) = 0
       FROM (SELECT {SERVER_MILLISECONDS} AS now) AS t
-    RETURNING id
+    RETURNING id, {NOTIFY_IN_SEND}
 """)
 
 SEND_MANY = Statement(f"""
@@ -25,7 +26,7 @@ SEND_MANY = Statement(f"""
         unnest(CAST(:payload_types AS text[]), CAST(:payload_datas AS text[]))
           WITH ORDINALITY AS i (payload_type, payload_data, ord)
      ORDER BY i.ord
-    RETURNING id
+    RETURNING id, {NOTIFY_IN_SEND}
 """)
 
 # Returns no rows if a visibility timeout has expired and RELEASE_EXPIRED has not run since: that message comes first.

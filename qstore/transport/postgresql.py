@@ -72,6 +72,7 @@ def claim_many(
     tx: Transaction, max_groups: int, worker_id: str, visibility: float, min_priority: int, adapter: TypeAdapter[EventT]
 ) -> list[Lease[EventT]]:
     """Lease the first message of several groups, as that many claims would."""
+    tx.skip_notification()
     is_one = max_groups == 1
     statement = statements.CLAIMS[min_priority] if is_one else statements.claim_statement(max_groups, min_priority)
     binds = {"worker_id": worker_id, "visibility": visibility, "anyway": False}
@@ -135,17 +136,19 @@ def count_available(tx: Transaction, at_most: int, min_priority: int) -> Availab
 
 def ack(tx: Transaction, lease: Lease[EventT]) -> None:
     """Remove a message. Its group keeps its turn, also if this was the last message."""
-    if tx.row(statements.ACK, **_lease_binds(lease)) is None:
+    if not (rows := tx.rows(statements.ACK, **_lease_binds(lease))):
         check_message_is_gone(tx, lease, "ack")
+    _notify_of_next_messages(tx, rows)
     tidy_after_ack(tx, 1)
 
 
 def ack_strictly(tx: Transaction, lease: Lease[EventT], rider: Rider | None = None) -> None:
     """As `ack`, but StaleLease also if the message is gone. With `rider`, it also writes to another store."""
     statement = statements.ACK_EXISTING if rider is None else with_rider(statements.ACKED, rider.insert)
-    if tx.row(statement, **(rider.binds if rider else {}) | _lease_binds(lease)) is None:
+    if not (rows := tx.rows(statement, **(rider.binds if rider else {}) | _lease_binds(lease))):
         check_message_is_gone(tx, lease, "ack")
         raise gone_error(lease, "ack")
+    _notify_of_next_messages(tx, rows)
     tidy_after_ack(tx, 1)
 
 
@@ -161,8 +164,9 @@ def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = Fa
         if strict:
             statement = statements.ACK_MANY_EXISTING
         rows = tx.rows(statement, **binds, worker_id=worker_ids[0], lock_expiry=lock_expiries[0])
-        found = {seq for (seq,) in rows}
+        found = {seq for seq, _ in rows}
         if len(found) == len(left):
+            _notify_of_next_messages(tx, rows)
             break
         # Groups are locked by another transaction, messages are gone, or there are two leases for one message.
         tx.free_locks()
@@ -259,6 +263,7 @@ def delete(tx: Transaction, seq: int) -> bool:
 
 def _publish(tx: Transaction, statement: Statement, binds: Mapping[str, Any], groups: Mapping[str, Any]) -> list[int]:
     """Run PUBLISH or PUBLISH_MANY. `groups`: the group ids and priorities."""
+    binds = {**binds, "notify": tx.notify_in_send()}
     rows = tx.rows(statement, **binds)
     if not rows:  # a group without messages still has another priority
         with tx.atomic():
@@ -272,7 +277,13 @@ def _publish(tx: Transaction, statement: Statement, binds: Mapping[str, Any], gr
                     "nothing was published: the group kept changing, or a trigger in your database discards new"
                     " messages. If there is no such trigger, repeat the call"
                 )
-    return [int(seq) for (seq,) in rows]
+    return [int(seq) for seq, _ in rows]
+
+
+def _notify_of_next_messages(tx: Transaction, acked: Sequence[Row]) -> None:
+    """Let an ack notify only if one of its groups has another message. The worker's own threads may wait for it."""
+    if not any(has_next for _, has_next in acked):
+        tx.skip_notification()
 
 
 def _groups(priorities: Sequence[tuple[str, int]]) -> dict[str, list[Any]]:

@@ -11,6 +11,7 @@ expects that nearly all rows match, and for `seq = seq + 0` that few do.
 
 from functools import cache
 
+from qstore.backends.postgresql.notifier import NOTIFY_IN_SEND
 from qstore.backends.sql import (
     COMMIT_WITHOUT_SYNC,
     LIMIT_LOCK_WAIT,
@@ -56,7 +57,7 @@ PUBLISH = Statement(f"""
       SELECT group_id, CAST(:priority AS integer), seq FROM m
        WHERE EXISTS (SELECT FROM i) OR (SELECT priority FROM l) IS NULL
       ON CONFLICT (group_id) DO NOTHING)
-    SELECT seq FROM m
+    SELECT seq, {NOTIFY_IN_SEND} FROM m
 """)
 
 # The caller sorts the group ids, so the locks are always taken in the same order, which avoids deadlocks.
@@ -83,7 +84,7 @@ PUBLISH_MANY = Statement(f"""
        WHERE l.old_priority IS NULL OR (l.group_id IN (SELECT group_id FROM i)) IS TRUE
        GROUP BY l.group_id, l.priority
       ON CONFLICT (group_id) DO NOTHING)
-    SELECT seq FROM m
+    SELECT seq, {NOTIFY_IN_SEND} FROM m
 """)
 
 LOCK_GROUPS = Statement(_LOCK_ALL)
@@ -248,21 +249,25 @@ COUNT_PRIORITIES = _count_available("g.priority > 0 AND g.priority >= CAST(:min_
 # A group keeps its lease if another program deletes the message.
 _HAS_MESSAGE = "(SELECT seq FROM {messages} WHERE seq = head) IS NOT NULL"
 
+_HAS_NEXT = """(SELECT seq FROM {messages} WHERE group_id = g.group_id AND seq > g.head
+                 ORDER BY seq LIMIT 1) IS NOT NULL AS has_next"""
+"""Whether an ack makes another message available."""
+
 
 def _acked(has_lease: str) -> str:
     return f"""
     WITH acked AS (
       UPDATE {{groups}} AS g SET holder = NULL, until = NULL
        WHERE {has_lease}
-      RETURNING g.head),
+      RETURNING g.head, {_HAS_NEXT}),
     m AS (DELETE FROM {{messages}} WHERE seq = (SELECT head FROM acked))"""
 
 
-ACK = Statement(f"{_acked(HAS_LEASE)} SELECT head FROM acked")
+ACK = Statement(f"{_acked(HAS_LEASE)} SELECT * FROM acked")
 
 ACKED = _acked(f"{HAS_LEASE} AND {_HAS_MESSAGE}")
 
-ACK_EXISTING = Statement(f"{ACKED} SELECT head FROM acked")
+ACK_EXISTING = Statement(f"{ACKED} SELECT * FROM acked")
 
 
 def _ack_many(have_leases: str) -> Statement:
@@ -273,7 +278,7 @@ def _ack_many(have_leases: str) -> Statement:
     """
     return Statement(f"""
     WITH l AS MATERIALIZED (
-      SELECT head FROM {{groups}}
+      SELECT group_id, head FROM {{groups}}
        WHERE group_id = ANY (CAST(:group_ids AS text[])) AND {have_leases}
          FOR NO KEY UPDATE SKIP LOCKED),
     a AS MATERIALIZED (SELECT (SELECT count(*) FROM l) = cardinality(CAST(:seqs AS bigint[])) AS are_all),
@@ -282,7 +287,7 @@ def _ack_many(have_leases: str) -> Statement:
        WHERE group_id = ANY (CASE WHEN (SELECT are_all FROM a) THEN CAST(:group_ids AS text[]) END)),
     m AS (
       DELETE FROM {{messages}} WHERE seq = ANY (CASE WHEN (SELECT are_all FROM a) THEN CAST(:seqs AS bigint[]) END))
-    SELECT head FROM l
+    SELECT head, {_HAS_NEXT} FROM l AS g
 """)
 
 

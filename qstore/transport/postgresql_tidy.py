@@ -1,8 +1,8 @@
 """Deletes the rows of groups without messages, and adds missing ones, on PostgreSQL.
 
-An ack does not look whether its group has more messages. So a group keeps its row, and with it its turn, until `tidy`
-finds that the turn makes no difference: because no group is waiting that was claimed before, or because ten minutes
-have passed. `tidy` also finds messages that another program has inserted, and groups that another program has deleted.
+An ack never deletes its group. So a group keeps its row, and with it its turn, until `tidy` finds that the turn makes
+no difference: because no group is waiting that was claimed before, or because ten minutes have passed. `tidy` also
+finds messages that another program has inserted, and groups that another program has deleted.
 
 It runs after some claims, but never in a caller's transaction. If all claims of a repository are in such transactions,
 it runs after some acks. Workers choose these calls at random: if they counted their calls instead, many workers would
@@ -132,6 +132,7 @@ def tidy_sometimes(tx: Transaction, chance: float) -> None:
 
 
 def _tidy_and_vacuum(tx: Transaction) -> None:
+    tx.skip_notification()  # it follows a claim or an ack
     tidy(tx)
     if random.random() < VACUUM_CHANCE and tx.rows(IS_OWNER)[0][0]:  # noqa: S311  not for cryptography
         tx.change(VACUUM)

@@ -157,7 +157,7 @@ def test_silent_call_fails_and_later_calls_use_new_connections(url: URL, kind: s
     with start_proxy(url) as proxy, queue_behind(proxy, kind) as (queue, calls), threads_behind(proxy, calls) as pool:
         waiting = pool.submit(calls.receive, wait=60)
         wait_until(lambda: Listener.of(engine_behind(queue))._driver)
-        wait_until(lambda: kind == "psycopg2" or listeners(url))
+        wait_until(lambda: listeners(url))
         old_listeners = listeners(url)
         proxy.silence()
         hanging = pool.submit(calls.send, "lost")

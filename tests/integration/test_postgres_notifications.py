@@ -2,17 +2,37 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from itertools import takewhile
 from typing import Any
 
 import psycopg
 import pytest
-from sqlalchemy import URL, Connection, Engine, event
+from sqlalchemy import URL, Connection, Engine, create_engine, event
 from sqlalchemy.exc import OperationalError
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only, greenlet_spawn
 
-from qstore import Event, LocalKvRepository, StoreBusy, TransportRepository
+from qstore import (
+    AsyncLocalQueueRepository,
+    AsyncTransportRepository,
+    Event,
+    LocalKvRepository,
+    LocalQueueRepository,
+    StoreBusy,
+    TransportRepository,
+)
+from qstore.backends.database.watcher import EndableWait, Watcher
+from qstore.backends.postgresql import listener as listening
+from qstore.backends.postgresql import notifier
+from qstore.backends.postgresql.listener import Listener
 from qstore.backends.postgresql.notifier import CHANNEL, HOLD_LOCK
+from qstore.repository import awaiting
 from tests import postgres
 from tests.backends import MOUNTED
 
@@ -38,6 +58,14 @@ def statements(engine: Engine) -> list[str]:
 
 def _notifications(connection: psycopg.Connection, timeout: float = 10) -> int:
     return len(list(connection.notifies(timeout=timeout, stop_after=1)))
+
+
+def count(listener: psycopg.Connection) -> int:
+    """Return the number of notifications since the last call. They arrive in the order of their commits."""
+    with psycopg.connect(listener.info.dsn, password=listener.info.password, autocommit=True) as other:
+        other.execute(f"NOTIFY {CHANNEL}, 'end'".encode())
+    with closing(listener.notifies(timeout=60)) as notifications:
+        return len(list(takewhile(lambda each: each.payload != "end", notifications)))
 
 
 def test_publish_notifies_a_listening_process(engine: Engine, listener: psycopg.Connection) -> None:
@@ -69,27 +97,29 @@ def test_publish_in_a_session_fails_if_its_notification_fails(
         TransportRepository(session, naming=MOUNTED).publish("group", EVENT)
 
 
-def test_publishers_send_no_notifications_if_no_process_listens(engine: Engine, statements: list[str]) -> None:
+def test_publishers_send_no_notifications_if_no_process_listens(
+    engine: Engine, statements: list[str], listener: psycopg.Connection
+) -> None:
+    listener.execute("SELECT pg_advisory_unlock_all()")
     transport = TransportRepository(engine, naming=MOUNTED)
     for _ in range(20):
         transport.publish("group", EVENT)
-    assert not [statement for statement in statements if "pg_notify" in statement]
+    assert count(listener) == 0
     assert len([statement for statement in statements if "pg_locks" in statement]) < 20
 
 
-def test_two_phase_transaction_contains_no_notification(
-    engine: Engine, statements: list[str], listener: psycopg.Connection
-) -> None:
+def test_two_phase_transaction_contains_no_notification(engine: Engine, listener: psycopg.Connection) -> None:
     """PostgreSQL cannot prepare a transaction that has sent one."""
-    assert not listener.closed
+    _publish(engine)
+    count(listener)
     with engine.connect() as connection, connection.begin_twophase() as transaction:
         _publish(connection)
-        transaction.rollback()
-    assert not [statement for statement in statements if "pg_notify" in statement]
+        transaction.commit()  # in one phase, because it was not prepared
+    assert count(listener) == 0
 
 
-def _publish(connection: Connection) -> None:
-    TransportRepository(connection, naming=MOUNTED).publish("group", EVENT)
+def _publish(bind: Connection | Engine) -> None:
+    TransportRepository(bind, naming=MOUNTED).publish("group", EVENT)
 
 
 def test_key_value_store_sends_no_notifications(
@@ -98,3 +128,142 @@ def test_key_value_store_sends_no_notifications(
     assert not listener.closed
     LocalKvRepository(engine, naming=MOUNTED).put("key", b"value")
     assert not [statement for statement in statements if "pg_notify" in statement]
+
+
+SENDS = {
+    "send": lambda bind: LocalQueueRepository(bind, naming=MOUNTED).send("text"),
+    "send_many": lambda bind: LocalQueueRepository(bind, naming=MOUNTED).send_many(["a", "b"]),
+    "publish": lambda bind: TransportRepository(bind, naming=MOUNTED).publish(f"{id(bind)}", EVENT),
+    "publish_many": lambda bind: TransportRepository(bind, naming=MOUNTED).publish_many([(f"{id(bind)}", EVENT)] * 2),
+}
+
+
+@pytest.fixture
+def long_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a process check for listeners only once, and notify only once without the lock."""
+    for name in ("CHECK_INTERVAL", "NOTIFY_INTERVAL", "TRANSACTION_NOTIFY_INTERVAL"):
+        monkeypatch.setattr(notifier, name, 3600)
+
+
+@pytest.mark.usefixtures("long_intervals")
+@pytest.mark.parametrize("way", SENDS)
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg", "psycopg_async"])
+def test_each_send_notifies_inside_its_statement_unless_another_one_has_the_turn(url, listener, driver, way):
+    send, url = SENDS[way], url.set(drivername=f"postgresql+{driver}")
+
+    def test(engine):
+        statements = []
+        event.listen(engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
+        with engine.connect() as first, engine.connect() as second:
+            with first.begin():
+                send(first)
+            send(engine)
+            count(listener)
+            statements.clear()
+
+            for _ in range(3):
+                with first.begin():
+                    send(first)
+                send(engine)
+            assert (count(listener), len(statements)) == (6, 6)
+
+            with first.begin():
+                send(first)
+                with second.begin():
+                    send(second)
+                assert count(listener) == 0
+                send(engine)
+                assert count(listener) == 1
+            assert count(listener) == 1
+        engine.dispose()
+
+    if "async" in driver:
+        asyncio.run(greenlet_spawn(test, create_async_engine(url).sync_engine))
+    else:
+        test(create_engine(url))
+
+
+def test_a_long_transaction_does_not_silence_other_senders(engine, listener, monkeypatch):
+    with engine.connect() as first, engine.connect() as second:
+        monkeypatch.setattr(notifier, "TRANSACTION_NOTIFY_INTERVAL", 0.05)
+        for _ in range(20):  # all but the first ones of an interval take the turn
+            SENDS["send"](first)
+        time.sleep(0.05)
+        with second.begin():
+            SENDS["send"](second)
+        assert count(listener) == 1
+
+
+@pytest.mark.parametrize("kind", ["engine", "session", "async engine", "async session"])
+def test_claims_and_acks_notify_only_of_the_next_message_of_a_group(engine, listener, monkeypatch, kind):
+    for name in ("NOTIFY_INTERVAL", "TRANSACTION_NOTIFY_INTERVAL"):
+        monkeypatch.setattr(notifier, name, 0)
+    monkeypatch.setattr("qstore.transport.postgresql_tidy.random.random", lambda: 0.0)
+
+    def test(queue, transport, commit):
+        def notifications_of(operation):
+            count(listener)
+            operation()
+            commit()
+            return count(listener)
+
+        acks = [
+            lambda store, taken: store.ack(taken[0]),
+            lambda store, taken: store.ack(taken[0], strict=True),
+            lambda store, taken: store.ack_many(taken),
+            lambda store, taken: store.ack_many(taken, strict=True),
+        ]
+        for ack in acks:
+            assert notifications_of(lambda: (queue.send("text"), transport.publish_many([("g", EVENT)] * 2)))
+            assert notifications_of(lambda ack=ack: (ack(queue, queue.receive()), queue.receive())) == 0
+            assert notifications_of(lambda ack=ack: ack(transport, transport.claim_many("w", 2))) == 1
+            assert notifications_of(lambda ack=ack: ack(transport, transport.claim_many("w", 2))) == 0
+            assert notifications_of(lambda: transport.claim("w")) == 0
+
+    async def test_async():
+        async_engine = create_async_engine(engine.url.set(drivername="postgresql+asyncpg"))
+        async with AsyncSession(async_engine) as session:
+            bind = session if "session" in kind else async_engine
+            stores = (
+                awaiting(each(bind, naming=MOUNTED)) for each in (AsyncLocalQueueRepository, AsyncTransportRepository)
+            )
+            await greenlet_spawn(test, *stores, lambda: await_only(session.commit()))
+        await async_engine.dispose()
+
+    if "async" in kind:
+        asyncio.run(test_async())
+        return
+    with Session(engine) as session:
+        bind = session if "session" in kind else engine
+        test(LocalQueueRepository(bind, naming=MOUNTED), TransportRepository(bind, naming=MOUNTED), session.commit)
+
+
+def test_a_listener_rests_only_after_several_notifications_in_vain(engine, monkeypatch):
+    watcher, rests = Listener(engine), []
+    monkeypatch.setattr(Watcher, "rest", lambda _, seconds: rests.append(seconds))
+    watcher._woken, watcher._notified_at = asyncio.Event(), 0
+    for look in range(6):
+        watcher.rest(0)  # after a look that no notification has caused
+        watcher._note_notification()
+        watcher.rest(look)
+    assert rests == [3, 4, 5]
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_a_notification_wakes_a_waiting_call(url, engine, monkeypatch, driver):
+    monkeypatch.setattr(Listener, "slow_poll", 3600)
+    monkeypatch.setattr(listening, "POLL_INTERVAL", 3600)
+    monkeypatch.setattr(listening, "NOTIFY_INTERVAL", 3600)  # it never looks again by itself
+    other = create_engine(url.set(drivername=f"postgresql+{driver}"))
+    with ThreadPoolExecutor() as threads, LocalQueueRepository(other, naming=MOUNTED) as queue:
+        wait = EndableWait(30)
+        waiting = threads.submit(queue.receive, wait=wait)
+        while wait.call is None:
+            time.sleep(0.01)
+        began = wait.call.empty_at
+        while wait.call.empty_at == began and not waiting.done():  # until the listener has looked
+            time.sleep(0.01)
+        time.sleep(0.1)
+        SENDS["send"](engine)
+        assert [each.payload for each in waiting.result()] == ["text"]
+    other.dispose()

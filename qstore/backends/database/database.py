@@ -81,10 +81,7 @@ class Database(ABC):
         return self.write(operation, *args)
 
     def delete_row(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
-        """As `write_at_once`, for an operation whose only change is one statement that makes no message available.
-
-        It needs no savepoint, and notifies no listener.
-        """
+        """As `write_at_once`, for an operation whose only change is one statement. It needs no savepoint."""
         return self.write(operation, *args)
 
     def for_store(self, context: StoreContext) -> Self:

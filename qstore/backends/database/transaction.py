@@ -167,6 +167,13 @@ class Transaction(ABC):
         `is_optional`: the rest of the transaction hardly waits for locks, because the caller can do without it.
         """
 
+    def notify_in_send(self) -> str:
+        """Return the value of `:notify` for the statement that adds messages (PostgreSQL)."""
+        return "never"
+
+    def skip_notification(self) -> None:  # noqa: B027  only PostgreSQL has notifications
+        """Notify no waiting process of this operation, because it makes no message available."""
+
     def storable(self, text: str) -> str:
         """Return a text for people in a form that the encoding of the database can store."""
         return text

@@ -316,9 +316,13 @@ class Watcher(ABC):
         if is_woken:
             self._rest = SHORTEST_REST
         else:  # publishers should not have to share the CPU with looks in vain
-            time.sleep(self._rest)
+            self.rest(self._rest)
             self._rest = min(2 * self._rest, LONGEST_REST)
         return pause
+
+    def rest(self, seconds: float) -> None:
+        """Notice no change for some time, after a look that woke no call."""
+        time.sleep(seconds)
 
     def _count(self, calls: WaitingCalls) -> Iterator[tuple[list[WaitingCall], Available]]:
         """Count the messages of each queue. With several queues, one statement first rules out those without any."""

@@ -18,7 +18,7 @@ from qstore.backends.database.transaction import StoreContext, Transaction
 from qstore.backends.database.watcher import Watcher
 from qstore.backends.postgresql.engine import autocommit, connected, sleep
 from qstore.backends.postgresql.listener import Listener
-from qstore.backends.postgresql.notifier import notify_listeners
+from qstore.backends.postgresql.notifier import Notifier
 from qstore.backends.postgresql.silence import end_silent_pings, shut_down
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 from qstore.backends.sql import LOCK_TIMEOUT, server_sql_texts
@@ -78,9 +78,9 @@ class PostgreSQLDatabase(EngineDatabase):
         return Listener.of(self._engine)
 
     @contextmanager
-    def _transaction(self) -> Iterator[PostgreSQLTransaction]:
+    def _transaction(self, notifier: Notifier | None) -> Iterator[PostgreSQLTransaction]:
         with connected(self._engine) as connection:
-            transaction = PostgreSQLTransaction(connection, self.context, self._sql, is_own=True)
+            transaction = PostgreSQLTransaction(connection, self.context, self._sql, is_own=True, notifier=notifier)
             try:
                 self._running[transaction] = connection.connection
                 with autocommit(connection):
@@ -96,7 +96,7 @@ class PostgreSQLDatabase(EngineDatabase):
 
     @override
     def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
-        return self._run(operation, args, _is_read_repeatable, None, notifies=False)
+        return self._run(operation, args, _is_read_repeatable, None, None)
 
     @override
     def write(
@@ -105,12 +105,8 @@ class PostgreSQLDatabase(EngineDatabase):
         *args: *Ts,
         undo: Callable[[Transaction, R], object] | None = None,
     ) -> R:
-        # Operations with `undo` take messages. All others can make some available.
-        return self._run(operation, args, _is_write_repeatable, undo, notifies=undo is None)
-
-    @override
-    def delete_row(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
-        return self._run(operation, args, _is_write_repeatable, None, notifies=False)
+        notifier = Notifier.of(self._engine) if ALL_FORMATS[self.context.names.store].is_queue else None
+        return self._run(operation, args, _is_write_repeatable, undo, notifier)
 
     def _run(
         self,
@@ -118,8 +114,7 @@ class PostgreSQLDatabase(EngineDatabase):
         args: tuple[Any, ...],
         is_repeatable: Callable[[Exception], bool],
         undo: Callable[[Transaction, R], object] | None,
-        *,
-        notifies: bool,
+        notifier: Notifier | None,
     ) -> R:
         is_done = False
         try:
@@ -127,11 +122,10 @@ class PostgreSQLDatabase(EngineDatabase):
                 if self._renewing_until:
                     self._wait_for_new_connections()
                 try:
-                    with self._transaction() as transaction:
+                    with self._transaction(notifier) as transaction:
                         result = operation(transaction, *args)
                         is_done = True
-                        if notifies and ALL_FORMATS[self.context.names.store].is_queue:
-                            notify_listeners(self._engine, transaction.execute, commits=True)
+                        transaction.notify()
                     break
                 except ERRORS as error:
                     if is_done:  # committed: the connection was lost afterwards

@@ -22,11 +22,14 @@ from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 POLL_INTERVAL = 0.05
 """Seconds between two looks at the messages without notifications."""
 
+MOST_IN_VAIN = 3
+"""After so many notifications without a message, such as those of other queues, the thread rests between looks."""
+
 
 class Listener(EngineWatcher):
     """Looks for messages after each notification, and otherwise every two seconds: other programs send none.
 
-    Through PgBouncer, with psycopg2 and under gevent, it only polls.
+    Through PgBouncer and under gevent, it only polls.
     """
 
     slow_poll = 2.0
@@ -39,11 +42,14 @@ class Listener(EngineWatcher):
     """Through PgBouncer, only a transaction keeps a statement in the session that has prepared it."""
     _sent_at: float | None = None
     """When the statement that is running was sent."""
+    _was_notified = False
+    """Whether a notification has come since the last look that woke no call."""
+    _in_vain = 0
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
-        # psycopg2 reports notifications in another way, and has few users.
-        self._only_polls = engine.driver == "psycopg2" or bool(engine.get_execution_options().get("qstore_pooled"))
+        self._is_asyncpg, self._is_psycopg2 = engine.driver == "asyncpg", engine.driver == "psycopg2"
+        self._only_polls = bool(engine.get_execution_options().get("qstore_pooled"))
 
     @override
     def watch(self, calls: WaitingCalls) -> bool:
@@ -80,12 +86,12 @@ class Listener(EngineWatcher):
                 if not self._only_polls:
                     self._listen()
             yield
-            if not hasattr(self._driver, "pgconn"):  # asyncpg's `close` would wait for ever for a server that hangs
+            if self._is_asyncpg:  # its `close` would wait for ever for a server that hangs
                 self._driver.terminate()
 
     def _has_own_session(self) -> bool:
         """Whether the connection leads straight to the server. PgBouncer tells its clients a made-up process id."""
-        if hasattr(self._driver, "pgconn"):  # psycopg
+        if not self._is_asyncpg:
             with self._connection.begin():
                 found = self._connection.exec_driver_sql("SELECT pg_backend_pid()").scalar()
             return bool(found == self._driver.info.backend_pid)
@@ -98,7 +104,7 @@ class Listener(EngineWatcher):
         with self._awaiting_answer():
             available = super().read(context, operation, *args)
         if available[0]:  # more messages can follow without a notification
-            self._notified_at = max(self._notified_at, time.monotonic())
+            self._notified_at, self._in_vain = max(self._notified_at, time.monotonic()), 0
         return available
 
     @override
@@ -120,21 +126,29 @@ class Listener(EngineWatcher):
         if if_sent_before is None or (sent_at is not None and sent_at <= if_sent_before):
             shut_down(self._driver)
 
-    def _listen(self) -> None:
-        def notified(*_: object) -> None:
-            self._notified_at = time.monotonic()
-            self._woken.set()
+    def _note_notification(self, *_: object) -> None:
+        self._notified_at, self._was_notified = max(self._notified_at, time.monotonic()), True
+        self._woken.set()
 
-        if hasattr(self._driver, "pgconn"):  # psycopg
-            self._driver.add_notify_handler(notified)
+    def _listen(self) -> None:
+        if self._is_asyncpg:
+            self._driver.add_termination_listener(self._note_notification)
+            await_only(self._driver.add_listener(CHANNEL, self._note_notification))
+        else:
+            if not self._is_psycopg2:  # psycopg2 appends the notifications to a list
+                self._driver.add_notify_handler(self._note_notification)
             self._connection.exec_driver_sql(f"LISTEN {CHANNEL}")
-        else:  # asyncpg
-            self._driver.add_termination_listener(notified)
-            await_only(self._driver.add_listener(CHANNEL, notified))
         self._connection.exec_driver_sql(HOLD_LOCK)
         # The estimated costs of many queues in one statement can add up to the limit at which the server compiles it.
         self._connection.exec_driver_sql("SET jit = off")
         self._connection.commit()
+
+    @override
+    def rest(self, seconds: float) -> None:
+        was_notified, self._was_notified = self._was_notified, False
+        self._in_vain += was_notified
+        if self._only_polls or (was_notified and self._in_vain > MOST_IN_VAIN):
+            super().rest(seconds)
 
     @override
     def wait_for_change(self, timeout: float) -> None:
@@ -148,20 +162,28 @@ class Listener(EngineWatcher):
 
     async def _wait(self, seconds: float) -> None:
         """Wait for a notification or for `wake`."""
-        connection = getattr(self._driver, "pgconn", None)  # asyncpg reads from its socket by itself
         loop = asyncio.get_running_loop()
-        if connection is not None:
-            socket = connection.socket
+        socket = None if self._is_asyncpg else self._driver.fileno()  # asyncpg reads from its socket by itself
+        if socket is not None:
+            self._take_notifications()  # those that came with the answer to a statement
             loop.add_reader(socket, self._woken.set)
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     await self._woken.wait()
         finally:
-            self._woken.clear()
-            if connection is not None:
+            if socket is not None:
                 loop.remove_reader(socket)
-        if connection is not None:
-            connection.consume_input()
-            while connection.notifies():
-                self._notified_at = time.monotonic()
+        if socket is not None:
+            self._driver.poll() if self._is_psycopg2 else self._driver.pgconn.consume_input()
+            self._take_notifications()
+        self._woken.clear()
+
+    def _take_notifications(self) -> None:
+        """Note the notifications that psycopg or psycopg2 has read from the socket."""
+        if not self._is_psycopg2:
+            while self._driver.pgconn.notifies():
+                self._note_notification()
+        elif self._driver.notifies:
+            self._driver.notifies.clear()
+            self._note_notification()

@@ -1,11 +1,14 @@
 """Tells waiting processes that there are new messages, with PostgreSQL's NOTIFY.
 
-A notification is only a hint to look for messages. NOTIFY takes a lock on the whole server until its transaction has
-committed, so that 16 publishers would reach a tenth of their rate. So a process notifies after its commit, and at most
-every few milliseconds. If no process listens, it sends no notifications.
+NOTIFY takes a lock on the whole server until its transaction has committed. If each of 16 senders notified, they would
+reach a tenth of their rate. So a send notifies only if its transaction gets an advisory lock, for which nobody waits.
+This happens inside the statement that writes the message.
 
-In a caller's transaction, the notification is part of the transaction, so it is sent less often. Messages that have no
-notification of their own are found because a process that was notified looks again soon.
+A caller's transaction can keep that lock for long, or roll back. So each process also notifies five times a second
+without the lock. Other operations that make messages available notify in a statement of their own, at intervals.
+
+A notification is only a hint to look for messages. A process that was notified looks again soon, and so finds the
+messages that had no notification of their own. If no process listens, no notifications are sent.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from typing import Any
+from typing import Any, Literal
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Engine
@@ -23,7 +26,7 @@ from qstore.backends.database.errors import ERRORS
 CHANNEL = "qstore"
 
 NOTIFY_INTERVAL, TRANSACTION_NOTIFY_INTERVAL = 0.01, 0.2
-"""Seconds between two notifications of a process: after its own commits, and in transactions of the caller."""
+"""Seconds between two notifications without the lock: after a commit of qstore, and in transactions of the caller."""
 
 CHECK_INTERVAL = 1.0
 """Seconds after which a process checks again whether another one listens."""
@@ -41,27 +44,55 @@ NOTIFY = f"SELECT pg_notify('{CHANNEL}', '')"
 # This commit need not wait for the disk: if the server crashes, the listeners look for messages anyway.
 NOTIFY_AND_COMMIT = f"SELECT set_config('synchronous_commit', 'off', true), pg_notify('{CHANNEL}', '')"
 
+When = Literal["never", "always", "in turn of transactions", "in turn of statements"]
+"""When a send notifies. Statements that commit by themselves have their own lock, which nobody can keep for long."""
 
-class _Notifier:
-    next_check = next_notification = 0.0
-    is_heard = False
+NOTIFY_IN_SEND = f"""({NOTIFY} WHERE CASE CAST(:notify AS text)
+      WHEN 'in turn of transactions' THEN pg_try_advisory_xact_lock(1903391333, 1)
+      WHEN 'in turn of statements' THEN pg_try_advisory_xact_lock(1903391333, 2)
+      WHEN 'always' THEN true END) IS NULL"""
+"""A column for the result of a send. The server evaluates it once, however many rows there are. `:notify`: a `When`."""
 
 
-_notifiers: WeakKeyDictionary[Engine, _Notifier] = WeakKeyDictionary()
+class Notifier:
+    """Decides when the operations on one engine notify. `commits`: each statement commits by itself."""
+
+    def __init__(self) -> None:
+        self._is_heard = False
+        self._next_check = 0.0
+        self._next_notification = {True: 0.0, False: 0.0}
+
+    @staticmethod
+    def of(engine: Engine) -> Notifier:
+        """Return the notifier of an engine."""
+        return _notifiers.get(engine) or _notifiers.setdefault(engine, Notifier())
+
+    def for_send(self, *, commits: bool) -> When:
+        """Return the value of `:notify` for a send that begins now."""
+        if not self._is_heard:
+            return "never"
+        if commits:
+            return "in turn of statements"
+        return "always" if self._is_due(commits=False) else "in turn of transactions"
+
+    def after_write(self, execute: Callable[[str], Any], *, commits: bool, has_notified: bool) -> None:
+        """Notify after an operation that can have made messages available. `execute`: runs a statement.
+
+        With `commits`, errors are ignored. Otherwise, they are raised: the server has rolled back the transaction.
+        """
+        with suppress(*ERRORS) if commits else nullcontext():
+            if (now := time.monotonic()) >= self._next_check:
+                self._next_check = now + CHECK_INTERVAL
+                [self._is_heard] = execute(IS_HELD).fetchone()
+            if self._is_heard and not has_notified and self._is_due(commits=commits):
+                execute(NOTIFY_AND_COMMIT if commits else NOTIFY)
+
+    def _is_due(self, *, commits: bool) -> bool:
+        """Whether the interval since the last notification without the lock is over. If so, the next one begins."""
+        if (now := time.monotonic()) < self._next_notification[commits]:
+            return False
+        self._next_notification[commits] = now + (NOTIFY_INTERVAL if commits else TRANSACTION_NOTIFY_INTERVAL)
+        return True
 
 
-def notify_listeners(engine: Engine, execute: Callable[[str], Any], *, commits: bool) -> None:
-    """Notify the waiting processes after an operation that can have made messages available.
-
-    `execute`: runs a statement. `commits`: it also commits, and errors are ignored. Otherwise, the caller's transaction
-    contains the statement. An error is then raised, because the server has rolled back the transaction.
-    """
-    notifier = _notifiers.get(engine) or _notifiers.setdefault(engine, _Notifier())
-    now = time.monotonic()
-    with suppress(*ERRORS) if commits else nullcontext():
-        if now >= notifier.next_check:
-            notifier.next_check = now + CHECK_INTERVAL
-            [notifier.is_heard] = execute(IS_HELD).fetchone()
-        if notifier.is_heard and now >= notifier.next_notification:
-            notifier.next_notification = now + (NOTIFY_INTERVAL if commits else TRANSACTION_NOTIFY_INTERVAL)
-            execute(NOTIFY_AND_COMMIT if commits else NOTIFY)
+_notifiers: WeakKeyDictionary[Engine, Notifier] = WeakKeyDictionary()

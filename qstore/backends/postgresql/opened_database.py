@@ -20,6 +20,7 @@ from typing_extensions import override
 from qstore.backends.database.transaction import StoreContext
 from qstore.backends.postgresql.database import PostgreSQLDatabase
 from qstore.backends.postgresql.engine import connected
+from qstore.backends.postgresql.notifier import Notifier
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 from qstore.backends.sql import server_sql_texts
 
@@ -90,10 +91,10 @@ class OpenedPostgreSQLDatabase(PostgreSQLDatabase):
 
     @override
     @contextmanager
-    def _transaction(self) -> Iterator[PostgreSQLTransaction]:
+    def _transaction(self, notifier: Notifier | None) -> Iterator[PostgreSQLTransaction]:
         used = self._take()
         connection = used.statements.connection
-        transaction = DriverTransaction(used.statements, self.context, self._sql, is_own=True)
+        transaction = DriverTransaction(used.statements, self.context, self._sql, is_own=True, notifier=notifier)
         try:
             try:
                 self._running[transaction] = used.pooled

@@ -14,6 +14,7 @@ from typing_extensions import override
 from qstore.backends.database.errors import in_one_line, search_path_advice, sqlstate
 from qstore.backends.database.transaction import ConnectionTransaction, StoreContext, Transaction
 from qstore.backends.postgresql.before_commit import run_before_commit
+from qstore.backends.postgresql.notifier import Notifier, When
 from qstore.backends.sql import LIMIT_LOCK_WAIT, ServerSQLTexts, Statement, server_sql_texts
 from qstore.errors import FormatError, QstoreError, StoreBusy
 from qstore.formats import ALL_FORMATS
@@ -25,9 +26,22 @@ _SHORTEN_WAITS = "SET LOCAL lock_timeout = '100ms'"
 
 
 class PostgreSQLTransaction(ConnectionTransaction):
-    """A transaction on PostgreSQL. With `is_own`, the connection commits each statement."""
+    """A transaction on PostgreSQL. With `is_own`, the connection commits each statement.
 
-    __slots__ = ("_has_guest", "_is_atomic", "_is_callers_connection", "_sql", "sent_at", "was_silent")
+    `notifier`: for a write to a queue. The write then notifies the waiting processes, unless its operation skips that.
+    """
+
+    __slots__ = (
+        "_has_guest",
+        "_has_notified",
+        "_is_atomic",
+        "_is_callers_connection",
+        "_is_quiet",
+        "_notifier",
+        "_sql",
+        "sent_at",
+        "was_silent",
+    )
 
     def __init__(
         self,
@@ -37,10 +51,12 @@ class PostgreSQLTransaction(ConnectionTransaction):
         *,
         is_own: bool,
         is_callers_connection: bool = False,
+        notifier: Notifier | None = None,
     ) -> None:
         super().__init__(connection, context, is_own=is_own)
         self._is_callers_connection, self._is_atomic = is_callers_connection, False
-        self._has_guest = False
+        self._has_guest = self._has_notified = self._is_quiet = False
+        self._notifier = notifier
         self._sql = server_sql_texts(context.names, connection.dialect) if sql is None else sql
         self.sent_at = monotonic()
         """When the latest statement was sent."""
@@ -59,7 +75,24 @@ class PostgreSQLTransaction(ConnectionTransaction):
         elif not self._has_guest:
             self.rows(_LIMIT_WAITS)
         self._has_guest = True
+        if ALL_FORMATS[context.names.store].is_queue:  # an ack can wake parked calls
+            self._is_quiet = False
         return _Guest(self, context)
+
+    @override
+    def notify_in_send(self) -> When:
+        when = "never" if self._notifier is None else self._notifier.for_send(commits=self.is_own)
+        self._has_notified = when != "never"
+        return when
+
+    @override
+    def skip_notification(self) -> None:
+        self._is_quiet = True
+
+    def notify(self) -> None:
+        """Notify the waiting processes after the operation, if that is still needed."""
+        if self._notifier is not None and not self._is_quiet:
+            self._notifier.after_write(self.execute, commits=self.is_own, has_notified=self._has_notified)
 
     @override
     def free_locks(self) -> None:
