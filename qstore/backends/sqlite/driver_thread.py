@@ -6,8 +6,6 @@ import sqlite3
 import threading
 import time
 from collections.abc import Callable
-from contextlib import closing
-from contextvars import copy_context
 from typing import Any, TypeVar, TypeVarTuple
 from weakref import WeakKeyDictionary
 
@@ -19,6 +17,7 @@ from typing_extensions import override
 from qstore.backends.database.cancellation import raise_if_cancelled
 from qstore.backends.database.errors import ERRORS, is_busy
 from qstore.backends.database.transaction import StoreContext, Transaction
+from qstore.backends.sqlite.aiosqlite_calls import call_in_thread
 from qstore.backends.sqlite.group_commit import SQLiteTransaction
 from qstore.backends.sqlite.host_engine import HostEngineDatabase
 from qstore.backends.sqlite.host_transaction import TAKE_WRITE_LOCK, autocommit_error
@@ -36,12 +35,22 @@ class _Connections:
         """Held by the thread that writes. The others then go on at once, and need not poll SQLite."""
 
     def run(self, engine: Engine, function: Callable[[sqlite3.Cursor], R]) -> R:
-        """Call a function in the thread of a connection. Errors are wrapped as SQLAlchemy wraps them."""
+        """Call a function in the thread of a connection, and roll back what the function has not committed.
+
+        Errors are wrapped as SQLAlchemy wraps them.
+        """
+
+        def call(cursor: sqlite3.Cursor) -> R:
+            try:
+                return function(cursor)
+            finally:
+                cursor.connection.rollback()
+
         idle, is_usable = self._idle, True
         try:
             connection, driver = idle.pop() if idle else _connect(engine)
             try:
-                return await_only(_in_thread(driver, function))
+                return await_only(call_in_thread(driver, call))
             except sqlite3.Error as error:
                 is_usable = is_busy(error)
                 raise
@@ -138,28 +147,6 @@ def _connect(engine: Engine) -> tuple[PoolProxiedConnection, Any]:
     driver = connection.driver_connection
     connection.detach()
     return connection, driver
-
-
-async def _in_thread(driver: Any, function: Callable[[sqlite3.Cursor], R]) -> R:
-    """Call a function, and roll back what it has not committed.
-
-    A row factory is the public way to run code with the sqlite3 connection in aiosqlite's thread.
-    """
-    context, usual_factory = copy_context(), driver.row_factory
-
-    def call(selecting: sqlite3.Cursor, _row: object) -> R:
-        connection = selecting.connection
-        connection.row_factory = usual_factory
-        try:
-            with closing(connection.cursor()) as cursor:
-                cursor.row_factory = None
-                return context.run(function, cursor)
-        finally:
-            connection.rollback()
-
-    driver.row_factory = call
-    results: list[R] = await driver.execute_fetchall("SELECT 1")
-    return results[0]
 
 
 def _take_write_lock(cursor: sqlite3.Cursor, timeout: int, deadline: float) -> None:

@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from operator import attrgetter
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -24,6 +25,7 @@ from qstore.backends.database.cancellation import raise_if_cancelled
 from qstore.backends.database.errors import display_name, is_busy
 from qstore.backends.database.listening import listen
 from qstore.backends.database.watcher import threads_are_greenlets
+from qstore.backends.sqlite.aiosqlite_calls import call_in_thread
 from qstore.backends.sqlite.write_lock import WriteLock
 from qstore.errors import BackendUnsupported, StoreBusy
 
@@ -347,16 +349,9 @@ def _autocommit_setting(connection: Connection, driver: Any) -> object:
     if connection.dialect.driver != "aiosqlite" or not hasattr(sqlite3.Connection, "autocommit"):
         return getattr(driver, "autocommit", None)
     known = connection.connection.info
-    if "qstore_autocommit" not in known:
-        known["qstore_autocommit"] = await_only(_autocommit_setting_of_aiosqlite(driver))
+    if "qstore_autocommit" not in known:  # aiosqlite does not show the attribute, and sqlite3 can refuse other threads
+        known["qstore_autocommit"] = await_only(call_in_thread(driver, attrgetter("connection.autocommit")))
     return known["qstore_autocommit"]
-
-
-async def _autocommit_setting_of_aiosqlite(driver: Any) -> object:
-    """Read the attribute in a row factory: aiosqlite does not show it, and sqlite3 can refuse other threads."""
-    async with driver.execute("SELECT 1") as cursor:
-        cursor.row_factory = lambda sqlite3_cursor, _row: sqlite3_cursor.connection.autocommit
-        return await cursor.fetchone()
 
 
 def _driver(connection: Connection) -> Any:
