@@ -11,14 +11,15 @@ import asyncio
 import sqlite3
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from operator import attrgetter
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Engine, Transaction
-from sqlalchemy.exc import OperationalError
+from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.util import await_only
 
 from qstore.backends.database.cancellation import raise_if_cancelled
@@ -111,7 +112,7 @@ def write_in_savepoint(connection: Connection) -> Iterator[None]:
         _begin_below_savepoints(connection)
     is_joined = driver.isolation_level is not None or driver.in_transaction
     take_write_lock(connection)
-    execute = connection.exec_driver_sql
+    execute = _savepoint_executor(connection) if is_joined else connection.exec_driver_sql
     if is_joined:
         execute("SAVEPOINT qstore_operation")
     try:
@@ -138,7 +139,7 @@ def can_write_at_once(connection: Connection) -> bool:
 @contextmanager
 def savepoint(connection: Connection) -> Iterator[None]:
     """Undo the changes of the block if it fails. The driver must be in a transaction."""
-    execute = connection.exec_driver_sql
+    execute = _savepoint_executor(connection)
     execute("SAVEPOINT qstore_operation")
     try:
         yield
@@ -147,6 +148,23 @@ def savepoint(connection: Connection) -> Iterator[None]:
         if _can_roll_back(connection):
             execute("ROLLBACK TO qstore_operation")
             execute("RELEASE qstore_operation")
+        raise
+
+
+def _savepoint_executor(connection: Connection) -> Callable[[str], object]:
+    """Return the function that runs the statements of qstore's own savepoints."""
+    is_aiosqlite = connection.dialect.driver == "aiosqlite"
+    return partial(_execute_in_one_trip, connection) if is_aiosqlite else connection.exec_driver_sql
+
+
+def _execute_in_one_trip(connection: Connection, sql: str) -> None:
+    """Run a statement in one trip to aiosqlite's thread, where SQLAlchemy takes three. No listener sees it."""
+    try:
+        await_only(_driver(connection).execute_fetchall(sql))
+    except sqlite3.Error as error:
+        raise DBAPIError.instance(sql, None, error, sqlite3.Error) from error
+    except BaseException:
+        connection.invalidate()  # as SQLAlchemy does after a cancellation: the open savepoints are unknown
         raise
 
 
@@ -220,14 +238,18 @@ def _poll_for_write_lock(connection: Connection, statement: str) -> None:
     Under gevent, a wait in SQLite would also stop the greenlet that has the lock.
 
     Only the first connection in the queue asks SQLite for the lock. If all did, they would slow down the writer.
+    With aiosqlite, a lock that is free takes one trip to the driver's thread.
     """
     queue = _waiting.setdefault(connection.engine, [])
-    with busy_timeout(connection, 0) as (cursor, timeout):
-        deadline = time.monotonic() + timeout
-        queue.append(connection)
+    queue.append(connection)
+    try:
         # A transaction that has begun may already have the lock, for which the others in the queue wait.
         may_ask = statement == TAKE_WRITE_LOCK or queue[0] is connection
-        try:
+        is_aiosqlite = connection.dialect.driver == "aiosqlite"
+        if may_ask and is_aiosqlite and await_only(call_in_thread(_driver(connection), partial(_try_lock, statement))):
+            return
+        with busy_timeout(connection, 0) as (cursor, timeout):
+            deadline = time.monotonic() + timeout
             while True:
                 is_late = time.monotonic() >= deadline
                 if may_ask or is_late:
@@ -243,8 +265,26 @@ def _poll_for_write_lock(connection: Connection, statement: str) -> None:
                 else:
                     time.sleep(0.001)
                 may_ask = queue[0] is connection
-        finally:
-            queue.remove(connection)
+    finally:
+        queue.remove(connection)
+
+
+def _try_lock(statement: str, cursor: sqlite3.Cursor) -> bool:
+    """Ask once for the write lock, without waiting. Returns False if another connection is in the way.
+
+    This runs in aiosqlite's thread. Through SQLAlchemy, the same statements take eleven trips to that thread.
+    """
+    [(timeout,)] = cursor.execute("PRAGMA busy_timeout").fetchall()
+    cursor.execute("PRAGMA busy_timeout = 0")
+    try:
+        cursor.execute(statement).fetchall()
+    except sqlite3.OperationalError as error:
+        if not is_busy(error):
+            raise
+        return False
+    finally:
+        cursor.execute(f"PRAGMA busy_timeout = {timeout}")
+    return True
 
 
 def savepoint_can_commit(connection: Connection) -> bool:

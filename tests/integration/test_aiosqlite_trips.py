@@ -1,0 +1,110 @@
+"""A write in the application's transaction takes few trips to aiosqlite's thread, and stays visible and atomic."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import aiosqlite
+import pytest
+from sqlalchemy import event
+from sqlalchemy.exc import DatabaseError, PendingRollbackError
+from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
+
+from qstore import AsyncLocalQueueRepository, LocalQueueRepository, migrate
+from tests.backends import MOUNTED
+from tests.concurrency.cancelling import Tracing
+from tests.write_lock import is_free
+
+
+@asynccontextmanager
+async def connected(path: Path, tracing: Tracing | None = None, **connect_args: Any) -> AsyncIterator[AsyncConnection]:
+    """Return a connection that has already sent and committed one message."""
+    engine = create_async_engine(f"sqlite+aiosqlite:///{path}", connect_args=connect_args)
+    if tracing is not None:
+        tracing.attach(engine)
+    try:
+        await migrate.upgrade_async(engine, naming=MOUNTED)
+        async with engine.connect() as connection:
+            await send(connection)
+            await connection.commit()
+            yield connection
+    finally:
+        await engine.dispose()
+
+
+async def send(connection: AsyncConnection) -> int:
+    return await AsyncLocalQueueRepository(connection, naming=MOUNTED).send("text")
+
+
+async def driver_of(connection: AsyncConnection) -> Any:
+    return (await connection.get_raw_connection()).driver_connection
+
+
+@pytest.mark.parametrize("check_same_thread", [False, True])
+def test_lock_and_savepoint_take_three_trips_and_listeners_see_the_insert(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, check_same_thread: bool
+) -> None:
+    trips, seen = list[object](), list[str]()
+    execute: Any = aiosqlite.Connection._execute  # every trip passes this private method
+
+    def counted(driver: Any, function: Any, *args: Any, **named: Any) -> Any:
+        trips.append(function)
+        return execute(driver, function, *args, **named)
+
+    async def main() -> None:
+        async with connected(tmp_path / "app.sqlite", check_same_thread=check_same_thread, timeout=7) as connection:
+            driver = await driver_of(connection)
+            driver.row_factory = sqlite3.Row
+            event.listen(connection.sync_engine, "before_cursor_execute", lambda *it: seen.append(it[2].split()[0]))
+            monkeypatch.setattr(aiosqlite.Connection, "_execute", counted)
+            for _ in ("the send begins the transaction", "the transaction has begun"):
+                trips.clear()
+                await send(connection)
+                assert len(trips) <= 3 + 3  # SQLAlchemy takes three for the INSERT
+            assert seen == ["INSERT", "INSERT"]
+            assert not is_free(tmp_path / "app.sqlite")
+            [row] = await driver.execute_fetchall("PRAGMA busy_timeout")
+            assert row["timeout"] == 7000
+
+    asyncio.run(main())
+
+
+def test_error_of_a_savepoint_is_an_error_of_sqlalchemy(tmp_path: Path) -> None:
+    def authorize(action: int, *_: object) -> int:
+        return sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_SAVEPOINT else sqlite3.SQLITE_OK
+
+    async def main() -> None:
+        async with connected(tmp_path / "app.sqlite") as connection:
+            driver = await driver_of(connection)
+            await driver._execute(driver._conn.set_authorizer, authorize)  # public only since aiosqlite 0.22
+            with pytest.raises(DatabaseError, match="not authorized"):
+                await send(connection)
+            assert not connection.invalidated
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("statement", ["SAVEPOINT", "RELEASE"])
+def test_sync_call_that_is_cancelled_at_its_savepoint_cannot_be_committed(tmp_path: Path, statement: str) -> None:
+    """Nothing shields a sync repository in `run_sync` from a cancellation."""
+
+    async def main() -> None:
+        tracing, loop = Tracing(), asyncio.get_running_loop()
+        async with connected(tmp_path / "app.sqlite", tracing) as connection:
+            task = asyncio.ensure_future(
+                connection.run_sync(lambda sync: LocalQueueRepository(sync, naming=MOUNTED).send("text"))
+            )
+            tracing.on_statement = lambda sql: sql.startswith(statement) and loop.call_soon_threadsafe(task.cancel)
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            with pytest.raises(PendingRollbackError):
+                await connection.commit()
+            await connection.rollback()
+            assert await send(connection) == 2
+
+    asyncio.run(main())
