@@ -63,6 +63,9 @@ class LocalQueueOperations(Protocol):
     def delete_dead_letters(self, tx: Transaction, ids: Sequence[int] | None) -> int:
         """Delete dead letters, or all of them (None). Returns their number."""
 
+    def give_back_many(self, tx: Transaction, messages: Sequence[ReceivedMessage]) -> list[int]:
+        """Undo receives, and return their ids. Skip stale receipts, and rows that another transaction has locked."""
+
     def postpone_many(self, tx: Transaction, delays: Sequence[tuple[ReceivedMessage, int]]) -> None:
         """Undo receives of this transaction, each with a delay above 0."""
 

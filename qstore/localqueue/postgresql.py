@@ -176,6 +176,18 @@ def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: in
             _raise_if_stale(tx, message.id, "return", or_gone=True)
 
 
+def give_back_many(tx: Transaction, messages: Sequence[ReceivedMessage]) -> list[int]:
+    """Undo receives, and return their ids. Skip stale receipts, and rows that another transaction has locked."""
+    rows = tx.rows(
+        statements.GIVE_BACK_MANY,
+        ids=[message.id for message in messages],
+        receipts=[message.receipt_handle.partition(":")[2] for message in messages],
+        attempts=[message.attempt for message in messages],
+        expired=[message.id for message in messages if message.previous_lease_expired],
+    )
+    return [id for (id,) in rows]
+
+
 def postpone_many(tx: Transaction, delays: Sequence[tuple[ReceivedMessage, int]]) -> None:
     """Undo receives of this transaction, each with a delay above 0."""
     tx.change(statements.POSTPONE_MANY, ids=[it.id for it, _ in delays], delays=[delay for _, delay in delays])

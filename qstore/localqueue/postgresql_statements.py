@@ -237,6 +237,19 @@ UNDO_RECEIVE = Statement(f"""
        AND {LIMIT_LOCK_WAIT}
 """)
 
+# `:expired`: the messages whose previous visibility timeout had expired.
+GIVE_BACK_MANY = Statement(f"""
+    UPDATE {{messages}} SET visible_at = {SERVER_MILLISECONDS}, ready = true, attempt = attempt - 1,
+           receipt_handle = CASE WHEN attempt > 1 THEN receipt_handle END,
+           given_back = CASE WHEN id = ANY (CAST(:expired AS bigint[])) THEN 1 - attempt ELSE attempt - 1 END
+     WHERE id = ANY (ARRAY(
+       SELECT id FROM {{messages}}
+        WHERE id = ANY (CAST(:ids AS bigint[])) AND ((id, receipt_handle, attempt) IN (SELECT * FROM unnest(
+          CAST(:ids AS bigint[]), CAST(:receipts AS text[]), CAST(:attempts AS integer[])))) IS TRUE
+          FOR UPDATE SKIP LOCKED))
+    RETURNING id
+""")
+
 POSTPONE_MANY = Statement(f"""
     UPDATE {{messages}} AS m SET visible_at = {SERVER_MILLISECONDS} + i.delay, ready = false, attempt = m.attempt - 1,
            receipt_handle = CASE WHEN m.attempt > 1 THEN m.receipt_handle END, given_back = m.attempt - 1

@@ -248,6 +248,10 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         """For workers: as `give_back`, but StaleReceipt if the message was delivered again or no longer exists."""
         return self._database.write(self._operations.undo_receive, [message], _milliseconds("delay", delay), True)
 
+    def _give_back_many(self, messages: Sequence[ReceivedMessage]) -> list[int]:
+        """For workers: give messages back in one transaction, and return their ids. Skip stale and locked ones."""
+        return self._database.write(self._operations.give_back_many, messages)
+
     def _postpone_many(self, delays: Sequence[tuple[ReceivedMessage, float]]) -> None:
         """Undo receives of this transaction, each with a delay above 0."""
         checked = [(message, _milliseconds("delay", delay)) for message, delay in delays]

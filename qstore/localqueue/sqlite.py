@@ -160,13 +160,13 @@ def delete_dead_letters(tx: Transaction, ids: Sequence[int] | None) -> int:
 def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0, strict: bool = False) -> None:
     """Return messages to the queue as if they had not been received. `strict`: StaleReceipt for a lost message."""
     for message in messages:
-        uuid = message.receipt_handle.partition(":")[2]
-        binds = {"id": message.id, "receipt": uuid, "attempt": message.attempt}
-        if tx.change(statements.UNDO_RECEIVE, visible_at=milliseconds(tx.now()) + delay, **binds):
-            expired = message.previous_lease_expired and not delay
-            tx.change(statements.MARK_STILL_EXPIRED if expired else statements.MARK_GIVEN_BACK, id=message.id)
-        elif strict:
+        if not _give_back(tx, message, delay) and strict:
             _raise_if_stale(tx, message.id, "return", or_gone=True)
+
+
+def give_back_many(tx: Transaction, messages: Sequence[ReceivedMessage]) -> list[int]:
+    """Undo receives, and return their ids. Skip stale receipts."""
+    return [message.id for message in messages if _give_back(tx, message, 0)]
 
 
 def postpone_many(tx: Transaction, delays: Sequence[tuple[ReceivedMessage, int]]) -> None:
@@ -245,6 +245,16 @@ def _refresh(tx: Transaction, now: int) -> bool:
     ):
         tx.change(statement, now=now)
     return any(needed)
+
+
+def _give_back(tx: Transaction, message: ReceivedMessage, delay: int) -> bool:
+    """Undo a receive. Returns False if the receipt is stale."""
+    binds = {"id": message.id, "receipt": message.receipt_handle.partition(":")[2], "attempt": message.attempt}
+    if not tx.change(statements.UNDO_RECEIVE, visible_at=milliseconds(tx.now()) + delay, **binds):
+        return False
+    expired = message.previous_lease_expired and not delay
+    tx.change(statements.MARK_STILL_EXPIRED if expired else statements.MARK_GIVEN_BACK, id=message.id)
+    return True
 
 
 def _mark_given_back(tx: Transaction, id: int) -> None:

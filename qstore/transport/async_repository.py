@@ -94,3 +94,4 @@ class AsyncTransportRepository(AsyncQueueRepository, Generic[EventT]):
     delete = awaited(TransportRepository[EventT].delete)
     _ack_unless_locked = awaited(TransportRepository[EventT]._ack_unless_locked)
     _give_back_strictly = awaited(TransportRepository[EventT]._give_back_strictly)
+    _give_back_many = awaited(TransportRepository[EventT]._give_back_many)

@@ -53,6 +53,9 @@ class TransportOperations(Protocol):
     def undo_claim(self, tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
         """Undo a claim. The delivery does not count as an attempt. `strict`: StaleLease as in `ack`."""
 
+    def give_back_many(self, tx: Transaction, leases: Sequence[Lease[EventT]]) -> list[int]:
+        """Undo claims, and return their seqs. Skip stale leases, and groups that another transaction has locked."""
+
     def ack(self, tx: Transaction, lease: Lease[EventT]) -> None:
         """Remove a message, and its group if it was the last one."""
 

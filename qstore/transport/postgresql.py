@@ -115,6 +115,19 @@ def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: 
             _update_lease(tx, lease, "return", None, None)
 
 
+def give_back_many(tx: Transaction, leases: Sequence[Lease[EventT]]) -> list[int]:
+    """Undo claims, and return their seqs. Skip stale leases, and groups that another transaction has locked."""
+    rows = tx.rows(
+        statements.GIVE_BACK_MANY,
+        seqs=[lease.seq for lease in leases],
+        group_ids=[lease.group_id for lease in leases],
+        worker_ids=[lease.worker_id for lease in leases],
+        lock_expiries=[lease.lock_expiry for lease in leases],
+        expired=[lease.seq for lease in leases if lease.previous_lease_expired],
+    )
+    return [seq for (seq,) in rows]
+
+
 def postpone_many(tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
     """Undo claims of this transaction, each with a delay above 0."""
     group_ids = [lease.group_id for lease, _ in delays]

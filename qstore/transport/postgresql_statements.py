@@ -314,6 +314,28 @@ UPDATE_LEASE = Statement(f"""
     RETURNING float8send(m.lock_expiry)
 """)
 
+_HAD_EXPIRED = "= ANY (CAST(:expired AS bigint[]))"
+
+# Locks each group before its message. Like ACK_MANY, it waits for no group, and so cannot deadlock.
+# `:expired`: the messages whose previous lease had expired. They get an expired lease again, as before the claim.
+GIVE_BACK_MANY = Statement(f"""
+    WITH t AS MATERIALIZED (SELECT {SERVER_NOW} - 1 AS past),
+    l AS MATERIALIZED (
+      SELECT group_id FROM {{groups}}
+       WHERE group_id = ANY (CAST(:group_ids AS text[])) AND {HAVE_LEASES} AND {_HAS_MESSAGE}
+         FOR NO KEY UPDATE SKIP LOCKED),
+    g AS (
+      UPDATE {{groups}} SET holder = CASE WHEN head {_HAD_EXPIRED} THEN holder END,
+             until = CASE WHEN head {_HAD_EXPIRED} THEN (SELECT past FROM t) END,
+             attempts = CASE WHEN head {_HAD_EXPIRED} THEN attempts - 1 ELSE attempts END
+       WHERE group_id = ANY (ARRAY(SELECT group_id FROM l))
+      RETURNING head)
+    UPDATE {{messages}} SET locked_by = CASE WHEN seq {_HAD_EXPIRED} THEN locked_by END,
+           lock_expiry = CASE WHEN seq {_HAD_EXPIRED} THEN (SELECT past FROM t) END
+     WHERE seq = ANY (ARRAY(SELECT head FROM g))
+    RETURNING seq
+""")
+
 TRY_GROUP = Statement("SELECT 1 FROM {groups} WHERE group_id = CAST(:group_id AS text) FOR NO KEY UPDATE SKIP LOCKED")
 
 POSTPONE_MANY = Statement(f"""

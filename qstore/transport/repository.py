@@ -255,6 +255,10 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         """For workers: as `give_back`, but StaleLease as in `ack`."""
         return self._database.write(self._operations.undo_claim, _check_lease(lease), seconds("delay", delay), True)
 
+    def _give_back_many(self, leases: Sequence[Lease[EventT]]) -> list[int]:
+        """For workers: give messages back in one transaction, and return their seqs. Skip stale and locked ones."""
+        return self._database.write(self._operations.give_back_many, leases)
+
     def _postpone_many(self, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
         """Undo claims of this transaction, each with a delay above 0."""
         return self._database.write(self._operations.postpone_many, delays)

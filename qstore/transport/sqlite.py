@@ -95,14 +95,14 @@ def claim_many(
 
 def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
     """Undo a claim. The delivery does not count as an attempt. `strict`: StaleLease as in `ack`."""
-    if delay > 0:
-        is_returned = _update_lease(tx, lease, PARKED, tx.now() + delay)
-    elif not lease.previous_lease_expired:
-        is_returned = _update_lease(tx, lease, None, None)
-    elif is_returned := _update_lease(tx, lease, lease.worker_id, tx.now() - 1):  # expired, as before the claim
-        _set_attempts(tx, lease, lease.attempt - 2)
+    is_returned = _update_lease(tx, lease, PARKED, tx.now() + delay) if delay > 0 else _give_back(tx, lease)
     if strict and not is_returned:
         _raise_if_stale(tx, lease, "return")
+
+
+def give_back_many(tx: Transaction, leases: Sequence[Lease[EventT]]) -> list[int]:
+    """Undo claims, and return their seqs. Skip stale leases."""
+    return [lease.seq for lease in leases if _give_back(tx, lease)]
 
 
 def postpone_many(tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
@@ -252,6 +252,14 @@ def _remove(tx: Transaction, lease: Lease[EventT]) -> bool:
         return False
     tx.change(statements.ACK_GROUP, group_id=lease.group_id.encode(errors="surrogateescape"))
     return True
+
+
+def _give_back(tx: Transaction, lease: Lease[EventT]) -> int:
+    if not lease.previous_lease_expired:
+        return _update_lease(tx, lease, None, None)
+    if is_returned := _update_lease(tx, lease, lease.worker_id, tx.now() - 1):  # expired, as before the claim
+        _set_attempts(tx, lease, lease.attempt - 2)
+    return is_returned
 
 
 def _update_lease(tx: Transaction, lease: Lease[EventT], locked_by: str | None, lock_expiry: float | None) -> int:

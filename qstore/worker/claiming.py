@@ -175,9 +175,8 @@ class Claiming:
         self._is_careful = suspect is not None
         self._expects_last_attempts = any(each.is_last_attempt for each in claimed)
         kept = [suspect] if suspect else claimed[: self._idle()] if self._expects_last_attempts else claimed
-        for delivery in claimed if len(kept) < len(claimed) else ():
-            if delivery not in kept:
-                consumer.give_back(consumer.queue, delivery)  # this does not count as an attempt
+        if len(kept) < len(claimed):
+            consumer.give_back_many(consumer.queue, [each for each in claimed if each not in kept])
         consumer.held.update(kept)
         self._settings.quota.left -= len(kept)
         self._claims.latest = object()  # last: a thread that sees it must also see the held messages

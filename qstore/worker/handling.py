@@ -125,7 +125,7 @@ class Handling:
                 self._runtime.pause(pause or 0)
                 if delivery.is_abandoned or self._is_cancelled(delivery):
                     break
-        if delivery.state is not State.FINISHED:
+        if delivery.state not in (State.FINISHED, State.ABANDONED):  # `Acks` and `Leases` settle these
             consumer.held.discard(delivery)
 
     def _count_attempts(self, delivery: Delivery) -> Reject | Retry | None:

@@ -74,6 +74,11 @@ HOT: dict[str, tuple[str, Statement, dict[str, Any]]] = {
     "ack two": ("transport", transport.ACK_MANY, {f"{name}s": [value] * 2 for name, value in LEASE.items()}),
     "ack a claim": ("transport", transport.ACK_SAME_LEASE, LEASE | TWO | {"seqs": [7, ROWS + 7]}),
     "extend": ("transport", transport.UPDATE_LEASE, LEASE | {"new_holder": "w", "hold": 30.0, "attempts": None}),
+    "give back": (
+        "transport",
+        transport.GIVE_BACK_MANY,
+        {f"{name}s": [value] for name, value in LEASE.items()} | {"lock_expiries": [1e11], "expired": []},
+    ),
     "holders": ("transport", leases.HOLDERS, {"seqs": [7, 8]}),
     "find a group": ("transport", leases.FIND_GROUP, {"group_id": "parked 9"}),
     "add missing groups": ("transport", tidy.ADD_MISSING, TWO),
@@ -96,6 +101,11 @@ HOT: dict[str, tuple[str, Statement, dict[str, Any]]] = {
         {"payload_types": ["text", "text"], "payload_datas": ["p", "q"], "delay": 0},
     ),
     "ack of the queue": ("localqueue", QUEUE_ACK, {"id": 7, "receipt": "r7"}),
+    "give back to the queue": (
+        "localqueue",
+        queue.GIVE_BACK_MANY,
+        {"ids": [7, 8], "receipts": ["r7", "r8"], "attempts": [1, 1], "expired": [8]},
+    ),
     "nack of the queue": ("localqueue", queue.HIDE, {"id": 7, "receipt": "r7", "hidden": 0, "is_nack": True}),
     "send": ("localqueue", queue.SEND, {"payload_type": "text", "payload_data": "p", "delay": 0}),
     "get": ("localkv", kv.GET, {"key": "key 0050000"}),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TypeVar, TypeVarTuple
 
 from qstore.backends.database.errors import ERRORS, in_one_line
@@ -172,6 +172,14 @@ class Consumer:
         except TRANSIENT:
             return False
         return True
+
+    def give_back_many(self, queue: Queue, deliveries: Sequence[Delivery]) -> bool:
+        """As `give_back`, in one transaction. Only a message that is stale or locked needs a call of its own."""
+        try:
+            returned = self.call(queue.give_back_many, [each.message for each in deliveries])
+        except TRANSIENT:
+            return False
+        return all(self.give_back(queue, each) for each in deliveries if each.message.id not in returned)
 
     def end_unwatched_wait(self) -> None:
         """If the watcher's connection is silent, claim again. This finds the messages, or that the server is silent."""

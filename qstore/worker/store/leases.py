@@ -36,6 +36,8 @@ class Leases:
         self._is_sqlite = consumer.queue.engine.name == "sqlite"
         self._taken: list[tuple[Delivery, bool]] = []
         """Messages of late handlers, and whether the reason was their timeout."""
+        self._surplus: list[Delivery] = []
+        """Prefetched messages that were taken from their threads. They count as held until they are given back."""
 
     @property
     def has_work(self) -> bool:
@@ -67,16 +69,17 @@ class Leases:
         """Renew the leases that are due, and return the messages that wait behind a handler that is unusually slow."""
         consumer, now = self._consumer, time.monotonic()
         held = sorted(consumer.held.copy(), key=lambda each: each.renew_at)
-        returned = {
-            each for each in held if each.state is State.WAITING and now >= min(each.ends_at, consumer.stops_at)
-        }
-        due = [each for each in held if each in returned or each.is_due]
-        if due and not self._turns.wait_until_free(self):
+        late = [each for each in held if each.state is State.WAITING and now >= min(each.ends_at, consumer.stops_at)]
+        due = [each for each in held if each.is_due]
+        if (late or due or self._surplus) and not self._turns.wait_until_free(self):
             return  # no other worker can claim while a session holds the write lock
         try:
-            for delivery in due:
-                if not (self._return(delivery) if delivery in returned else self._renew(delivery)):
-                    break  # each call would wait for the store. First look whether the worker should stop
+            self._surplus += [each for each in late if each.abandon(State.WAITING)]
+            # Without the store, each call would wait. First look whether the worker should stop.
+            if self._give_back_surplus():
+                for delivery in due:
+                    if not self._renew(delivery):
+                        break
         finally:
             self._turns.wanted_by.discard(self)
 
@@ -110,13 +113,19 @@ class Leases:
             return False
         return True
 
-    def _return(self, delivery: Delivery) -> bool:
-        """Give a message back, unless its handler has just started. Returns False if the store is not available."""
-        if not delivery.abandon(State.WAITING):
-            return True
-        is_available = self._consumer.give_back(self._consumer.own, delivery)
-        self._consumer.held.discard(delivery)
-        return is_available
+    def _give_back_surplus(self) -> bool:
+        """Returns False if the store is not available. The next rounds then try again, until the leases expire."""
+        consumer, surplus, self._surplus = self._consumer, self._surplus, []
+        try:
+            if not surplus or consumer.give_back_many(consumer.own, surplus):
+                return True
+            now = time.monotonic()
+            self._surplus = [
+                each for each in surplus if now < min(each.decided_at + consumer.visibility, consumer.stops_at)
+            ]
+            return False
+        finally:
+            consumer.held.difference_update(set(surplus).difference(self._surplus))
 
     def _renew(self, delivery: Delivery) -> bool:
         """Renew a lease. Returns False if the store is not available."""

@@ -102,6 +102,10 @@ class Queue:
         give_back = self._methods.give_back if message.is_gone else self._methods._give_back_strictly
         self._call(give_back, message.received, delay)
 
+    def give_back_many(self, messages: Sequence[Message]) -> set[int]:
+        """Return messages without an attempt, in one transaction. The result has their ids, unless stale or locked."""
+        return set(self._call(self._methods._give_back_many, [each.received for each in messages]))
+
     def dead_letter(self, message: Message, reason: str) -> None:
         """Make a message a dead letter."""
         move = self._methods._dead_letter_existing if self._must_exist(message) else self._methods.dead_letter

@@ -1,0 +1,97 @@
+"""A worker prefetches messages for quick handlers, and gives the surplus back together if they become slow."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import text
+
+from qstore import StoreBusy
+from qstore.worker.store.queue import Queue
+from tests.worker.shop import Shop, id_of, shop_on
+from tests.worker.test_leases import until
+
+
+@pytest.fixture
+def shop(database: str, tmp_path: Path, store: str, awaited: bool, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shop]:
+    """An application whose workers expect quick handlers."""
+    monkeypatch.setattr("qstore.worker.claiming.Claiming._batch_size", lambda _: 5)
+    with shop_on(database, tmp_path, store, awaited=awaited) as shop:
+        yield shop
+
+
+@pytest.fixture
+def given_back(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The number of messages that each transaction has given back."""
+    sizes, give_back, give_back_many = list[int](), Queue.give_back, Queue.give_back_many
+
+    def one(queue: Queue, message: Any, delay: float) -> None:
+        give_back(queue, message, delay)
+        sizes.append(1)
+
+    def many(queue: Queue, messages: Any) -> set[int]:
+        sizes.append(len(ids := give_back_many(queue, messages)))
+        return ids
+
+    monkeypatch.setattr(Queue, "give_back", one)
+    monkeypatch.setattr(Queue, "give_back_many", many)
+    return sizes
+
+
+@pytest.mark.parametrize("were_lost", [False, True])
+def test_surplus_goes_back_in_one_transaction_and_loses_no_attempt(
+    shop: Shop, given_back: list[int], were_lost: bool
+) -> None:
+    sent, seen = shop.send(*"abcde"), []
+    if were_lost:
+        shop.lose(5)
+
+    def handle(message: Any) -> None:
+        seen.append((id_of(message), message.attempt, message.previous_lease_expired))
+        until(lambda: sum(given_back) >= 4)
+
+    assert shop.worker(handle, in_session=False).drain() == 5
+    assert given_back[0] == 4
+    assert sorted(seen) == [(id, 1 + were_lost, were_lost) for id in sent]
+
+
+def test_surplus_goes_back_when_the_store_is_available_again(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Meanwhile, the thread has passed its messages, and must not conclude that the queue is drained."""
+    tries, give_back_many, attempts = list[None](), Queue.give_back_many, []
+
+    def fail_at_first(queue: Queue, messages: Any) -> set[int]:
+        tries.append(None)
+        if len(tries) <= 3:
+            raise StoreBusy("the file is locked")
+        return give_back_many(queue, messages)
+
+    def handle(message: Any) -> None:
+        attempts.append(message.attempt)
+        until(lambda: tries)
+
+    monkeypatch.setattr(Queue, "give_back_many", fail_at_first)
+    shop.send(*"abcde")
+    assert shop.worker(handle, in_session=False).drain() == 5
+    assert attempts == [1] * 5
+
+
+def test_message_of_another_worker_is_not_given_back(shop: Shop) -> None:
+    sent = shop.send(*"abc")
+    take = shop.queue.claim_many if shop.store == "transport" else lambda _, count: shop.queue.receive(count)
+    held = take("worker", 3)
+    shop.queue.release(sent[1])
+    assert id_of(shop.take(60)) == sent[1]
+    assert sorted(shop.queue._give_back_many(held)) == [sent[0], sent[2]]
+    assert [each.is_in_flight for each in shop.queue.peek()] == [False, True, False]
+
+
+def test_locked_message_holds_up_no_others(tmp_path: Path, store: str) -> None:
+    with shop_on("postgresql", tmp_path, store) as shop, shop.engine.connect() as other:
+        sent = shop.send(*"abc")
+        held = shop.queue.claim_many("worker", 3) if store == "transport" else shop.queue.receive(3)
+        row = "transport_groups WHERE head" if store == "transport" else "localqueue_messages WHERE id"
+        other.execute(text(f"SELECT 1 FROM qstore_{row} = {sent[1]} FOR UPDATE"))
+        assert sorted(shop.queue._give_back_many(held)) == [sent[0], sent[2]]
