@@ -10,7 +10,7 @@ from collections import deque
 
 from qstore.backends.database.errors import in_one_line
 from qstore.errors import BackendUnsupported, StoreBusy
-from qstore.worker.delivery import Delivery, Message, Rules
+from qstore.worker.delivery import Delivery, Message, Rules, State
 from qstore.worker.events import log
 from qstore.worker.handling import Handling
 from qstore.worker.runtime import Runtime
@@ -34,6 +34,9 @@ BATCH_TIME = 0.06
 """Seconds that a thread may need for the messages that it takes at a time."""
 
 MAX_BATCH = 100
+
+MAX_PREFETCH = 2 * MAX_BATCH
+"""Messages that can wait for a busy thread. If the handlers become slower, the worker has to give them back."""
 
 LONGEST_WAIT = 0.2
 """Seconds after which the other messages of a thread go back to the queue, if one takes longer than expected."""
@@ -78,6 +81,8 @@ class Claiming:
         self._lock = runtime.new_lock()
         self._ready: deque[Delivery] = deque()
         """Claimed messages for the idle threads."""
+        self._idle_threads: deque[None] = deque()
+        """An item for each thread that waits for messages. Unlike an integer, a deque needs no lock."""
         self._is_careful = False
         """Whether to claim only one message, because the last one was handled alone."""
         self._expects_last_attempts = settings.max_attempts == 1
@@ -97,18 +102,25 @@ class Claiming:
 
     def next(self) -> list[Delivery]:
         """Return the next messages for a thread: one, or several if the handlers are quick. Empty at the end."""
+        self._idle_threads.append(None)
         with self._lock:
-            while not self._ready:
-                if self._consumer.is_stopped or self._claims.is_drained:
-                    return []
-                if self._is_draining:
-                    self._drain()
-                elif messages := self._claim():
-                    self._receive(messages)
-            taken = [self._ready.popleft() for _ in range(min(self._batch_size(), len(self._ready)))]
+            try:
+                taken = self._take()
+            finally:
+                self._idle_threads.pop()
         for delivery in taken[1:]:
             delivery.ends_at = time.monotonic() + LONGEST_WAIT
         return taken
+
+    def _take(self) -> list[Delivery]:
+        while not self._ready:
+            if self._consumer.is_stopped or self._claims.is_drained:
+                return []
+            if self._is_draining:
+                self._drain()
+            elif messages := self._claim():
+                self._receive(messages)
+        return [self._ready.popleft() for _ in range(min(self._batch_size(), len(self._ready)))]
 
     def _drain(self) -> None:
         """Claim messages. If there are none, wait until a handler can have made some available."""
@@ -143,7 +155,16 @@ class Claiming:
         return max(1, min(int(BATCH_TIME / max(self._handling.usual_duration, 1e-6)), MAX_BATCH))
 
     def _idle(self) -> int:
-        return max(1, self._settings.concurrency - len(self._consumer.held) - len(self._consumer.abandoned))
+        """Count the idle threads: those that wait for messages, or those that the held messages leave free."""
+        free = self._settings.concurrency - len(self._consumer.held) - len(self._consumer.abandoned)
+        return max(len(self._idle_threads), free)
+
+    def _claim_size(self) -> int:
+        """Return how many messages to claim: a batch for each idle thread, as far as the prefetch limit allows."""
+        if self._is_careful:
+            return 1
+        idle, prefetched = self._idle(), sum(each.state is State.WAITING for each in tuple(self._consumer.held))
+        return max(idle, min(idle * self._batch_size(), MAX_BATCH, MAX_PREFETCH - prefetched))
 
     def _claim(self) -> list[Message] | None:
         """Claim messages for the idle threads. Returns None if the store is not available."""
@@ -152,8 +173,8 @@ class Claiming:
             if not self._is_draining:
                 self._runtime.pause(PAUSED_INTERVAL)
             return []
-        idle = self._idle()
-        count = 1 if self._is_careful else min(idle * self._batch_size(), max(idle, MAX_BATCH))
+        self._handling.turns.wait_for_sessions()  # the claim would wait for them anyway, and their threads become idle
+        count = self._claim_size()
         try:
             messages = self._consumer.claim(self._settings.quota.limit(count), 0 if self._is_draining else IDLE_WAIT)
         except TRANSIENT as error:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from sqlalchemy import text
 
 from qstore import StoreBusy
 from qstore.worker.store.queue import Queue
+from qstore.worker.store.write_lock import WriteLock
 from tests.worker.shop import Shop, id_of, shop_on
 from tests.worker.test_leases import until
 
@@ -95,3 +98,28 @@ def test_locked_message_holds_up_no_others(tmp_path: Path, store: str) -> None:
         row = "transport_groups WHERE head" if store == "transport" else "localqueue_messages WHERE id"
         other.execute(text(f"SELECT 1 FROM qstore_{row} = {sent[1]} FOR UPDATE"))
         assert sorted(shop.queue._give_back_many(held)) == [sent[0], sent[2]]
+
+
+def test_threads_share_one_prefetch_limit(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"MAX_BATCH": 5, "MAX_PREFETCH": 8, "LONGEST_WAIT": 1000}.items():
+        monkeypatch.setattr(f"qstore.worker.claiming.{name}", value)
+    shop.send(*map(str, range(20)))
+    leased, all_run = list[int](), threading.Barrier(4, lambda: leased.append(shop.leased()), timeout=60)
+
+    def handle(_message: Any) -> None:
+        if not leased:
+            all_run.wait()
+
+    assert shop.worker(handle, in_session=False, concurrency=4).drain() == 20
+    assert leased[0] <= 8 + 4
+
+
+def test_claim_can_wait_until_the_sessions_have_released_the_write_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("qstore.worker.store.write_lock.LONGEST_WAIT", 60)
+    runtime, delivery = Mock(new_lock=threading.Lock), Mock(is_abandoned=False)
+    turns = WriteLock(runtime)
+    runtime.pause.side_effect = lambda _: turns.release(delivery)
+    turns.wait_for_sessions()
+    assert turns.take(delivery)
+    turns.wait_for_sessions()
+    assert (runtime.pause.call_count, turns.is_taken) == (1, False)

@@ -28,6 +28,8 @@ class WriteLock:
         self._runtime, self._lock = runtime, runtime.new_lock()
         self._releasing = threading.Lock()
         self._owner: Delivery | None = None
+        self._sessions: set[Delivery] = set()
+        """The messages whose sessions have the turn, or wait for it."""
         self.is_taken = False
         """Whether a session has the write lock, or waits for it in SQLite."""
         self.wanted_by: set[object] = set()
@@ -35,6 +37,7 @@ class WriteLock:
 
     def take(self, delivery: Delivery) -> bool:
         """Wait for the turn of a session. Returns False if the message was taken from its handler."""
+        self._sessions.add(delivery)
         while not self._lock.acquire(timeout=LONGEST_WAIT):
             if delivery.is_abandoned:
                 return False
@@ -48,10 +51,17 @@ class WriteLock:
 
     def release(self, delivery: Delivery) -> None:
         """End the turn of a session, if it has one."""
+        self._sessions.discard(delivery)
         with self._releasing:
             if self._owner is delivery:
                 self._owner, self.is_taken = None, False
                 self._lock.release()
+
+    def wait_for_sessions(self) -> None:
+        """Wait a moment, until no session has the write lock or waits for it. This holds no session back."""
+        ends = time.monotonic() + LONGEST_WAIT
+        while self._sessions and time.monotonic() < ends:
+            self._runtime.pause(POLL_INTERVAL)
 
     def wait_until_free(self, waiter: object) -> bool:
         """Hold the next sessions back while `waiter` is in `wanted_by`. Returns False if one still has the lock."""
