@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sqlite3
 import time
 from abc import abstractmethod
@@ -9,11 +10,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from sqlalchemy import Connection
+from sqlalchemy.util import await_only
 from typing_extensions import override
 
 from qstore.backends.database.engine_watcher import EngineWatcher
 from qstore.backends.database.transaction import Row, StoreContext
 from qstore.backends.database.watcher import Available, CountAvailable, Watcher
+from qstore.backends.sqlite.aiosqlite_calls import call_in_thread, plain_cursor
 from qstore.backends.sqlite.group_commit import GroupCommit, SQLiteTransaction
 
 SHORTEST_INTERVAL, LONGEST_INTERVAL = 0.001, 0.018
@@ -91,8 +95,73 @@ class FileWatcher(DataVersionWatcher):
 
 
 class HostEngineWatcher(DataVersionWatcher, EngineWatcher):
-    """Wakes the calls that wait for messages in a file that the application's engine opens."""
+    """Wakes the calls that wait for messages in a file that the application's engine opens.
+
+    It uses the sqlite3 connection directly, which takes a fraction of the CPU time of SQLAlchemy and aiosqlite.
+    Statements on tables pass SQLAlchemy only while a listener or the log would show them.
+    """
+
+    _plain: sqlite3.Cursor | None = None
+    """A cursor of the sqlite3 connection. None if this thread cannot use the connection directly."""
+
+    @override
+    @contextmanager
+    def connect(self) -> Iterator[None]:
+        with super().connect():
+            self._plain = _direct_cursor(_prepared_connection(self._connection))
+            try:
+                yield
+            finally:
+                cursor, self._plain = self._plain, None
+                if cursor is not None:
+                    cursor.close()
+
+    @override
+    def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
+        if self._plain is None or _is_observed(self._connection):
+            return super().read(context, operation, *args)
+        return operation(SQLiteTransaction(self._plain, context), *args)
+
+    @override
+    def select(self, sql: str) -> Row:
+        if self._plain is None or _is_observed(self._connection):
+            return super().select(sql)
+        row: Row = self._plain.execute(sql).fetchall()[0]
+        return row
 
     @override
     def cursor(self) -> Any:
-        return self._connection.connection.cursor()
+        return self._plain or self._connection.connection.cursor()
+
+
+def _prepared_connection(connection: Connection) -> object:
+    """Return the driver's connection, or the one inside aiosqlite's, set up so that a read begins no transaction."""
+    driver = connection.connection.driver_connection
+    if connection.dialect.driver == "aiosqlite":
+        return await_only(call_in_thread(driver, lambda cursor: _leave_transaction(cursor.connection)))
+    return _leave_transaction(driver)
+
+
+def _leave_transaction(driver: Any) -> object:
+    """Undo `autocommit=False`, and return the connection. In a transaction, polls see no change and block writers."""
+    if getattr(driver, "autocommit", None) is False:
+        driver.autocommit = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL, which Python 3.11 lacks
+    driver.commit()
+    return driver
+
+
+def _direct_cursor(driver: object) -> sqlite3.Cursor | None:
+    """Return a cursor if this thread can use the connection. aiosqlite's own thread is idle during its statements."""
+    if not isinstance(driver, sqlite3.Connection):
+        return None
+    try:
+        return plain_cursor(driver)
+    except sqlite3.ProgrammingError:  # aiosqlite with check_same_thread=True
+        return None
+
+
+def _is_observed(connection: Connection) -> bool:
+    """Whether SQLAlchemy logs the statements of a connection, or a listener of all engines gets them."""
+    listeners: Any = connection.dispatch  # SQLAlchemy does not document it, and has no other way to ask for listeners
+    is_logged = connection.engine.logger.isEnabledFor(logging.INFO)
+    return bool(is_logged or listeners.before_cursor_execute or listeners.after_cursor_execute)
