@@ -186,3 +186,10 @@ def test_watcher_holds_no_lock_between_its_polls_without_autocommit(
                 other.execute("BEGIN EXCLUSIVE")
         finally:
             may_go_on.set()
+
+
+@each_driver
+def test_look_at_an_empty_queue_is_one_statement(path: Path, driver: str) -> None:
+    with waiting_call(path, driver) as looks:
+        statements = [each for each in next_look(looks) if not each.startswith("--")]  # not SQLite's inner ones
+        assert len(statements) == 1

@@ -166,6 +166,8 @@ class Watcher(ABC):
     """Seconds between two looks at the messages if nothing announces a change."""
     linger: float
     """Seconds for which the thread waits for the next call."""
+    counts_in_one_statement = True
+    """Whether counting a queue's messages is as cheap as `first_due`, so that a single queue is counted at once."""
 
     def __init__(self) -> None:
         self.reset()
@@ -325,11 +327,11 @@ class Watcher(ABC):
         time.sleep(seconds)
 
     def _count(self, calls: WaitingCalls) -> Iterator[tuple[list[WaitingCall], Available]]:
-        """Count the messages of each queue. With several queues, one statement first rules out those without any."""
+        """Count the messages of each queue. One statement first rules out the empty queues, if that is cheaper."""
         # The same queues give the same statement, which the database then has to plan only once.
         queues = sorted(calls.values(), key=lambda same: same[0].context.names["messages"])
         dues = [0.0]
-        if len(queues) != 1:
+        if len(queues) != 1 or not self.counts_in_one_statement:
             dues = seconds_until_due([(same[0].context, same[0].wait.first_due) for same in queues], self.select)
         for same, due_in in zip(queues, dues, strict=True):
             context, wait = same[0].context, same[0].wait

@@ -29,6 +29,7 @@ class DataVersionWatcher(Watcher):
 
     slow_poll = 0.5  # a clock can jump at any time, and this is as long as a message then waits
     linger = 0.1
+    counts_in_one_statement = False
     _version: Any = None
     _changed_at = 0.0
 
