@@ -17,7 +17,7 @@ from qstore.formats import LOCALQUEUE
 from qstore.localqueue import sqlite_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, not_held_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage, queued_message
-from qstore.queues.ids import ranges
+from qstore.queues.ids import listed
 from qstore.queues.peeking import Ranges, read_on_sqlite
 from qstore.queues.records import QueuedMessage
 
@@ -145,16 +145,13 @@ def dead_letter(tx: Transaction, receipt: Receipt, reason: str, must_exist: bool
 
 def redrive(tx: Transaction, ids: Sequence[int] | None) -> int:
     """Return dead letters to the queue, or all of them (None). Returns their number."""
-    now = milliseconds(tx.now())
-    redriven = [
-        id for first, last in ranges(ids) for (id,) in tx.rows(statements.REDRIVE, first=first, last=last, now=now)
-    ]
-    return delete_dead_letters(tx, redriven)
+    redriven = tx.rows(statements.REDRIVE[ids is not None], **listed(ids), now=milliseconds(tx.now()))
+    return delete_dead_letters(tx, [id for (id,) in redriven])
 
 
 def delete_dead_letters(tx: Transaction, ids: Sequence[int] | None) -> int:
     """Delete dead letters, or all of them (None). Returns their number."""
-    return sum(tx.change(statements.DELETE_DEAD_LETTERS, first=first, last=last) for first, last in ranges(ids))
+    return tx.change(statements.DELETE_DEAD_LETTERS[ids is not None], **listed(ids))
 
 
 def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0, strict: bool = False) -> None:
@@ -190,8 +187,7 @@ def release(tx: Transaction, id: int) -> bool:
 
 def make_due(tx: Transaction, ids: Sequence[int]) -> int:
     """Make those of these messages available now that are delayed. Returns their number."""
-    now = milliseconds(tx.now())
-    return sum(tx.change(statements.MAKE_DUE, first=first, last=last, now=now) for first, last in ranges(ids))
+    return tx.change(statements.MAKE_DUE, **listed(ids), now=milliseconds(tx.now()))
 
 
 def rewrite(tx: Transaction, id: int, payload_type: str, payload_data: str) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from qstore.backends.sql import SCHEMA_VERSION, BatchStatement, Statement
 from qstore.queues import states
+from qstore.queues.ids import IN_LIST, range_or_list
 
 SEND = Statement("""
     INSERT INTO {messages} (payload_type, payload_data, enqueued_at, visible_at, attempt)
@@ -150,7 +151,7 @@ _STATE = states.in_localqueue(":now", states.GIVEN_BACK["sqlite"].attempt)
 
 MAKE_DUE = Statement(f"""
     UPDATE {{messages}} SET visible_at = :now
-      WHERE id BETWEEN :first AND :last AND {_STATE.replace("m.id", "{messages}.id")} = 'delayed'
+      WHERE id {IN_LIST} AND {_STATE.replace("m.id", "{messages}.id")} = 'delayed'
 """)
 
 DELETE = Statement("DELETE FROM {messages} WHERE id = :id")
@@ -164,15 +165,15 @@ DEAD_LETTER = Statement("""
 """)
 
 # With visible_at = enqueued_at, the message counts as a new one, and has its old place.
-REDRIVE = Statement("""
+REDRIVE = range_or_list("""
     INSERT INTO {messages} (id, payload_type, payload_data, enqueued_at, visible_at, attempt)
     SELECT id, payload_type, payload_data, enqueued_at, min(enqueued_at, :now), 0
       FROM {dead_letters} AS d
-      WHERE id BETWEEN :first AND :last AND NOT EXISTS (SELECT 1 FROM {messages} AS m WHERE m.id = d.id)
+      WHERE id <chosen> AND NOT EXISTS (SELECT 1 FROM {messages} AS m WHERE m.id = d.id)
     RETURNING id
 """)
 
-DELETE_DEAD_LETTERS = Statement("DELETE FROM {dead_letters} WHERE id BETWEEN :first AND :last")
+DELETE_DEAD_LETTERS = range_or_list("DELETE FROM {dead_letters} WHERE id <chosen>")
 
 UNDO_RECEIVE = Statement("""
     UPDATE {messages} SET visible_at = :visible_at, attempt = attempt - 1,
@@ -182,9 +183,9 @@ UNDO_RECEIVE = Statement("""
 
 EXISTS = Statement("SELECT 1 FROM {messages} WHERE id = :id")
 
-PEEK = Statement(f"""
+PEEK = range_or_list(f"""
     SELECT id, attempt, {_STATE} = 'in flight', CAST(payload_type AS BLOB), CAST(payload_data AS BLOB)
-      FROM {{messages}} AS m WHERE id BETWEEN :first AND :last ORDER BY id LIMIT :limit
+      FROM {{messages}} AS m WHERE id <chosen> ORDER BY id LIMIT :limit
 """)
 
 PURGE = Statement("DELETE FROM {messages}")

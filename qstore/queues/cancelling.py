@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import LIMIT_LOCK_WAIT, Statement
-from qstore.queues.ids import chosen, is_chosen, ranges
+from qstore.queues.ids import IN_LIST, chosen, is_chosen, listed
 
 STUB = {"cancelled": True}
 """The event that keeps the place of a cancelled call in its group while its task still runs."""
@@ -64,7 +64,7 @@ def _select(dialect: str, key: str, *, dead: bool) -> Statement:
     )
     if dialect == "postgresql":
         return Statement(f"{rows} WHERE {is_chosen(key)} AND {LIMIT_LOCK_WAIT} ORDER BY {key} FOR UPDATE")
-    return Statement(f"{rows} WHERE {key} BETWEEN :first AND :last")
+    return Statement(f"{rows} WHERE {key} {IN_LIST}")
 
 
 def lock(tx: Transaction, dialect: str, key: str, ids: Sequence[int]) -> list[Locked]:
@@ -80,7 +80,7 @@ def lock(tx: Transaction, dialect: str, key: str, ids: Sequence[int]) -> list[Lo
                     tx.rows(_LOCK_GROUPS, **chosen(missing))
                 rows = tx.rows(statement, **chosen(missing))
             else:
-                rows = [row for first, last in ranges(missing) for row in tx.rows(statement, first=first, last=last)]
+                rows = tx.rows(statement, **listed(missing))
             found |= {row[0]: Locked(*row) for row in rows}
     return list(found.values())
 

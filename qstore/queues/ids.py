@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Sequence
 
+from qstore.backends.sql import Statement
 from qstore.validation import HIGHEST_INTEGER, check_int, check_list
 
 LOWEST_ID = -HIGHEST_INTEGER - 1
 """qstore's ids begin at 1, but another program can write any integer of 64 bits."""
+
+IN_LIST = "IN (SELECT value FROM json_each(:ids))"
+"""Compares a column, in SQL for SQLite, with the ids of `listed`. Scattered ids then need only one statement."""
 
 
 def check_id(field: str, id: int) -> int:
@@ -28,6 +33,16 @@ def ranges(ids: Sequence[int] | None) -> list[tuple[int, int]]:
     firsts = sorted(id for id in distinct if id - 1 not in distinct)
     lasts = sorted(id for id in distinct if id + 1 not in distinct)
     return list(zip(firsts, lasts, strict=True))
+
+
+def range_or_list(text: str) -> tuple[Statement, Statement]:
+    """Return a statement for SQLite in two forms: `<chosen>` compares with `:first` and `:last`, or with a list."""
+    return Statement(text.replace("<chosen>", "BETWEEN :first AND :last")), Statement(text.replace("<chosen>", IN_LIST))
+
+
+def listed(ids: Sequence[int] | None) -> dict[str, object]:
+    """Return the parameter of `IN_LIST` for some ids. For all (None), return the bounds of a range."""
+    return {"first": LOWEST_ID, "last": HIGHEST_INTEGER} if ids is None else {"ids": json.dumps(list(ids))}
 
 
 def is_chosen(column: str) -> str:

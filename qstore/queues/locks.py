@@ -10,7 +10,7 @@ from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, SERVER_NOW
 from qstore.clock import milliseconds
 from qstore.errors import StoreBusy
 from qstore.queues import states
-from qstore.queues.ids import chosen, is_chosen, ranges
+from qstore.queues.ids import IN_LIST, chosen, is_chosen, listed
 
 
 class MessageState(NamedTuple):
@@ -43,8 +43,7 @@ _LOCK = {
     "id": Statement(f"SELECT 1 FROM {{messages}} WHERE id = CAST(:id AS bigint) AND {LIMIT_LOCK_WAIT} FOR UPDATE"),
 }
 _DEAD_ON_SQLITE = {
-    key: Statement(f"SELECT {key} FROM {{dead_letters}} WHERE {key} BETWEEN :first AND :last AND dead_at <= :dead_by")
-    for key in _LOCK
+    key: Statement(f"SELECT {key} FROM {{dead_letters}} WHERE {key} {IN_LIST} AND dead_at <= :dead_by") for key in _LOCK
 }
 _DEAD_ON_SERVER = {
     key: Statement(f"""
@@ -70,11 +69,7 @@ def lock_dead_letters(tx: Transaction, dialect: str, key: str, ids: Sequence[int
     dead_by *= 1 if key == "seq" else 1000
     if dialect == "postgresql":
         return [id for (id,) in tx.rows(_DEAD_ON_SERVER[key], **chosen(ids), dead_by=dead_by)]
-    return [
-        id
-        for first, last in ranges(ids)
-        for (id,) in tx.rows(_DEAD_ON_SQLITE[key], first=first, last=last, dead_by=dead_by)
-    ]
+    return [id for (id,) in tx.rows(_DEAD_ON_SQLITE[key], **listed(ids), dead_by=dead_by)]
 
 
 class RowLocked(StoreBusy):

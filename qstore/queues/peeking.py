@@ -8,7 +8,7 @@ from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.sql import SERVER_MILLISECONDS, SERVER_NOW, Statement
 from qstore.clock import milliseconds
 from qstore.queues import states
-from qstore.queues.ids import LOWEST_ID, check_id, check_ids, ranges
+from qstore.queues.ids import LOWEST_ID, check_id, check_ids, listed, ranges
 from qstore.validation import HIGHEST_INTEGER, check_int
 
 Ranges = Sequence[tuple[int, int]]
@@ -39,14 +39,15 @@ def check_peek(ids: Iterable[int] | None, after: int | None, limit: int) -> tupl
     return chosen, check_int("limit", limit, at_least=1, at_most=HIGHEST_INTEGER)
 
 
-def read_on_sqlite(tx: Transaction, statement: Statement, ids: Ranges, limit: int, now: float) -> Sequence[Row]:
-    """Run a statement for each range, until it has returned `limit` rows."""
-    rows = list[Row]()
-    for first, last in ids:
-        rows += tx.rows(statement, first=first, last=last, limit=limit - len(rows), now=now)
-        if len(rows) == limit:
-            break
-    return rows
+def read_on_sqlite(
+    tx: Transaction, forms: tuple[Statement, Statement], ids: Ranges, limit: int, now: float
+) -> Sequence[Row]:
+    """Run a statement of `range_or_list`. Several ranges come from a list of ids, so they are not too long to list."""
+    if len(ids) == 1:
+        return tx.rows(forms[0], first=ids[0][0], last=ids[0][1], limit=limit, now=now)
+    return tx.rows(
+        forms[1], **listed([id for first, last in ids for id in range(first, last + 1)]), limit=limit, now=now
+    )
 
 
 def messages_in_ranges(id: str) -> str:

@@ -14,7 +14,7 @@ from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import Available, FirstDue
 from qstore.backends.sql import READ_SCHEMA_VERSION
 from qstore.formats import TRANSPORT
-from qstore.queues.ids import ranges
+from qstore.queues.ids import listed
 from qstore.queues.peeking import Ranges, read_on_sqlite
 from qstore.queues.records import QueuedMessage
 from qstore.queues.states import PARKED
@@ -180,17 +180,14 @@ def dead_letter(tx: Transaction, lease: Lease[EventT], reason: str) -> None:
 
 def redrive(tx: Transaction, seqs: Sequence[int] | None) -> int:
     """Return dead letters to their groups, or all of them (None). Returns their number."""
-    now = tx.now()
-    redriven = list[int]()
-    for first, last in ranges(seqs):
-        tx.change(statements.REDRIVE_GROUPS, first=first, last=last, now=now)
-        redriven += [seq for (seq,) in tx.rows(statements.REDRIVE, first=first, last=last)]
-    return delete_dead_letters(tx, redriven)
+    is_list, binds = seqs is not None, listed(seqs)
+    tx.change(statements.REDRIVE_GROUPS[is_list], **binds, now=tx.now())
+    return delete_dead_letters(tx, [seq for (seq,) in tx.rows(statements.REDRIVE[is_list], **binds)])
 
 
 def delete_dead_letters(tx: Transaction, seqs: Sequence[int] | None) -> int:
     """Delete dead letters, or all of them (None). Returns their number."""
-    return sum(tx.change(statements.DELETE_DEAD_LETTERS, first=first, last=last) for first, last in ranges(seqs))
+    return tx.change(statements.DELETE_DEAD_LETTERS[seqs is not None], **listed(seqs))
 
 
 def peek(tx: Transaction, ids: Ranges, limit: int, adapter: TypeAdapter[EventT]) -> list[QueuedMessage[EventT]]:
@@ -207,8 +204,7 @@ def release(tx: Transaction, seq: int) -> bool:
 
 def make_due(tx: Transaction, seqs: Sequence[int]) -> int:
     """Make those of these messages available now that are delayed. Returns their number."""
-    now = tx.now()
-    return sum(tx.change(statements.MAKE_DUE, first=first, last=last, now=now) for first, last in ranges(seqs))
+    return tx.change(statements.MAKE_DUE, **listed(seqs), now=tx.now())
 
 
 def rewrite(tx: Transaction, seq: int, event: str) -> bool:

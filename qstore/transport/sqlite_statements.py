@@ -7,6 +7,7 @@ from qstore.backends.sql import SCHEMA_VERSION, BatchStatement, Statement
 from qstore.formats import TRANSPORT
 from qstore.formats.group_schedule import DRAINED, REFRESHED, REMEMBERED, first_deliverable
 from qstore.queues import states
+from qstore.queues.ids import IN_LIST, range_or_list
 from qstore.queues.states import PARKED
 
 PUBLISH = Statement("INSERT INTO {messages} (group_id, event) VALUES (:group_id, :event)")
@@ -183,21 +184,21 @@ FORGET_ATTEMPTS = Statement(
 )
 
 _REDRIVEN = """{dead_letters} AS d
-      WHERE seq BETWEEN :first AND :last AND NOT EXISTS (SELECT 1 FROM {messages} AS m WHERE m.seq = d.seq)"""
+      WHERE seq <chosen> AND NOT EXISTS (SELECT 1 FROM {messages} AS m WHERE m.seq = d.seq)"""
 
 # If the group has no messages, the first one sets its priority.
-REDRIVE_GROUPS = Statement(f"""
+REDRIVE_GROUPS = range_or_list(f"""
     INSERT INTO {{groups}} (group_id, priority, last_claimed_at)
     SELECT group_id, priority, {_LAST_CLAIMED_AT.format("d.group_id")}
       FROM {_REDRIVEN} ORDER BY seq
     ON CONFLICT (group_id) DO NOTHING
 """)
 
-REDRIVE = Statement(f"""
+REDRIVE = range_or_list(f"""
     INSERT INTO {{messages}} (seq, group_id, event) SELECT seq, group_id, event FROM {_REDRIVEN} RETURNING seq
 """)
 
-DELETE_DEAD_LETTERS = Statement("DELETE FROM {dead_letters} WHERE seq BETWEEN :first AND :last")
+DELETE_DEAD_LETTERS = range_or_list("DELETE FROM {dead_letters} WHERE seq <chosen>")
 
 # `release` ends the delivery to a worker. It does not change a message that is available.
 _HELD = "seq = :seq AND locked_by IS NOT NULL AND coalesce(lock_expiry >= :now, 1)"
@@ -209,17 +210,17 @@ RELEASE = Statement(f"UPDATE {{messages}} SET locked_by = NULL, lock_expiry = NU
 
 MAKE_DUE = Statement(f"""
     UPDATE {{messages}} SET locked_by = NULL, lock_expiry = NULL
-      WHERE seq BETWEEN :first AND :last AND {states.in_transport(":now")} = 'delayed'
+      WHERE seq {IN_LIST} AND {states.in_transport(":now")} = 'delayed'
 """)
 
 GROUP = Statement("SELECT CAST(group_id AS BLOB) FROM {messages} WHERE seq = :seq")
 
 DELETE = Statement("DELETE FROM {messages} WHERE seq = :seq")
 
-PEEK = Statement(f"""
+PEEK = range_or_list(f"""
     SELECT seq, CAST(group_id AS BLOB), {states.attempts(states.ENDED_ATTEMPTS["sqlite"])},
         {states.in_transport(":now")} = 'in flight', CAST(event AS BLOB)
-      FROM {{messages}} AS m WHERE seq BETWEEN :first AND :last ORDER BY seq LIMIT :limit
+      FROM {{messages}} AS m WHERE seq <chosen> ORDER BY seq LIMIT :limit
 """)
 
 REWRITE = Statement(f"""
