@@ -15,7 +15,7 @@ def cancel(stores: CallStores, name: str, ids: Sequence[int]) -> int:
     free_unique_keys(stores, stores.calls(name, ids))
     locked = queue._lock(ids)
     messages = {each.id: each for each in queue.peek(ids, limit=len(ids))}
-    cancelled, dead = [], []
+    cancelled, dead, stubs, others = [], [], [], []
     for row in locked:
         message = None if row.attempts is not None else messages[row.id]
         if (call := StoredCall.locked(name, row, message)) is None:
@@ -23,10 +23,14 @@ def cancel(stores: CallStores, name: str, ids: Sequence[int]) -> int:
         if message is None:
             dead.append(call.id)
         elif call.is_running and call.group is not None:
-            queue._leave_stub(call.id)
+            stubs.append(call.id)
         else:
-            queue.delete(call.id)
+            others.append(call.id)
         cancelled.append(call)
+    if stubs:
+        queue._leave_stubs(stubs)
+    if others:
+        queue._delete_locked(others)
     if dead:
         queue.delete_dead_letters(dead)
     end_calls(stores, cancelled, "cancelled")

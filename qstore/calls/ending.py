@@ -7,6 +7,7 @@ from typing import Literal
 
 from qstore.activity.records import EndedCall
 from qstore.calls import trail
+from qstore.calls.keys import delete_keys
 from qstore.calls.limits import Starts
 from qstore.calls.parking import Parked
 from qstore.calls.steps import Steps
@@ -76,16 +77,15 @@ def free_unique_keys(stores: CallStores, calls: Sequence[StoredCall]) -> None:
 
     A sender locks a key before its message. So call this before you lock the message, if you can.
     """
-    if stores.has_localkv:
-        for key, id in sorted((call.unique_key, call.id) for call in calls if call.unique_key):
-            stores.localkv.delete(key, if_value=b"%d" % id)
+    if stores.has_localkv and (keys := [(call.unique_key, b"%d" % call.id) for call in calls if call.unique_key]):
+        delete_keys(stores.localkv, keys)
 
 
 def forget_postponements(stores: CallStores, calls: Sequence[StoredCall]) -> None:
     """Note that a worker could read these calls. If a later worker cannot, the hour of postponements begins again."""
     if stores.has_localkv:
-        for key in stores.localkv.get_many(postponement_key(call.ref) for call in calls):
-            stores.localkv.delete(key)
+        found = stores.localkv.get_many(postponement_key(call.ref) for call in calls)
+        delete_keys(stores.localkv, list(found.items()))
 
 
 def _record(call: StoredCall, state: str, keep: float) -> EndedCall:

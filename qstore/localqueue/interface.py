@@ -89,6 +89,9 @@ class LocalQueueOperations(Protocol):
     def delete(self, tx: Transaction, id: int) -> bool:
         """Remove a message, whichever worker has it. Returns whether it existed."""
 
+    def delete_locked(self, tx: Transaction, ids: Sequence[int]) -> None:
+        """Remove messages that this transaction has locked, whichever workers have them."""
+
     def purge(self, tx: Transaction) -> int:
         """Remove all messages. Returns their number."""
 

@@ -218,6 +218,11 @@ def delete(tx: Transaction, id: int) -> bool:
     return tx.change(statements.DELETE, id=id) > 0
 
 
+def delete_locked(tx: Transaction, ids: Sequence[int]) -> None:
+    """Remove messages that this transaction has locked, whichever workers have them."""
+    tx.change(statements.DELETE_LOCKED, **chosen(ids))
+
+
 def purge(tx: Transaction) -> int:
     """Remove all messages. Returns their number."""
     return tx.change(statements.PURGE)

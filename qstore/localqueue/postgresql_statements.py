@@ -203,6 +203,8 @@ MAKE_DUE = Statement(f"""
 
 DELETE = Statement(f"DELETE FROM {{messages}} WHERE id = CAST(:id AS bigint) AND {LIMIT_LOCK_WAIT}")
 
+DELETE_LOCKED = Statement(f"DELETE FROM {{messages}} WHERE {is_chosen('id')}")
+
 # If another program has copied a dead letter to the queue, its id is in use, and the new dead letter gets another one.
 DEAD_LETTER = Statement(f"""
     WITH m AS (

@@ -252,6 +252,10 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         """For workers: give messages back in one transaction, and return their ids. Skip stale and locked ones."""
         return self._database.write(self._operations.give_back_many, messages)
 
+    def _delete_locked(self, ids: Sequence[int]) -> None:
+        """Remove messages that `_lock` has locked."""
+        return self._database.write(self._operations.delete_locked, ids)
+
     def _postpone_many(self, delays: Sequence[tuple[ReceivedMessage, float]]) -> None:
         """Undo receives of this transaction, each with a delay above 0."""
         checked = [(message, _milliseconds("delay", delay)) for message, delay in delays]

@@ -200,6 +200,11 @@ def delete(tx: Transaction, id: int) -> bool:
     return tx.change(statements.DELETE, id=id) > 0
 
 
+def delete_locked(tx: Transaction, ids: Sequence[int]) -> None:
+    """Remove messages that this transaction has locked, whichever workers have them."""
+    tx.change(statements.DELETE_MANY, **listed(ids))
+
+
 def purge(tx: Transaction) -> int:
     """Remove all messages. Returns their number."""
     removed = tx.change(statements.PURGE)

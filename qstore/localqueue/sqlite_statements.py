@@ -156,6 +156,8 @@ MAKE_DUE = Statement(f"""
 
 DELETE = Statement("DELETE FROM {messages} WHERE id = :id")
 
+DELETE_MANY = Statement(f"DELETE FROM {{messages}} WHERE id {IN_LIST}")
+
 # If another program has copied a dead letter to the queue, its id is in use, and the new dead letter gets another one.
 DEAD_LETTER = Statement("""
     INSERT INTO {dead_letters} (id, payload_type, payload_data, enqueued_at, attempts, reason, dead_at)

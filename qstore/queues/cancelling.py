@@ -31,23 +31,23 @@ class Locked(NamedTuple):
     due_at: float | None
 
 
+HAS_CHOSEN_MESSAGE = f"group_id = ANY (ARRAY(SELECT group_id FROM {{messages}} WHERE {is_chosen('seq')}))"
+"""The condition, in SQL for PostgreSQL, for the groups of the messages that `chosen` describes."""
+
 # A claim and an ack lock the group before its message.
 _LOCK_GROUPS = Statement(f"""
-    SELECT 1 FROM {{groups}}
-     WHERE group_id = ANY (ARRAY(SELECT group_id FROM {{messages}} WHERE {is_chosen("seq")})) AND {LIMIT_LOCK_WAIT}
-     ORDER BY group_id FOR NO KEY UPDATE
+    SELECT 1 FROM {{groups}} WHERE {HAS_CHOSEN_MESSAGE} AND {LIMIT_LOCK_WAIT} ORDER BY group_id FOR NO KEY UPDATE
 """)
 
-_LEAVE_STUB = f"""UPDATE {{messages}} SET event = '{{{{"cancelled": true}}}}', locked_by = '{STUB_HOLDER}' || locked_by
-     WHERE seq = CAST(:seq AS bigint)"""
+_LEAVE_STUBS = (
+    f"""UPDATE {{messages}} SET event = '{{{{"cancelled": true}}}}', locked_by = '{STUB_HOLDER}' || locked_by"""
+)
 
-_STUB_IN_FILE = Statement(_LEAVE_STUB)
+_STUBS_IN_FILE = Statement(f"{_LEAVE_STUBS} WHERE seq {IN_LIST}")
 
-_STUB_ON_SERVER = Statement(f"""
-    WITH g AS (
-      UPDATE {{groups}} SET holder = '{STUB_HOLDER}' || holder
-       WHERE group_id = (SELECT group_id FROM {{messages}} WHERE seq = CAST(:seq AS bigint)))
-    {_LEAVE_STUB}
+_STUBS_ON_SERVER = Statement(f"""
+    WITH g AS (UPDATE {{groups}} SET holder = '{STUB_HOLDER}' || holder WHERE {HAS_CHOSEN_MESSAGE})
+    {_LEAVE_STUBS} WHERE {is_chosen("seq")}
 """)
 
 
@@ -85,6 +85,9 @@ def lock(tx: Transaction, dialect: str, key: str, ids: Sequence[int]) -> list[Lo
     return list(found.values())
 
 
-def leave_stub(tx: Transaction, dialect: str, seq: int) -> None:
-    """Turn a locked message of the transport that is in flight into a stub. It keeps the end of its lease."""
-    tx.change(_STUB_ON_SERVER if dialect == "postgresql" else _STUB_IN_FILE, seq=seq)
+def leave_stubs(tx: Transaction, dialect: str, seqs: Sequence[int]) -> None:
+    """Turn locked messages of the transport that are in flight into stubs. Each keeps the end of its lease."""
+    if dialect == "postgresql":
+        tx.change(_STUBS_ON_SERVER, **chosen(seqs))
+    else:
+        tx.change(_STUBS_IN_FILE, **listed(seqs))

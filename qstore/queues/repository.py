@@ -109,8 +109,8 @@ class QueueRepository(Repository[OperationsT]):
         """Lock messages and dead letters until the caller's transaction ends."""
         return self._database.write(cancelling.lock, self._database.dialect, self._key, ids)
 
-    def _leave_stub(self, id: int) -> None:
-        self._database.write(cancelling.leave_stub, self._database.dialect, id)
+    def _leave_stubs(self, ids: Sequence[int]) -> None:
+        self._database.write(cancelling.leave_stubs, self._database.dialect, ids)
 
     def _end_lapsed(self, id: int) -> None:
         self._database.write(end_lapsed, self._database.dialect, self._key, id)

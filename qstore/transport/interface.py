@@ -97,6 +97,9 @@ class TransportOperations(Protocol):
     def delete(self, tx: Transaction, seq: int) -> bool:
         """Remove a message, whichever worker has it. Returns whether it existed."""
 
+    def delete_locked(self, tx: Transaction, seqs: Sequence[int]) -> None:
+        """Remove messages, whichever workers have them. This transaction must have locked their groups."""
+
 
 def gone_error(lease: Lease[EventT], operation: str) -> StaleLease:
     """The error for a lease on a message that no longer exists."""

@@ -274,6 +274,11 @@ def delete(tx: Transaction, seq: int) -> bool:
     return tx.change(statements.DELETE, seq=seq) > 0
 
 
+def delete_locked(tx: Transaction, seqs: Sequence[int]) -> None:
+    """Remove messages, whichever workers have them. This transaction must have locked their groups."""
+    tx.change(statements.DELETE_LOCKED, **chosen(seqs))
+
+
 def _publish(tx: Transaction, statement: Statement, binds: Mapping[str, Any], groups: Mapping[str, Any]) -> list[int]:
     """Run PUBLISH or PUBLISH_MANY. `groups`: the group ids and priorities."""
     binds = {**binds, "notify": tx.notify_in_send()}

@@ -21,6 +21,7 @@ from qstore.backends.sql import (
     Statement,
 )
 from qstore.queues import states
+from qstore.queues.cancelling import HAS_CHOSEN_MESSAGE
 from qstore.queues.ids import is_chosen
 from qstore.queues.peeking import messages_in_ranges
 from qstore.transport.postgresql_leases import HAS_LEASE, HAVE_LEASES, HAVE_SAME_LEASE
@@ -384,6 +385,16 @@ DELETE = Statement(f"""
        WHERE {_IS_GROUP}
       RETURNING g.head)
     DELETE FROM {{messages}} WHERE seq = CAST(:seq AS bigint) AND (SELECT count(*) FROM g) >= 0
+""")
+
+# As DELETE, for many messages whose groups are locked already.
+DELETE_LOCKED = Statement(f"""
+    WITH g AS (
+      UPDATE {{groups}} SET holder = CASE WHEN {is_chosen("head")} THEN NULL ELSE holder END,
+             until = CASE WHEN {is_chosen("head")} THEN NULL ELSE until END,
+             parked_until = CASE WHEN {is_chosen("head")} THEN 0 ELSE parked_until END
+       WHERE {HAS_CHOSEN_MESSAGE})
+    DELETE FROM {{messages}} WHERE {is_chosen("seq")}
 """)
 
 PEEK = Statement(f"""

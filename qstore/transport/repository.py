@@ -259,6 +259,10 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         """For workers: give messages back in one transaction, and return their seqs. Skip stale and locked ones."""
         return self._database.write(self._operations.give_back_many, leases)
 
+    def _delete_locked(self, seqs: Sequence[int]) -> None:
+        """Remove messages that `_lock` has locked."""
+        return self._database.write(self._operations.delete_locked, seqs)
+
     def _postpone_many(self, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
         """Undo claims of this transaction, each with a delay above 0."""
         return self._database.write(self._operations.postpone_many, delays)

@@ -222,6 +222,12 @@ def delete(tx: Transaction, seq: int) -> bool:
     return True
 
 
+def delete_locked(tx: Transaction, seqs: Sequence[int]) -> None:
+    """Remove messages, whichever workers have them, and the groups that have no others."""
+    groups = dict.fromkeys(group_id for (group_id,) in tx.rows(statements.DELETE_MANY, **listed(seqs)))
+    tx.batch(statements.ACK_GROUPS, [(group_id,) for group_id in groups])
+
+
 def _refresh_schedule(tx: Transaction, now: float) -> bool:
     """Update `group_schedule` if the schema has changed, a lock has expired or the clock went back.
 

@@ -217,6 +217,8 @@ GROUP = Statement("SELECT CAST(group_id AS BLOB) FROM {messages} WHERE seq = :se
 
 DELETE = Statement("DELETE FROM {messages} WHERE seq = :seq")
 
+DELETE_MANY = Statement(f"DELETE FROM {{messages}} WHERE seq {IN_LIST} RETURNING CAST(group_id AS BLOB)")
+
 PEEK = range_or_list(f"""
     SELECT seq, CAST(group_id AS BLOB), {states.attempts(states.ENDED_ATTEMPTS["sqlite"])},
         {states.in_transport(":now")} = 'in flight', CAST(event AS BLOB)
