@@ -18,6 +18,7 @@ from qstore import AsyncLocalQueueRepository, AsyncTransportRepository, Event, N
 from qstore.backends.database.cancellation import raise_if_cancelled, run_cancellable
 from tests import postgres
 from tests.backends import HostBackend, backend_of
+from tests.concurrency.cancelling import Tracing
 
 
 async def until(call: Any) -> Any:
@@ -137,21 +138,18 @@ def test_message_for_a_cancelled_call_in_the_applications_transaction_is_given_b
 
     async def main() -> None:
         engine = create(URL.create("sqlite+aiosqlite", database=str(tmp_path / "store.sqlite")))
+        tracing, loop = Tracing(), asyncio.get_running_loop()
+        tracing.attach(engine)
         await migrate.upgrade_async(engine, stores=[store])
         transport, queue = AsyncTransportRepository(engine), AsyncLocalQueueRepository(engine)
         await (transport.publish("group", Event(kind="placed")) if store == "transport" else queue.send("text"))
         async with AsyncSession(engine) as session, session.begin():
-
-            def cancel(_connection: object, _cursor: object, statement: str, *_: object) -> None:
-                if statement.startswith("RELEASE"):
-                    task.cancel()
-
-            event.listen(engine.sync_engine, "before_cursor_execute", cancel)
+            tracing.on_statement = lambda sql: sql.startswith("RELEASE") and loop.call_soon_threadsafe(task.cancel)
             joined: Any = (transport if store == "transport" else queue).within(session)
             task = asyncio.ensure_future(joined.claim("worker", 3600) if store == "transport" else joined.receive())
             with pytest.raises(asyncio.CancelledError):
                 await task
-            event.remove(engine.sync_engine, "before_cursor_execute", cancel)
+            tracing.on_statement = lambda _: None
         [taken] = await (transport.claim_many("worker", 5) if store == "transport" else queue.receive(5))
         assert taken.attempt == 1
         await engine.dispose()

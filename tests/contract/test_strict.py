@@ -155,7 +155,8 @@ def test_statements_of_a_strict_ack_in_a_sqlite_transaction(host: Host, store: s
     message = take(queue, store)
     seen = statements_of(host.engine)
     queue.ack(message, strict=True)
-    assert seen == expected
+    unseen = ("SAVEPOINT", "RELEASE") if host.engine.driver == "aiosqlite" else ()  # they bypass SQLAlchemy
+    assert seen == [statement for statement in expected if statement not in unseen]
 
 
 def test_strict_ack_in_a_postgresql_transaction_is_one_statement(engine: Engine) -> None:
