@@ -100,6 +100,11 @@ class Claiming:
         """While draining: whether the last claim has found nothing, and no message is held."""
         return self._was_empty and not self._consumer.held
 
+    @property
+    def is_abandoned(self) -> bool:
+        """For the `WriteLock`: whether a claim should stop waiting for its turn."""
+        return self._consumer.is_stopped
+
     def next(self) -> list[Delivery]:
         """Return the next messages for a thread: one, or several if the handlers are quick. Empty at the end."""
         self._idle_threads.append(None)
@@ -161,10 +166,9 @@ class Claiming:
 
     def _claim_size(self) -> int:
         """Return how many messages to claim: a batch for each idle thread, as far as the prefetch limit allows."""
-        if self._is_careful:
-            return 1
         idle, prefetched = self._idle(), sum(each.state is State.WAITING for each in tuple(self._consumer.held))
-        return max(idle, min(idle * self._batch_size(), MAX_BATCH, MAX_PREFETCH - prefetched))
+        count = max(idle, min(idle * self._batch_size(), MAX_BATCH, MAX_PREFETCH - prefetched))
+        return self._settings.quota.limit(1 if self._is_careful else count)
 
     def _claim(self) -> list[Message] | None:
         """Claim messages for the idle threads. Returns None if the store is not available."""
@@ -173,10 +177,10 @@ class Claiming:
             if not self._is_draining:
                 self._runtime.pause(PAUSED_INTERVAL)
             return []
-        self._handling.turns.wait_for_sessions()  # the claim would wait for them anyway, and their threads become idle
-        count = self._claim_size()
         try:
-            messages = self._consumer.claim(self._settings.quota.limit(count), 0 if self._is_draining else IDLE_WAIT)
+            messages = self._claim_in_turn() if self._handling.turns.writers else []
+            if not (messages or self._consumer.is_stopped):
+                messages = self._consumer.claim(self._claim_size(), 0 if self._is_draining else IDLE_WAIT)
         except TRANSIENT as error:
             is_unfit = isinstance(error, BackendUnsupported) and not self.has_claimed
             if is_unfit or (self._is_draining and not isinstance(error, StoreBusy)):
@@ -187,6 +191,17 @@ class Claiming:
             return None
         self.has_claimed = True
         return messages
+
+    def _claim_in_turn(self) -> list[Message]:
+        """Claim between two sessions on SQLite, without waiting for messages.
+
+        In SQLite's own wait for the write lock, the claim would sleep until the sessions have run out of work.
+        """
+        turns = self._handling.turns
+        try:
+            return self._consumer.claim(self._claim_size(), 0) if turns.take(self) else []
+        finally:
+            turns.release(self)
 
     def _receive(self, messages: list[Message]) -> None:
         consumer, new_lock, visibility = self._consumer, self._runtime.new_lock, self._settings.visibility

@@ -114,12 +114,27 @@ def test_threads_share_one_prefetch_limit(shop: Shop, monkeypatch: pytest.Monkey
     assert leased[0] <= 8 + 4
 
 
-def test_claim_can_wait_until_the_sessions_have_released_the_write_lock(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("qstore.worker.store.write_lock.LONGEST_WAIT", 60)
-    runtime, delivery = Mock(new_lock=threading.Lock), Mock(is_abandoned=False)
-    turns = WriteLock(runtime)
-    runtime.pause.side_effect = lambda _: turns.release(delivery)
-    turns.wait_for_sessions()
-    assert turns.take(delivery)
-    turns.wait_for_sessions()
-    assert (runtime.pause.call_count, turns.is_taken) == (1, False)
+def test_claim_takes_its_turn_among_the_sessions(sqlite_shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A session of another queue has the turn. It ends when the claim asks for its own."""
+    session, steps = Mock(is_abandoned=False), list[str]()
+    create, take, claim = WriteLock.__init__, WriteLock.take, Queue.claim
+
+    def create_taken(turns: WriteLock, runtime: Any) -> None:
+        create(turns, runtime)
+        turns.writers.add(session)
+
+    def take_after_session(turns: WriteLock, writer: Any) -> bool:
+        turns.release(session)
+        steps.append("turn")
+        return take(turns, writer)
+
+    def note_claim(*arguments: Any) -> Any:
+        steps.append("claim")
+        return claim(*arguments)
+
+    monkeypatch.setattr(WriteLock, "__init__", create_taken)
+    monkeypatch.setattr(WriteLock, "take", take_after_session)
+    monkeypatch.setattr(Queue, "claim", note_claim)
+    sqlite_shop.send("a")
+    assert sqlite_shop.worker(lambda _: None, in_session=False).drain() == 1
+    assert steps[:3] == ["turn", "claim", "claim"]

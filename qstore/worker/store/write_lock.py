@@ -1,15 +1,15 @@
 """The order in which the sessions of a worker take SQLite's write lock.
 
-SQLite has no queue for its lock: each connection sleeps and tries again. So the sessions wait for each other here, and
-the renewal of leases comes before them.
+SQLite has no queue for its lock: each connection sleeps and tries again. So the sessions and the claims wait for each
+other here, and the renewal of leases comes before them.
 """
 
 from __future__ import annotations
 
 import threading
 import time
+from typing import Protocol
 
-from qstore.worker.delivery import Delivery
 from qstore.worker.runtime import Runtime
 
 LONGEST_YIELD = 0.5
@@ -21,47 +21,49 @@ LONGEST_WAIT = 0.1
 POLL_INTERVAL = 0.002
 
 
+class Writer(Protocol):
+    """What takes a turn: the delivery of a session, or the claims of a queue."""
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the writer no longer needs its turn."""
+
+
 class WriteLock:
-    """Lets one session at a time ask for the write lock."""
+    """Lets one session or claim at a time ask for the write lock."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime, self._lock = runtime, runtime.new_lock()
         self._releasing = threading.Lock()
-        self._owner: Delivery | None = None
-        self._sessions: set[Delivery] = set()
-        """The messages whose sessions have the turn, or wait for it."""
+        self._owner: Writer | None = None
+        self.writers: set[Writer] = set()
+        """The writers that have the turn, or wait for it."""
         self.is_taken = False
-        """Whether a session has the write lock, or waits for it in SQLite."""
+        """Whether a writer has the write lock, or waits for it in SQLite."""
         self.wanted_by: set[object] = set()
         """Those that must renew a lease before the next session takes the lock."""
 
-    def take(self, delivery: Delivery) -> bool:
-        """Wait for the turn of a session. Returns False if the message was taken from its handler."""
-        self._sessions.add(delivery)
+    def take(self, writer: Writer) -> bool:
+        """Wait for the turn of a writer. Returns False if the writer was abandoned."""
+        self.writers.add(writer)
         while not self._lock.acquire(timeout=LONGEST_WAIT):
-            if delivery.is_abandoned:
+            if writer.is_abandoned:
                 return False
-        self._owner, self.is_taken = delivery, True
+        self._owner, self.is_taken = writer, True
         if self.wanted_by:
             self.is_taken, ends = False, time.monotonic() + LONGEST_YIELD
             while self.wanted_by and time.monotonic() < ends:
                 self._runtime.pause(POLL_INTERVAL)
-            self.is_taken = self._owner is delivery
-        return not delivery.is_abandoned
+            self.is_taken = self._owner is writer
+        return not writer.is_abandoned
 
-    def release(self, delivery: Delivery) -> None:
-        """End the turn of a session, if it has one."""
-        self._sessions.discard(delivery)
+    def release(self, writer: Writer) -> None:
+        """End the turn of a writer, if it has one."""
+        self.writers.discard(writer)
         with self._releasing:
-            if self._owner is delivery:
+            if self._owner is writer:
                 self._owner, self.is_taken = None, False
                 self._lock.release()
-
-    def wait_for_sessions(self) -> None:
-        """Wait a moment, until no session has the write lock or waits for it. This holds no session back."""
-        ends = time.monotonic() + LONGEST_WAIT
-        while self._sessions and time.monotonic() < ends:
-            self._runtime.pause(POLL_INTERVAL)
 
     def wait_until_free(self, waiter: object) -> bool:
         """Hold the next sessions back while `waiter` is in `wanted_by`. Returns False if one still has the lock."""
