@@ -86,6 +86,9 @@ class LocalQueueOperations(Protocol):
     def rewrite(self, tx: Transaction, id: int, payload_type: str, payload_data: str) -> bool:
         """Change a message that waits for its first delivery. Returns whether there was one."""
 
+    def delay_until(self, tx: Transaction, id: int, visible_at: int) -> None:
+        """Let a message that waits for its first delivery become due at a time in epoch milliseconds."""
+
     def delete(self, tx: Transaction, id: int) -> bool:
         """Remove a message, whichever worker has it. Returns whether it existed."""
 

@@ -272,3 +272,8 @@ REWRITE = Statement(f"""
     UPDATE {{messages}} SET payload_type = CAST(:payload_type AS text), payload_data = CAST(:payload_data AS text)
      WHERE id = CAST(:id AS bigint) AND attempt = 0 AND {LIMIT_LOCK_WAIT}
 """)
+
+DELAY_UNTIL = Statement("""
+    UPDATE {messages} SET visible_at = CAST(:visible_at AS bigint), ready = false
+     WHERE id = CAST(:id AS bigint) AND attempt = 0
+""")

@@ -239,6 +239,10 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         """Delete all messages, also the hidden ones, but not the dead letters. Returns their number."""
         return self._database.write(self._operations.purge)
 
+    def _delay_until(self, id: int, due_at: float) -> None:
+        """For debouncing: move a message that this transaction has locked to a later time, in epoch seconds."""
+        return self._database.write(self._operations.delay_until, id, round(due_at * 1000))
+
     def _nack_existing(self, message: ReceivedMessage, delay: Seconds) -> None:
         """For workers: as `nack`, but StaleReceipt also if the message no longer exists."""
         receipt = _valid_receipt(message, "nack")

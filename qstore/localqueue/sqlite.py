@@ -195,6 +195,11 @@ def rewrite(tx: Transaction, id: int, payload_type: str, payload_data: str) -> b
     return tx.change(statements.REWRITE, id=id, payload_type=payload_type, payload_data=payload_data) > 0
 
 
+def delay_until(tx: Transaction, id: int, visible_at: int) -> None:
+    """Let a message that waits for its first delivery become due at a time in epoch milliseconds."""
+    tx.change(statements.DELAY_UNTIL, id=id, visible_at=visible_at)
+
+
 def delete(tx: Transaction, id: int) -> bool:
     """Remove a message, whichever worker has it. Returns whether it existed."""
     return tx.change(statements.DELETE, id=id) > 0

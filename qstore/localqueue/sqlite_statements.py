@@ -197,3 +197,5 @@ PURGE_SIDE_TABLES = (Statement("DELETE FROM {redeliveries}"), Statement("DELETE 
 REWRITE = Statement("""
     UPDATE {messages} SET payload_type = :payload_type, payload_data = :payload_data WHERE id = :id AND attempt = 0
 """)
+
+DELAY_UNTIL = Statement("UPDATE {messages} SET visible_at = :visible_at WHERE id = :id AND attempt = 0")

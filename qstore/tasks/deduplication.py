@@ -14,6 +14,7 @@ from qstore.calls.readiness import is_alive
 from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
 from qstore.localkv.repository import LONGEST_KEY
+from qstore.localqueue import LocalQueueRepository
 from qstore.tasks.message import Message, Sent
 
 KEY_LIFETIME = 90 * 86400
@@ -69,9 +70,10 @@ def _replace(stores: CallStores, old: StoredCall, message: Message) -> bool:
     is_moved = old.group != (message.group if options.is_ordered else None)
     # Under the same limit, it stays parked. After each wake-up, a worker would claim it, which frees its key.
     must_wake = parked is not None and all(line.key != parked.key for line in lines)
-    if options.expires is not None:  # the call keeps its time, from which `expires` counts
-        due_at = [row.due_at or 0 for row in ([] if parked else queue._lock([old.id]))]
-        fields["expires_at"] = deadline = options.deadline(max([stores.now(), *due_at]))
+    if options.expires is not None or message.debounces:
+        due_at = stores.now() if parked else _debounce(stores, old, message)  # a parked call has been due
+    if options.expires is not None:
+        fields["expires_at"] = deadline = options.deadline(due_at)
         # A parked call is due at its old deadline. A worker parks it again until the new one.
         must_wake |= parked is not None and (old.deadline is None or deadline < old.deadline)
     if not queue.rewrite(old.id, dict(fields)):  # a worker has claimed it since
@@ -83,3 +85,16 @@ def _replace(stores: CallStores, old: StoredCall, message: Message) -> bool:
     if must_wake:
         queue.make_due([old.id])
     return True
+
+
+def _debounce(stores: CallStores, old: StoredCall, message: Message) -> float:
+    """Move a waiting call if the message has `max_delay`. Returns when the call is due, or now if it is due already."""
+    queue = stores.queue(old.queue)
+    rows, now = queue._lock([old.id]), stores.now()
+    if not (isinstance(queue, LocalQueueRepository) and rows and (due_at := rows[0].due_at) and due_at > now):
+        return now
+    delay = message.debounced(due_at - now, age=now - (rows[0].enqueued_at or 0) / 1000)
+    if delay > due_at - now:
+        queue._delay_until(old.id, now + delay)
+        save_key(stores, message, Sent(old.queue, old.id), delay)  # the key must outlast the new delay
+    return now + delay

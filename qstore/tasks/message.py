@@ -53,6 +53,7 @@ class SendOptions:
     unique: str | None = None
     unique_for: Any = None
     replace: bool = False
+    max_delay: Any = None
     expires: Any = None
     after: Mapping[str, Sequence[int]] | None = None
     despite_dead: bool = False
@@ -82,6 +83,7 @@ class SendOptions:
         dump_json("headers", self.headers, at_most=HIGHEST_INTEGER)
         self._check_queue()
         self._check_replace()
+        self._check_max_delay()
         self._check_after()
 
     def delay_after(self, now: float) -> float:
@@ -124,6 +126,15 @@ class SendOptions:
         if self.replace and self.unique_for is not None:
             raise InvalidInput("replace", "expected only one of replace and unique_for")
 
+    def _check_max_delay(self) -> None:
+        if self.max_delay is None:
+            return
+        self.max_delay = seconds("max_delay", self.max_delay)
+        if not self.replace or self.delay is None:
+            raise InvalidInput("max_delay", "expected it together with unique=, replace=True and delay=")
+        if self.max_delay < self.delay:
+            raise InvalidInput("max_delay", f"expected at least delay ({self.delay:g} s), found {self.max_delay:g} s")
+
 
 @dataclass(eq=False, slots=True)
 class Message:
@@ -136,6 +147,22 @@ class Message:
     key: str
     delay: float = 0
     """The seconds for which the queue hides it. It is set when the message is written."""
+    repeats: tuple[SendOptions, ...] = ()
+    """The options of the later sends in the same commit that have replaced the contents of this message."""
+
+    @property
+    def debounces(self) -> list[SendOptions]:
+        """The options of those of its sends that have `max_delay`."""
+        return [options for options in (self.options, *self.repeats) if options.max_delay is not None]
+
+    def debounced(self, delay: float, *, age: float = 0) -> float:
+        """Return the delay that a call has after this message. A call that is due stays due.
+
+        `delay`: the seconds until the call is due without this message. `age`: the seconds since its first send.
+        """
+        if delay <= 0:
+            return delay
+        return max([delay, *(min(options.delay, options.max_delay - age) for options in self.debounces)])
 
     def check(self) -> None:
         """InvalidInput if the queue would refuse the message."""

@@ -157,6 +157,7 @@ class DefaultSender(Sender[P]):
         unique: str | None = None,
         unique_for: Seconds | None = None,
         replace: bool = False,
+        max_delay: Seconds | None = None,
         headers: Mapping[str, Any] | None = None,
         expires: Seconds | datetime | None = None,
         after: AnyCall | Iterable[AnyCall] | None = None,
@@ -172,6 +173,9 @@ class DefaultSender(Sender[P]):
         many seconds after the call is due. `after`: one call or several, as `status` takes them. The call starts
         when they are no longer queued or running. A dead letter among them holds it back, unless `despite_dead`.
         With `despite_cancelled=False`, it is cancelled if one of them was cancelled or has expired.
+
+        `max_delay` debounces, together with `unique`, `replace` and `delay`: each send moves the waiting call to
+        `delay` from now, but to at most `max_delay` seconds after its first send.
         """
         queue = self._task.queue if queue is None else self._task.tasks.check_queue(queue)
         options = SendOptions(
@@ -183,6 +187,7 @@ class DefaultSender(Sender[P]):
             unique=unique,
             unique_for=unique_for,
             replace=replace,
+            max_delay=max_delay,
             after=None if after is None else check_calls(after, self._task.tasks.all_queues),
             despite_dead=despite_dead,
             despite_cancelled=despite_cancelled,

@@ -48,13 +48,13 @@ def _add_times(all_stores: dict[TaskQueues, CallStores], messages: list[Message]
     now_of: dict[TaskQueues, float] = {}
     for message in messages:
         tasks, options, fields = message.tasks, message.options, message.fields
-        message.delay = options.delay or 0
+        message.delay = message.debounced(options.delay or 0)
         if options.expires is not None or options.after or options.at:
             if tasks not in now_of:
                 all_stores[tasks].begin_writing()
                 now_of[tasks] = all_stores[tasks].now()
             now = now_of[tasks]
-            due_at = now + (delay := options.delay_after(now))
+            due_at = now + (delay := message.debounced(options.delay_after(now)))
             message.delay = PARKED_FOR if options.after else delay
             if options.after:
                 fields["after"] = delay and due_at
@@ -75,10 +75,10 @@ def _without_repeated_keys(messages: list[Message]) -> list[Message]:
         place = (message.tasks, message.key) if message.key else number
         first = kept.setdefault(place, message)
         if first is not message and message.options.replace:
-            options = message.options
-            if first.options.is_ordered == options.is_ordered:
-                options = replace(first.options, replace=True, expires=options.expires)
-            kept[place] = replace(message, options=options)
+            kept[place] = message
+            if first.options.is_ordered == message.options.is_ordered:
+                options = replace(first.options, replace=True, expires=message.options.expires)
+                kept[place] = replace(message, options=options, repeats=(*first.repeats, message.options))
     return list(kept.values())
 
 

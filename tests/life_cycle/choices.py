@@ -98,6 +98,9 @@ class Choices(Random):
             options |= self.choice(({}, {}, {"replace": True}, {"replace": True}, {"unique_for": 40}))
         if options.get("queue", task.options["queue"]) == ORDERED:
             return options | ({"group": self.choice(OWNERS)} if self.chance(0.2) else {})
+        if options.get("replace") and self.chance(0.6):
+            delay = self.choice(DURATIONS)
+            return options | {"delay": delay, "max_delay": delay + self.choice((0, *DURATIONS))}
         if self.chance(0.4, "delay"):
             options |= {"delay": self.choice(DURATIONS)} if self.chance(0.7) else {"at": self._time(model)}
         if "unique" not in options and model.calls and self.chance(0.55, "after"):

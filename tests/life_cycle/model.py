@@ -40,7 +40,7 @@ class Model(Rules):
         group = options.get("group") or (arguments.get("owner", "ada") if "group" in task.options else task.name)
         due = max(self.now, options["at"].timestamp()) if "at" in options else self.now + options.get("delay", 0)
         call = Call(task, arguments, queue, group if queue == ORDERED else None, due, _deadline(task, options, due))
-        call.first_due = due
+        call.sent_at, call.first_due = self.now, due
         call.despite_cancelled = options.get("despite_cancelled", True)
         call.wait_for(options.get("after", ()), despite_dead=options.get("despite_dead", False))
         if unique is None:
@@ -61,10 +61,18 @@ class Model(Rules):
             else:
                 old.arguments, old.in_line_at = arguments, -math.inf
                 old.unread_since = old.surely_unread_since = math.inf
+                if "max_delay" in options:
+                    self._debounce(old, min(due, old.sent_at + options["max_delay"]))
                 old.deadline = _deadline(task, options, max(self.now, old.due, old.latest))
                 return old
         call.unique = unique
         return call
+
+    def _debounce(self, call: Call, due: float) -> None:
+        if call.due > self.now:
+            call.due = call.first_due = max(call.due, due)
+        elif call.latest > self.now:  # old code has postponed it
+            call.latest = max(call.latest, due)
 
     def add(self, call: Call, ref: str) -> None:
         assert ref not in self.calls, f"a new call has the ref of {self.calls[ref]}"

@@ -54,6 +54,7 @@ class Call:
     attempts: int = 0
     uncounted: int = 0
     """The attempts before the one that has last kept the result or the error of a step."""
+    sent_at: float = 0
     first_due: float = 0
     """The end of the delay of its send."""
     latest: float = 0

@@ -192,6 +192,19 @@ def unique_calls(app):
     app.expect("first", "last")
 
 
+def debouncing(app):
+    write, debounce = writer(app, "debounced"), {"unique": "page", "replace": True, "max_delay": 3600}
+    call = done(write.options(delay=600, **debounce).send(app.engine, "draft"))
+    with app.request() as session:
+        write.options(delay=3600, **debounce).send_on_commit(session, "final")
+    row = app.tasks.stores.queue("default").Message
+    with app.owner.connect() as connection:
+        assert connection.execute(select(row.id, row.visible_at - row.enqueued_at)).all() == [(call.id, 3_600_000)]
+    assert done(app.tasks.retry_all(app.engine, task=write)) == 1
+    assert app.drain() == 1
+    app.expect("final")
+
+
 def concurrency_limits(app):
     inside = []
 
@@ -402,7 +415,7 @@ def schedules(app):
 
 FEATURES = [
     *(sending, sending_from_tasks, kinds_of_session, ordered_queues, results, retries, conflicts, cancelling),
-    *(deadlines, unique_calls, concurrency_limits, rate_limits, lists_of_limits),
+    *(deadlines, unique_calls, debouncing, concurrency_limits, rate_limits, lists_of_limits),
     *(dependencies, steps_and_signals, workflows, finding),
     *(draining_in_tests, views_and_exports, progress_and_stopping),
     schedules,  # the last one, because each later `run()` would send ticks
