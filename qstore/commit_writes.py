@@ -2,21 +2,25 @@
 
 They wait until the application's listeners and the last flush have run. So they can be written together, and their
 locks are held only for a moment. A write that is added even later runs at once.
+
+A session that is closed drops its writes. Unless a rollback or an exception explains this, a warning names them.
 """
 
 from __future__ import annotations
 
+import logging
+import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from qstore.backends.zope import announce_write
+from qstore.backends.zope import announce_write, current_transaction, transaction_manager
 from qstore.errors import InvalidInput
 
 Writer = Callable[[Session, list[Any]], object]
@@ -24,6 +28,13 @@ Writer = Callable[[Session, list[Any]], object]
 
 KEY = "qstore_commit_writes"
 MOST_FLUSHES = 100
+
+NOT_SENT = (
+    "a session was closed without a commit, so send_on_commit has not sent its calls of %s. Commit the session to send"
+    " them, or call rollback() to drop them without this warning"
+)
+
+_log = logging.getLogger("qstore")
 
 
 @dataclass(slots=True)
@@ -39,6 +50,8 @@ class _Write:
 class _Writes:
     all: list[_Write] = field(default_factory=list)
     is_held: bool = False
+    unexplained: list[_Write] = field(default_factory=list)
+    """The writes for which no rollback or exception has given a reason to drop them."""
 
 
 surroundings: dict[Session, Callable[[], AbstractContextManager[object]]] = {}
@@ -51,13 +64,19 @@ _committed: WeakSet[SessionTransaction] = WeakSet()
 
 
 def add(session: Session, writer: Writer, value: Any) -> None:
-    """Let the next commit write a value. `listen` must have been called before the transaction began."""
+    """Let the next commit write a value, whose `str` names its task.
+
+    `listen` must have been called before the transaction began.
+    """
     refuse_after_commit(session)
     announce_write(session)
     if not session.in_transaction():
         session.begin()  # otherwise, a rollback would do nothing
     writes = _writes_of(session)
-    writes.all.append(_Write(writer, value, _innermost(session)))
+    if not writes.unexplained:
+        _watch_closing(session)
+    writes.all.append(write := _Write(writer, value, _innermost(session)))
+    writes.unexplained.append(write)
     if not writes.is_held and session.get_transaction() in _committing:
         _write(session)
 
@@ -119,6 +138,7 @@ def listen() -> None:
     event.listen(Session, "after_transaction_create", _after_create)
     event.listen(Session, "before_commit", _before_commit)
     event.listen(Session, "after_commit", _after_commit, insert=True)
+    event.listen(Session, "after_rollback", _after_rollback)
     event.listen(Session, "after_transaction_end", _after_end)
 
 
@@ -193,12 +213,55 @@ def _after_commit(session: Session) -> None:
                 write.written_in = outer
 
 
+def _after_rollback(session: Session) -> None:
+    """A rollback explains the writes of its transaction or savepoint, and of the savepoints inside it."""
+    if (writes := session.info.get(KEY)) is not None:
+        ended = _innermost(session)
+        writes.unexplained = [write for write in writes.unexplained if not _is_within(write.added_in, ended)]
+
+
+def _is_within(inner: SessionTransaction | None, outer: SessionTransaction | None) -> bool:
+    while inner is not None and inner is not outer:
+        inner = inner.parent
+    return inner is not None
+
+
+def _watch_closing(session: Session) -> None:
+    """Notice the reasons for closing a session that its events do not show."""
+    manager = transaction_manager(session)
+    if manager is not None and (managed := current_transaction(manager)) is not None:
+        managed.addBeforeAbortHook(_explain_all, [session])  # zope's `abort` closes the session without a rollback
+    module = sys.modules.get("sqlalchemy.ext.asyncio")  # importing it needs the extra `async`
+    if module is not None and (outer := module.async_session(session)) is not None:
+        vars(outer).setdefault("close", partial(_close_async, outer))
+
+
+def _close_async(outer: Any) -> Any:
+    """In place of `AsyncSession.close`, which goes on in a greenlet that cannot see the caller's exception."""
+    if sys.exception() is not None:
+        _explain_all(outer.sync_session)
+    return type(outer).close(outer)
+
+
+def _explain_all(session: Session) -> None:
+    if KEY in session.info:
+        session.info[KEY].unexplained.clear()
+
+
+def _warn_of_dropped(writes: _Writes) -> None:
+    names = dict.fromkeys(str(write.value) for write in writes.unexplained if write.written_in is None)
+    if names and sys.exception() is None:
+        _log.warning(NOT_SENT, ", ".join(names))
+
+
 def _after_end(session: Session, ended: SessionTransaction) -> None:
     if ended.parent is not None and not ended.nested:
         return
     if (writes := session.info.get(KEY)) is not None:
         if ended.parent is None and not writes.is_held:
             discard(session)
+            if ended not in _committed:
+                _warn_of_dropped(writes)
         elif ended not in _committed:
             writes.all = [write for write in writes.all if write.added_in is not ended]
             for write in writes.all:

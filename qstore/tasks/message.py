@@ -150,6 +150,9 @@ class Message:
     repeats: tuple[SendOptions, ...] = ()
     """The options of the later sends in the same commit that have replaced the contents of this message."""
 
+    def __str__(self) -> str:
+        return self.fields["kind"]
+
     @property
     def debounces(self) -> list[SendOptions]:
         """The options of those of its sends that have `max_delay`."""

@@ -43,6 +43,7 @@ def sending(app):
         app.add(session, "rolled back")
         done(write.send(session, "rolled back"))
         write.send_on_commit(session, "rolled back")
+        done(session.rollback())
     with entered(app.engine.begin()) as connection:
         done(write.send(connection, "connection"))
     done(write.send(app.engine, "engine"))
