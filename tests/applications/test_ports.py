@@ -94,6 +94,30 @@ def test_drain_of_webhooks_stays_in_the_transaction_of_the_test(engine, webhooks
 
 
 @pytest.mark.parametrize(
+    ("name", "arguments", "answers"),
+    [
+        ("hook.deliver_all", [], [200]),
+        ("hook.deliver_when_up", [1], [503, 200, 200]),
+        ("hook.deliver_once", [1], [200]),
+    ],
+)
+def test_actors_can_enqueue_outside_a_session_retry_and_close(
+    engine, webhooks, monkeypatch, caplog, name, arguments, answers
+):
+    monkeypatch.setattr(hooks, "post", AsyncMock(side_effect=answers))
+
+    async def run():
+        async with dramatiq.sessions() as session:
+            session.add(hook_models.Hook(id=1, url="kept"))
+            dramatiq.enqueue(name, *arguments)
+        await dramatiq.tasks.worker(hook_models.SessionLocal).drain()
+
+    asyncio.run(run())
+    assert rows(engine, "SELECT calls, state FROM hooks") == [(1, "archived")]
+    assert "without a commit" not in caplog.text
+
+
+@pytest.mark.parametrize(
     ("answers", "expected"), [([ConnectionError, True], (2, "published")), ([ValueError], (1, "uploaded"))]
 )
 def test_worker_of_packages_keeps_the_count_of_failed_scans(engine, web_request, monkeypatch, answers, expected):
@@ -120,3 +144,25 @@ def test_drain_of_packages_stays_in_the_transaction_of_the_test(engine, web_requ
     assert (release.scans, release.state) == (2, "published")
     web_request.tm.abort()
     assert rows(engine, "SELECT * FROM releases") == []
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments", "answers", "expected"),
+    [
+        ("rescan_all", [], [True], (1, "published")),
+        ("publish_when_clean", ["kept"], [False, True], (0, "published")),
+        ("publish_when_clean", ["kept"], [ConnectionError, True], (0, "uploaded")),
+        ("scan_without_connection", ["kept"], [True], (1, "published")),
+    ],
+)
+def test_tasks_of_packages_can_enqueue_outside_a_transaction_retry_and_close(
+    engine, web_request, monkeypatch, caplog, name, arguments, answers, expected
+):
+    monkeypatch.setattr(releases, "is_clean", Mock(side_effect=answers))
+    with web_request.tm:
+        web_request.db.add(package_models.Release(name="kept"))
+        celery.delay(web_request, celery.tasks[name], *arguments)
+    celery.create_worker().drain()
+    assert rows(engine, "SELECT scans, state FROM releases") == [expected]
+    assert celery.tasks.sent(engine) == []
+    assert "without a commit" not in caplog.text

@@ -1,21 +1,26 @@
 from contextlib import contextmanager
 
+import transaction  # type: ignore[import-untyped, import-not-found, unused-ignore]  # it has no marker `py.typed`
+
 import qstore
 
 from .models import Base, Request, SessionLocal
 
 tasks = qstore.Tasks(Base, defaults={"context": True, "atomic": False})
+Retry = qstore.Retry
 
 
 def task(autoretry_for=(), max_retries=3, default_retry_delay=180):
-    if not autoretry_for:
-        return tasks.task(max_attempts=1)
     attempts, pause = max_retries + 1, default_retry_delay
     return tasks.task(retry_on=autoretry_for, max_attempts=attempts, retry_delay=pause)
 
 
 def delay(request, function, *args, **kwargs):
-    function.send_on_commit(request.db, *args, **kwargs)
+    try:
+        function.send_on_commit(request.db, *args, **kwargs)
+    except transaction.interfaces.NoTransaction:
+        with request.tm:
+            function.send_on_commit(request.db, *args, **kwargs)
 
 
 @contextmanager

@@ -5,6 +5,7 @@ import qstore
 from .models import Base, SessionLocal, session_in_use
 
 tasks = qstore.Tasks(Base, defaults={"atomic": False})
+Retry = qstore.Retry
 
 
 def actor(actor_name, max_retries=20, min_backoff=15_000):
@@ -13,7 +14,8 @@ def actor(actor_name, max_retries=20, min_backoff=15_000):
 
 
 def enqueue(name, *args, **kwargs):
-    tasks[name].send_on_commit(session_in_use.get(), *args, **kwargs)
+    session = session_in_use.get(None) or qstore.current_session()
+    tasks[name].send_on_commit(session, *args, **kwargs)
 
 
 @asynccontextmanager
