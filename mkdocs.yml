@@ -50,6 +50,7 @@ nav:
           - how-to/keep-order.md
           - how-to/duplicates.md
           - how-to/schedule.md
+          - how-to/user-schedules.md
           - how-to/limits.md
           - how-to/after.md
           - how-to/steps.md

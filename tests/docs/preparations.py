@@ -5,7 +5,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from sqlalchemy import MetaData, create_engine
+from sqlalchemy import MetaData, create_engine, make_url
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository, mount
 from tests import postgres
@@ -53,6 +53,8 @@ def data_directory():
 def server():
     url = postgres.empty_database().render_as_string(hide_password=False)
     os.environ["DATABASE_URL"] = os.environ["PGBOUNCER_URL"] = url  # PgBouncer has tests of its own
+    read_only = make_url(url).update_query_dict({"options": "-cdefault_transaction_read_only=on"})
+    os.environ["REPLICA_URL"] = read_only.render_as_string(hide_password=False)
 
 
 PREPARATIONS: dict[str, Callable[[], None]] = {
