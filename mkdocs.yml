@@ -65,6 +65,7 @@ nav:
           - how-to/organize.md
           - how-to/migrate.md
           - how-to/test.md
+          - how-to/middleware.md
           - how-to/fastapi.md
           - how-to/flask.md
           - how-to/handle-messages.md

@@ -31,7 +31,18 @@ from qstore.mounting import MountedQueue, MountedStores, mount
 from qstore.naming import NATIVE, Naming
 from qstore.queues.records import QueuedMessage
 from qstore.repository import Opening
-from qstore.tasks import CurrentMessage, Limit, Sender, Sent, SentCall, Task, Tasks, current_message
+from qstore.tasks import (
+    CurrentMessage,
+    Limit,
+    Middleware,
+    Sender,
+    Sending,
+    Sent,
+    SentCall,
+    Task,
+    Tasks,
+    current_message,
+)
 from qstore.transport import AsyncTransportRepository, Event, Lease, TransportRepository
 from qstore.validation import Seconds
 from qstore.version import __version__
@@ -101,6 +112,7 @@ __all__ = [
     "LocalQueueRepository",
     "Matches",
     "MessageOptions",
+    "Middleware",
     "MountedQueue",
     "MountedStores",
     "Naming",
@@ -118,6 +130,7 @@ __all__ = [
     "ScanPage",
     "Seconds",
     "Sender",
+    "Sending",
     "Sent",
     "SentCall",
     "StaleLease",

@@ -13,8 +13,8 @@ from typing import Any, ParamSpec, TypeVar, overload
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from qstore.errors import InvalidType, QstoreError
-from qstore.tasks.message import AnyCall
 from qstore.tasks.running import current_call
+from qstore.tasks.sent import AnyCall
 from qstore.tasks.steps import LONGEST_NAME, NoSignal, StepLog, UnfitTask
 from qstore.validation import Seconds, check_text, seconds
 from qstore.worker.handler import current_session

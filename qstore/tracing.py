@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import override
 
 from qstore.errors import BackendUnsupported, InvalidType
-from qstore.tasks import CurrentMessage, Sent, Tasks
-from qstore.tasks.queues import Tracer
-from qstore.worker import Retry
+from qstore.tasks import CurrentMessage, Middleware, Sending, Tasks
+from qstore.worker.outcomes import is_postponement
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
@@ -30,10 +29,10 @@ def instrument(tasks: Tasks, *, tracer_provider: TracerProvider | None = None) -
     """
     if not isinstance(tasks, Tasks):
         raise InvalidType.of("tasks", tasks, "a qstore.Tasks")
-    tasks.tracer = _Spans(tracer_provider)
+    tasks._instrument(_Spans(tracer_provider))
 
 
-class _Spans(Tracer):
+class _Spans(Middleware):
     def __init__(self, provider: TracerProvider | None) -> None:
         try:
             from opentelemetry import context, propagate, trace  # noqa: PLC0415  needs the extra
@@ -44,14 +43,14 @@ class _Spans(Tracer):
 
     @override
     @contextmanager
-    def sending(self, queue: str, kind: str, headers: dict[str, Any], *, is_delayed: bool) -> Iterator[list[Sent]]:
-        sent: list[Sent] = []
-        with self._span("send", queue, kind, kind=self._trace.SpanKind.PRODUCER) as span:
+    def around_send(self, sending: Sending) -> Iterator[None]:
+        headers, sent = sending.headers, sending.sent
+        with self._span("send", sending.queue, sending.kind, kind=self._trace.SpanKind.PRODUCER) as span:
             self._propagate.inject(headers)
             headers.pop(DELAYED, None)  # a task can pass its own headers on
-            if is_delayed:
+            if sending.is_delayed:
                 headers[DELAYED] = True
-            yield sent
+            yield
             if len(sent) == 1:
                 span.set_attribute("messaging.message.id", str(sent[0].id))
             elif sent:  # `send_on_commit` has no id yet
@@ -59,7 +58,7 @@ class _Spans(Tracer):
 
     @override
     @contextmanager
-    def processing(self, message: CurrentMessage) -> Iterator[None]:
+    def around_run(self, message: CurrentMessage) -> Iterator[None]:
         trace = self._trace
         carrier = {name: value for name, value in message.headers.items() if isinstance(value, str)}
         context = self._propagate.extract(carrier)
@@ -75,7 +74,7 @@ class _Spans(Tracer):
                 try:
                     yield
                 except BaseException as error:  # a timeout cancels an async task
-                    if not isinstance(error, Retry) or error.count:  # a postponement is no failure
+                    if not is_postponement(error):
                         span.record_exception(error)
                         span.set_status(trace.StatusCode.ERROR, f"{type(error).__name__}: {error}")
                         span.set_attribute("error.type", type(error).__qualname__)

@@ -119,6 +119,8 @@ def _run(target: str, concurrency: int | None, queues: str | None, max_messages:
             logger.exception("the worker has failed")
             code = 1
         finally:
+            if (sentry := sys.modules.get("sentry_sdk")) is not None:  # `os._exit` skips the flush of its `atexit`
+                sentry.flush()
             has_timed_out = link is not None and link.has_timed_out
             end = threading.Timer(EXIT_TIME_AFTER_TIMEOUT if has_timed_out else EXIT_TIME, os._exit, [code])
             end.daemon = True

@@ -13,8 +13,8 @@ from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput, short_repr
 from qstore.localkv.repository import LocalKvRepository
 from qstore.localqueue.repository import LocalQueueRepository
-from qstore.tasks.message import Sent
 from qstore.tasks.schedules import MESSAGE_PREFIX, StoredMessage
+from qstore.tasks.sent import Sent
 from qstore.transport.repository import TransportRepository
 from qstore.write_session import write_session
 

@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
+from types import MappingProxyType
 from typing import Any
 
 from qstore.calls.stored import progress_key
@@ -20,9 +21,12 @@ LONGEST_NOTE = 1000
 
 
 class _Running:
-    """Has the delivery in a slot that is no field. So `asdict`, copies and pickles of a message hold only its data."""
+    """Has slots that are no fields. So `repr`, `asdict`, copies and pickles have no delivery and no arguments."""
 
-    __slots__ = ("_delivery",)
+    __slots__ = ("_arguments", "_delivery")
+
+    def _set_arguments(self, arguments: Mapping[str, Any]) -> None:
+        object.__setattr__(self, "_arguments", arguments)
 
     def _follow(self, delivery: Delivery) -> None:
         """Called by the worker, and again when a step has changed how many attempts are left."""
@@ -56,6 +60,11 @@ class CurrentMessage(_Running):
     def ref(self) -> str:
         """The name of the call: `QUEUE:ID`."""
         return f"{self.queue}:{self.id}"
+
+    @property
+    def arguments(self) -> Mapping[str, Any]:
+        """The decoded arguments that the sender has given, by name. Empty if no task can read the message."""
+        return MappingProxyType(getattr(self, "_arguments", {}))
 
     @property
     def should_stop(self) -> bool:

@@ -15,7 +15,8 @@ from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
 from qstore.localkv.repository import LONGEST_KEY
 from qstore.localqueue import LocalQueueRepository
-from qstore.tasks.message import Message, Sent
+from qstore.tasks.message import Message
+from qstore.tasks.sent import Sent
 
 KEY_LIFETIME = 90 * 86400
 """Seconds after a message's delay for which its key exists, if the message is deleted before a worker gets it."""

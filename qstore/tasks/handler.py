@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
+from inspect import iscoroutine
 from typing import Any, Never
 
 from sqlalchemy import Engine
@@ -29,14 +30,24 @@ from qstore.errors import InvalidInput, QstoreError, StoreBusy, short_repr
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.queues.cancelling import STUB
 from qstore.tasks.admission import Admission
-from qstore.tasks.running import RunningCall, check_ready, current_call
+from qstore.tasks.current import CurrentMessage
+from qstore.tasks.running import RunningCall, check_ready, current_call, current_message, message_of
 from qstore.tasks.schedules import Schedules
 from qstore.tasks.waking import Waker
 from qstore.worker import MessageOptions, Reject, Retry
 from qstore.worker.delivery import Delivery, Message, Rules, Write
 from qstore.worker.events import log
-from qstore.worker.handler import GetSession, Handler, Known, PeriodicFunction, WriteWithLease, loop_of_thread
+from qstore.worker.handler import (
+    GetSession,
+    Handler,
+    Known,
+    PeriodicFunction,
+    WriteWithLease,
+    loop_of_thread,
+    session_of_attempt,
+)
 from qstore.worker.outcomes import Dropped, Interrupted, LeaseLost
+from qstore.worker.runtime import Runtime
 
 POSTPONEMENT, LONGEST_POSTPONEMENT = 5, 3600
 """Seconds for which a message waits for a worker that can read it: each time, and in all."""
@@ -148,7 +159,7 @@ class TaskHandler(Handler):
                         leave = self._admission.enter(call.task, stored, time_left, partial(write_with_lease, delivery))
                     free_unique_keys(self._stores, [stored])  # so the task sees the changes of each skipped sender
                     call.resume()
-            with call.as_current():
+            with call.as_current(is_async=self._is_async):
                 yield
         except (Exception, Interrupted, BaseExceptionGroup) as error:
             with suppress(*STORE_ERRORS), used_for(Use.QSTORE):
@@ -160,6 +171,38 @@ class TaskHandler(Handler):
             if leave is not None:
                 with suppress(*STORE_ERRORS), used_for(Use.QSTORE):  # then the place ends with the lease
                     leave()
+
+    @override
+    def call_of(self, message: Message) -> dict[str, str]:
+        return {} if message.kind is None else {"task": message.kind, "ref": f"{self._queue}:{message.id}"}
+
+    @override
+    def on_failure(self, delivery: Delivery, error: BaseException, runtime: Runtime, *, is_dead: bool) -> None:
+        def tell() -> None:
+            session_of_attempt.set(None)  # it has ended, or belongs to a task that hangs
+            message = (has_run and current_message()) or self._message_without_run(delivery)
+            for each in self._tasks.middleware:
+                try:
+                    if iscoroutine(result := runtime.finish(each.on_failure(message, error, is_dead=is_dead))):
+                        asyncio.run(result)  # in a sync worker
+                except (Exception, SystemExit) as failure:  # noqa: BLE001  it is logged
+                    log(logging.ERROR, "on_failure raised an exception for %s", message.ref, error=failure)
+
+        if self._tasks.middleware:
+            context, delivery.context = delivery.context, None
+            has_run = context is not None
+            runtime.run_in(copy_context() if context is None else context, tell)
+
+    def _message_without_run(self, delivery: Delivery) -> CurrentMessage:
+        """Return the message of a call that has failed before its task, for example after a crash."""
+        message, most = delivery.message, delivery.rules.max_attempts
+        if not isinstance(stored := message.parsed, StoredCall):
+            return CurrentMessage(message.id, self._queue, "", message.group, message.attempt, True, None, {})
+        try:
+            call = RunningCall.read(self._tasks, self._stores, stored, most, is_async=self._is_async, has_around=True)
+        except InvalidInput:
+            return message_of(stored, stored.task, most)
+        return call.message
 
     @override
     def call(self, delivery: Delivery, get_session: GetSession | None, context: object) -> Any:

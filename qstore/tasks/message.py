@@ -1,4 +1,4 @@
-"""A message before it is written, its options, and the result."""
+"""A message before it is written, and its options."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from datetime import datetime
 from typing import Any
 
 from qstore.backends.database.transaction import max_payload_of
-from qstore.calls.records import CallStatus
 from qstore.calls.stored import Fields
 from qstore.errors import InvalidInput, InvalidType
 from qstore.localqueue.repository import LARGEST_PAYLOAD
@@ -18,27 +17,10 @@ from qstore.transport.repository import LONGEST_ID
 from qstore.validation import HIGHEST_INTEGER, check_text, seconds
 
 
-@dataclass(frozen=True, slots=True)
-class Sent:
-    """The message of a call. If `is_new` is false, nothing was added, and this is the earlier unique message."""
-
-    queue: str
-    id: int
-    is_new: bool = True
-
-    @property
-    def ref(self) -> str:
-        """The name of the call, `QUEUE:ID`, for a column or a URL."""
-        return f"{self.queue}:{self.id}"
-
-
-AnyCall = Sent | CallStatus | str
-"""The ways to name a call: what `send`, `status` or `find` has returned, or its `ref`."""
-
-
-def ref_of(call: AnyCall) -> str:
-    """Return the `ref` of a call. `parse_ref` refuses a value that is no call."""
-    return call.ref if isinstance(call, (Sent, CallStatus)) else call
+def check_headers(headers: Mapping[str, Any]) -> None:
+    """InvalidInput unless the headers are JSON values."""
+    if headers:
+        dump_json("headers", headers, at_most=HIGHEST_INTEGER)
 
 
 @dataclass(kw_only=True)
@@ -80,7 +62,7 @@ class SendOptions:
         if not isinstance(self.headers, Mapping):
             raise InvalidType.of("headers", self.headers, "a dict")
         self.headers = dict(self.headers)
-        dump_json("headers", self.headers, at_most=HIGHEST_INTEGER)
+        check_headers(self.headers)
         self._check_queue()
         self._check_replace()
         self._check_max_delay()

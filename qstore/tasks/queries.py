@@ -25,9 +25,9 @@ from qstore.calls.trail import StepStatus
 from qstore.errors import InvalidInput, InvalidType
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.serialization import dump_json
-from qstore.tasks.message import AnyCall, ref_of
 from qstore.tasks.running import current_call
 from qstore.tasks.sending import check_bind, in_transaction, loop_to_send_on
+from qstore.tasks.sent import AnyCall, ref_of
 from qstore.tasks.task import Catalog, Task
 from qstore.validation import Seconds, Since, check_text, seconds
 

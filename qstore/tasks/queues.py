@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from contextlib import AbstractContextManager, nullcontext
 from functools import cache, cached_property, partial
 from typing import Any, overload
 
@@ -17,32 +16,14 @@ from qstore.calls.places import MountedPlace, MountedTables
 from qstore.calls.stored import StoredCall
 from qstore.calls.stores import AsyncQueue, CallStores, SyncQueue
 from qstore.clock import Clock
+from qstore.errors import InvalidType
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.mounting import MountedStores
 from qstore.stores import LOCALKV
-from qstore.tasks.current import CurrentMessage
+from qstore.tasks.middleware import Middleware
 from qstore.validation import check_choice
 
 _ANY_JSON: TypeAdapter[Any] = TypeAdapter(Any)
-
-
-class Tracer:
-    """Surrounds each send and each delivery. This class does nothing; `qstore.tracing` adds its spans here."""
-
-    def sending(
-        self,
-        queue: str,  # noqa: ARG002  for subclasses
-        kind: str,  # noqa: ARG002  for subclasses
-        headers: dict[str, Any],  # noqa: ARG002  for subclasses
-        *,
-        is_delayed: bool,  # noqa: ARG002  for subclasses
-    ) -> AbstractContextManager[list[Any]]:
-        """Surround a send. This can add headers. The sender adds each `Sent` to the list."""
-        return nullcontext([])
-
-    def processing(self, message: CurrentMessage) -> AbstractContextManager[object]:  # noqa: ARG002  the same
-        """Surround the call and the commit."""
-        return nullcontext()
 
 
 class TaskQueues(ABC):
@@ -53,7 +34,21 @@ class TaskQueues(ABC):
     all_queues: tuple[str, ...]
     stores: MountedStores
     clock: Clock | None
-    tracer: Tracer
+    middleware: tuple[Middleware, ...] = ()
+    """The first one is the outermost."""
+
+    def add_middleware(self, middleware: Middleware) -> None:
+        """Let a middleware surround each later send and run, inside those that were added before.
+
+        It also reaches the workers that exist already.
+        """
+        if not isinstance(middleware, Middleware):
+            raise InvalidType.of("middleware", middleware, "an instance of a subclass of qstore.Middleware")
+        self.middleware += (middleware,)
+
+    def _instrument(self, middleware: Middleware) -> None:
+        """Put a middleware of qstore outside those of the application. It replaces an earlier one of its class."""
+        self.middleware = (middleware, *(each for each in self.middleware if type(each) is not type(middleware)))
 
     def check_queue(self, name: str | None, field: str = "queue") -> str:
         """Return the name of a queue, or that of the default one for None. InvalidInput if it is unknown."""

@@ -19,7 +19,6 @@ from qstore.errors import InvalidInput, InvalidType
 from qstore.mounting import MountedStores, mount
 from qstore.tasks import testing
 from qstore.tasks.queries import CallQueries
-from qstore.tasks.queues import Tracer
 from qstore.tasks.schedules import Schedules
 from qstore.tasks.sending import check_bind
 from qstore.tasks.task import OPTIONS, Task, TaskOptions, check_defaults
@@ -101,7 +100,6 @@ class Tasks(CallQueries):
         self.clock = clock
         self.registered, self._by_former_name = {}, {}
         self.schedules = Schedules(self)
-        self.tracer = Tracer()
 
     @overload
     def task(

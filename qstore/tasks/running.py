@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
@@ -24,6 +24,7 @@ from qstore.errors import InvalidInput, short_repr
 from qstore.repository import Join
 from qstore.tasks.checkpoints import Checkpoints
 from qstore.tasks.current import CurrentMessage
+from qstore.tasks.middleware import entered
 from qstore.tasks.steps import Park, StepLog
 from qstore.tasks.task import Catalog, Task
 from qstore.worker.delivery import Delivery, Write
@@ -51,6 +52,21 @@ def check_ready(stores: CallStores, call: StoredCall, *, ignores_delay: bool = F
     if found.state == "delayed" and not ignores_delay:
         raise Retry(until_deadline(found.delay, found.time_left), count=False)
     return found.time_left
+
+
+def message_of(call: StoredCall, task: str, max_attempts: int | None) -> CurrentMessage:
+    """Return what the application sees of a call, still without its arguments."""
+    return CurrentMessage(
+        id=call.id,
+        queue=call.queue,
+        kind=task,
+        group=call.group,
+        attempt=call.attempts,
+        is_last_attempt=max_attempts is not None and call.attempts >= max_attempts,
+        scheduled_for=call.scheduled_for,
+        headers=call.headers,
+        sent_at=None if call.sent_at is None else datetime.fromtimestamp(call.sent_at, UTC),
+    )
 
 
 @dataclass(slots=True)
@@ -91,19 +107,8 @@ class RunningCall:
             raise InvalidInput("kind", f"this process knows no task {short_repr(call.task)}. Import its module")
         if reason := task.session_mismatch(is_async=is_async):
             raise InvalidInput("kind", reason)
-        most, sent_at = task.message_options.get("max_attempts", max_attempts), call.sent_at
-        message = CurrentMessage(
-            id=call.id,
-            queue=call.queue,
-            kind=task.name,
-            group=call.group,
-            attempt=call.attempts,
-            is_last_attempt=most is not None and call.attempts >= most,
-            scheduled_for=call.scheduled_for,
-            headers=call.headers,
-            sent_at=None if sent_at is None else datetime.fromtimestamp(sent_at, UTC),
-        )
-        arguments = task.parameters.decode(call.arguments, call.argument_types)
+        message = message_of(call, task.name, task.message_options.get("max_attempts", max_attempts))
+        message._set_arguments(arguments := task.parameters.decode(call.arguments, call.argument_types))
         if task.parameters.takes_context and not has_around:
             raise task.missing_around()
         return cls(task, call, arguments, message, stores, has_session=task.is_async or not is_async)
@@ -137,12 +142,21 @@ class RunningCall:
                 await greenlet_spawn(self._steps.finish, error)
 
     @contextmanager
-    def as_current(self) -> Iterator[None]:
-        """Let `current_message` return the message."""
+    def as_current(self, *, is_async: bool) -> Iterator[None]:
+        """Let `current_message` return the message, and enter the middleware."""
         token = current_call.set(self)
         try:
-            with self.task.tasks.tracer.processing(self.message):
+            if not (middleware := self.task.tasks.middleware):
                 yield
+                return
+            with ExitStack() as stack:
+                for each in middleware:
+                    stack.enter_context(entered("around_run", each.around_run(self.message), is_async=is_async))
+                if self.delivery is not None:
+                    self.delivery.context = copy_context()
+                yield
+            if self.delivery is not None:
+                self.delivery.context = None  # it refers to the delivery, so both would wait for the garbage collector
         finally:
             current_call.reset(token)
 

@@ -22,7 +22,7 @@ from qstore.backends.database.errors import in_one_line
 from qstore.calls.readiness import is_alive
 from qstore.calls.stored import StoredCall
 from qstore.errors import InvalidInput, InvalidType, QstoreError, StoreBusy, short_repr
-from qstore.tasks.message import Sent
+from qstore.tasks.sent import Sent
 from qstore.tasks.task import Catalog, Task
 from qstore.tasks.timetable import Cron, Interval, timetable
 from qstore.validation import Seconds, check_text

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime
@@ -22,9 +23,11 @@ from qstore.calls.stored import Fields
 from qstore.errors import InvalidInput, InvalidType
 from qstore.naming import Naming
 from qstore.tasks import deduplication
-from qstore.tasks.message import AnyCall, Message, SendOptions, Sent
+from qstore.tasks.message import Message, SendOptions, check_headers
+from qstore.tasks.middleware import Sending, entered
 from qstore.tasks.parameters import Parameters
 from qstore.tasks.queues import TaskQueues
+from qstore.tasks.sent import AnyCall, Sent
 from qstore.tasks.writing import write
 from qstore.validation import Seconds, check_list, check_text
 from qstore.worker.handler import loop_of_thread
@@ -217,25 +220,31 @@ class Outgoing:
         """Send the calls, in a sync session or connection."""
         if not isinstance(transaction, Connection):
             commit_writes.refuse_after_commit(sync_session(transaction))
-        headers = dict(self.options.headers)
-        with self.tasks.tracer.sending(self.options.queue, self.name, headers, is_delayed=self._is_delayed) as sent:
-            sent.extend(write(transaction, self._messages(headers)))
+        if not self.tasks.middleware:
+            return write(transaction, self._messages(self.options.headers))
+        with self._in_middleware() as sending:
+            sending.sent.extend(sent := write(transaction, self._messages(sending.headers)))
         return sent
 
     def send_on_commit(self, session: Session) -> None:
         """Let the next commit of a session send the calls."""
-        headers = dict(self.options.headers)
-        with self.tasks.tracer.sending(self.options.queue, self.name, headers, is_delayed=self._is_delayed):
-            for message in self._messages(headers):
+        with self._in_middleware() as sending:
+            for message in self._messages(sending.headers):
                 message.check()
                 message.fields = deepcopy(message.fields)  # the caller can change its objects before the commit
                 commit_writes.add(session, write, message)
 
-    @property
-    def _is_delayed(self) -> bool:
-        return bool(self.options.delay or self.options.at)
+    @contextmanager
+    def _in_middleware(self) -> Iterator[Sending]:
+        options = self.options
+        sending = Sending(self.name, options.queue, bool(options.delay or options.at), deepcopy(dict(options.headers)))
+        with ExitStack() as stack:
+            for each in self.tasks.middleware:
+                stack.enter_context(entered("around_send", each.around_send(sending), is_async=False))
+            check_headers(sending.headers)
+            yield sending
 
-    def _messages(self, headers: dict[str, Any]) -> list[Message]:
+    def _messages(self, headers: Mapping[str, Any]) -> list[Message]:
         options, key = self.options, ""
         if options.unique is not None:
             scope = self.tasks.all_queues[0]  # not the queue of the task, which a deployment can change within a period
@@ -243,7 +252,7 @@ class Outgoing:
         messages = [Message(self.tasks, options, group, fields.copy(), key) for group, fields in self.calls]
         for message in messages:
             if headers:
-                message.fields["headers"] = headers
+                message.fields["headers"] = dict(headers)
             if key and options.unique_for is None:
                 message.fields["unique"] = key
         return messages

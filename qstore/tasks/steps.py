@@ -29,8 +29,8 @@ from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.repository import Join, engine_behind
 from qstore.tasks import kept_errors
 from qstore.tasks.checkpoints import Checkpoints
-from qstore.tasks.message import Sent
 from qstore.tasks.parameters import Parameters
+from qstore.tasks.sent import Sent
 from qstore.validation import check_text
 from qstore.worker.outcomes import Interrupted, LeaseLost, Reject, Retry, is_database_unavailable, is_of_other_database
 from qstore.worker.sessions.base import has_uncommitted_changes

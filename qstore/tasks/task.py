@@ -17,10 +17,10 @@ from qstore.calls.stored import Fields, StoredCall
 from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks import results
 from qstore.tasks.limits import Limit, TaskLimit
-from qstore.tasks.message import AnyCall
 from qstore.tasks.parameters import Parameters
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sending import DefaultSender
+from qstore.tasks.sent import AnyCall
 from qstore.validation import Seconds, check_list, check_text, seconds
 from qstore.worker import MessageOptions
 from qstore.worker.delivery import check_atomic, check_max_attempts, check_retry_delay, check_retry_on, check_timeout

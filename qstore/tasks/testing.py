@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Never
 
@@ -20,10 +20,11 @@ from qstore.calls.steps import Steps
 from qstore.calls.stored import CallId, StoredCall
 from qstore.calls.stores import CallStores, by_queue
 from qstore.commit_writes import has_pending, write_pending
-from qstore.errors import InvalidInput, InvalidType, QstoreError
+from qstore.errors import InvalidInput, QstoreError
 from qstore.localqueue import ReceivedMessage
 from qstore.queues.records import QueuedMessage
 from qstore.repository import awaiting
+from qstore.tasks.middleware import entered
 from qstore.tasks.running import RunningCall, check_ready
 from qstore.tasks.savepoints import Savepoints, in_each_app_context, in_place_of_zope
 from qstore.tasks.steps import Park
@@ -179,14 +180,15 @@ def _run(
         savepoints.in_place_of_commits(),
         in_each_app_context(session),
         in_place_of_zope(session, savepoints) as follow_zope,
-        call.as_current(),
         using(lambda: given),
+        call.as_current(is_async=is_async),
     ):
         free_unique_keys(stores, [stored])
         if atomic:
             queue.delete(stored.id)
         savepoints.commit_for_worker()
-        with _entered(around, _as_received(entry.message, rows[0].payload), is_async=is_async) as context:
+        manager = nullcontext() if around is None else around(_as_received(entry.message, rows[0].payload))
+        with entered("around", manager, is_async=is_async) as context:
             follow_zope()
             value = _call(call, given, context, is_async=is_async)
             if call.task.keep_result is not None:
@@ -210,26 +212,6 @@ def _call(call: RunningCall, session: object, context: object, *, is_async: bool
 
 def _no_session() -> Never:
     raise QstoreError(NOT_IN_THREAD)
-
-
-@contextmanager
-def _entered(around: Around | None, message: Received, *, is_async: bool) -> Iterator[object]:
-    """Enter the context manager of `around`. As in a worker, it cannot suppress an exception."""
-    if around is None:
-        yield None
-        return
-    manager: Any = around(message)
-    awaited = is_async and hasattr(manager, "__aenter__")
-    if not awaited and not hasattr(manager, "__enter__"):
-        raise InvalidType.of("around", manager, "a context manager as its result. An async one needs an AsyncSession")
-    leave = (lambda *error: await_only(manager.__aexit__(*error))) if awaited else manager.__exit__
-    value = await_only(manager.__aenter__()) if awaited else manager.__enter__()
-    try:
-        yield value
-    except BaseException as error:
-        leave(type(error), error, error.__traceback__)
-        raise
-    leave(None, None, None)
 
 
 def _as_received(message: QueuedMessage, payload: bytes | str) -> Received:

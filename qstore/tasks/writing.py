@@ -14,8 +14,9 @@ from qstore.calls.stored import CallId
 from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput
 from qstore.tasks import deduplication
-from qstore.tasks.message import Message, Sent
+from qstore.tasks.message import Message
 from qstore.tasks.queues import TaskQueues
+from qstore.tasks.sent import Sent
 from qstore.transport import TransportRepository
 
 

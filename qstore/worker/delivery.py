@@ -8,6 +8,7 @@ import re
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
+from contextvars import Context
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import cached_property
@@ -244,6 +245,8 @@ class Delivery:
         """Whether a handler with `atomic=False` has committed a write."""
         self._ended: float | None = None
 
+    context: Context | None = None
+    """The context variables of a task that runs in middleware."""
     is_cancelled = False
     has_store_failed = False
     """Whether a statement of the worker has failed in the session. `retry_on` does not judge such an attempt."""

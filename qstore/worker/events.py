@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 from qstore.escaping import escape
 from qstore.worker.delivery import Delivery
+from qstore.worker.handler import Handler
 from qstore.worker.runtime import Runtime
 
 logger = logging.getLogger("qstore.worker")
@@ -89,11 +90,17 @@ def _escaped_traceback(error: BaseException) -> str | None:
 
 
 class Reporter:
-    """Logs failures, dead letters and lost messages in one line each, and calls `on_event`."""
+    """Logs failures, dead letters and lost messages in one line each, and calls `on_failure` and `on_event`."""
 
     def __init__(
-        self, worker_id: str, queue: str, on_event: Callable[[WorkerEvent], object] | None, runtime: Runtime
+        self,
+        worker_id: str,
+        queue: str,
+        on_event: Callable[[WorkerEvent], object] | None,
+        runtime: Runtime,
+        handler: Handler,
     ) -> None:
+        self._handler = handler
         self._worker_id, self._queue, self._on_event, self._runtime = worker_id, queue, on_event, runtime
         self._finished = count()
         self.is_cancelled: Callable[[Delivery], bool] = lambda _: False
@@ -103,6 +110,13 @@ class Reporter:
     def count_finished(self) -> int:
         """At the end of the run, return how many messages were acked or became dead letters."""
         return next(self._finished)
+
+    def log(self, level: int, text: str, delivery: Delivery, *values: object, **extra: Any) -> None:
+        """Write a log record about a message, which is the first `%s` of the text. A call gets its task and ref."""
+        message, call = delivery.message, self._handler.call_of(delivery.message)
+        subject = f"{call['task']} ({call['ref']}): {delivery}" if call else delivery
+        extra |= {"worker_id": self._worker_id, "queue": self._queue, "message_id": message.id, **call}
+        log(level, text, subject, *values, group_id=message.group, attempt=message.attempt, **extra)
 
     def __call__(
         self,
@@ -123,18 +137,12 @@ class Reporter:
         message = delivery.message
         duration = 0.0 if name == "started" else delivery.duration
         if name in TEXTS:
-            log(
-                *TEXTS[name],
-                *(delivery, message.attempt, *([] if retry_delay is None else [retry_delay]), reason),
-                error=error,
-                worker_id=self._worker_id,
-                queue=self._queue,
-                message_id=message.id,
-                group_id=message.group,
-                attempt=message.attempt,
-                duration=duration,
-                retry_delay=retry_delay,
+            values = message.attempt, *([] if retry_delay is None else [retry_delay]), reason
+            self.log(
+                *TEXTS[name], delivery, *values, error=error, outcome=name, duration=duration, retry_delay=retry_delay
             )
+        if name in ("failed", "dead-lettered") and error is not None:
+            self._handler.on_failure(delivery, error, self._runtime, is_dead=name == "dead-lettered")
         if self._on_event is not None:
             try:
                 event = WorkerEvent(name, message.received, self._worker_id, duration, error, retry_delay, self._queue)

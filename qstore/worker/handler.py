@@ -14,6 +14,7 @@ from qstore.errors import QstoreError
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.validation import Seconds
 from qstore.worker.delivery import Delivery, Message, Rules, Write
+from qstore.worker.runtime import Runtime
 
 PeriodicFunction = Callable[[Engine], Seconds]
 
@@ -91,6 +92,13 @@ class Handler:
     def surround(self, delivery: Delivery, write_with_lease: WriteWithLease) -> AbstractContextManager[object]:  # noqa: ARG002  for subclasses
         """Surround an attempt, and the context manager of `around`."""
         return nullcontext()
+
+    def call_of(self, message: Message) -> dict[str, str]:  # noqa: ARG002  for subclasses
+        """Return the `task` and the `ref` for log records, if the message is a call."""
+        return {}
+
+    def on_failure(self, delivery: Delivery, error: BaseException, runtime: Runtime, *, is_dead: bool) -> None:
+        """Called when the store has recorded a failed attempt or a dead letter."""
 
     def call(self, delivery: Delivery, get_session: GetSession | None, context: object) -> Any:
         """Run the application's code. `context`: the value of `around`. An async worker awaits the result."""

@@ -168,7 +168,7 @@ class Handling:
         except BaseException as error:  # noqa: BLE001  a SystemExit of the handler must not end the thread
             if delivery.state in HANDLED:
                 text = "%s was handled, but a listener or `around` has failed after the commit"
-                log(logging.ERROR, text, delivery, error=error)
+                self._report.log(logging.ERROR, text, delivery, error=error)
             elif delivery.has_committed:  # a repeat without an attempt could commit the same again and again
                 self._fail(delivery, error)
                 return True

@@ -42,7 +42,7 @@ class Lane:
         self.consumer: Consumer = Consumer(
             settings, runtime, queue, queue.with_own_pool(None if beside is None else beside.consumer.own)
         )
-        self.report = Reporter(settings.worker_id, queue.name, settings.on_event, runtime)
+        self.report = Reporter(settings.worker_id, queue.name, settings.on_event, runtime, settings.handler)
         self.side: Queue = queue.with_own_pool(None if beside is None else beside.side)
         """The queue for the heartbeat, which must not take a connection that a renewal needs."""
         self.place: object = place_of(settings.queue.activity)

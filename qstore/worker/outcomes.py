@@ -85,6 +85,12 @@ def decision(error: BaseException) -> Reject | Retry | Interrupted | None:
     return next((each for each in errors if isinstance(each, Reject)), None)
 
 
+def is_postponement(error: BaseException) -> bool:
+    """Whether an error ends a run without an attempt, as a sleep, a shutdown or `Retry(count=False)` does."""
+    wish = decision(error)
+    return not (wish is None or isinstance(wish, Reject) or wish.count)
+
+
 def is_conflict(error: BaseException) -> bool:
     """Whether a transaction failed only because of another one, so that it can be repeated at once.
 

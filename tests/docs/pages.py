@@ -44,7 +44,8 @@ def blocks_of(page: Path) -> list[Block]:
 
 CONTINUES = {
     **dict.fromkeys(
-        ("alerts", "back-up", "find-a-stuck-call", "metrics", "query-in-a-notebook"), DOCS / "getting-started.md"
+        ("alerts", "back-up", "find-a-stuck-call", "metrics", "middleware", "query-in-a-notebook"),
+        DOCS / "getting-started.md",
     ),
     "dashboard": DOCS / "how-to" / "open-the-dashboard.md",
 }

@@ -75,6 +75,7 @@ LIBRARIES = {
     "file-formats": ["harel"],
     "flask": ["flask_sqlalchemy"],
     "metrics": ["prometheus_client", "opentelemetry.trace"],
+    "middleware": ["sentry_sdk"],
     "open-the-dashboard": ["fastapi"],
     "outbox": ["celery"],
     "port-from-celery": ["celery"],

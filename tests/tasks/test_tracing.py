@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session
 import qstore
 from qstore.tracing import instrument
 from tests.tasks.application import BOTH_KINDS, Application, Note
+from tests.tasks.workflows import pass_sleeps, workflow
 
 
 class Spans:
@@ -105,3 +106,18 @@ def test_the_span_includes_the_commit_but_a_postponement_is_no_error(app: Applic
     later.send(app.engine)
     app.drain()
     assert [span.status.status_code for span in spans.named("process default")] == [StatusCode.ERROR, StatusCode.UNSET]
+
+
+def test_a_sleep_is_no_error_of_the_span_and_instrumenting_again_adds_no_span(app: Application) -> None:
+    Spans(app)
+    spans = Spans(app)
+
+    @workflow(app)
+    async def pause(flow):
+        await flow.sleep("pause", 60)
+
+    pause.send(app.engine)
+    pass_sleeps(app)
+
+    assert len(app.tasks.middleware) == 1
+    assert [span.status.status_code for span in spans.named("process default")] == [StatusCode.UNSET] * 2

@@ -10,7 +10,7 @@ from qstore.validation import seconds
 from qstore.worker.backoff import exponential
 from qstore.worker.delivery import Delivery, Message
 from qstore.worker.events import Name, Reporter, log
-from qstore.worker.outcomes import Dropped, Interrupted, Reject, Retry, decision, describe, is_retried
+from qstore.worker.outcomes import Dropped, Interrupted, Reject, Retry, decision, describe, is_postponement, is_retried
 from qstore.worker.store.consumer import Consumer
 from qstore.worker.store.history import History
 from qstore.worker.store.queue import Queue
@@ -32,7 +32,7 @@ class Retries:
                 self._report(error.event if is_dropped else "lost", delivery, reason=str(error))
             return
         wish, reason = decision(error), describe(error)
-        is_postponed = not (wish is None or isinstance(wish, Reject) or wish.count)
+        is_postponed = is_postponement(error)
         is_final = delivery.is_last_attempt or not (delivery.has_store_failed or _allows_retry(delivery, error))
         name: Name
         if isinstance(wish, Reject) or (is_final and not is_postponed):
@@ -54,7 +54,7 @@ class Retries:
                 self._history.count(delivery, has_succeeded=False)
             self._report(name, delivery, error=error, reason=reason, retry_delay=delay)
             if name != "dead-lettered" and delivery.retry_warning is not None:
-                log(logging.WARNING, "%s is tried again, but %s", delivery, delivery.retry_warning)
+                self._report.log(logging.WARNING, "%s is tried again, but %s", delivery, delivery.retry_warning)
         else:
             self._report("lost", delivery, error=error, reason=reason)
 
@@ -63,7 +63,7 @@ class Retries:
         reason = "its handler did not end within the grace period"
         if self._settle(self._history.failing(queue, Queue.nack, delivery, "failed", reason), delivery, 0):
             self._history.count(delivery, has_succeeded=False)
-            log(logging.WARNING, "%s was returned to the queue: %s", delivery, reason)
+            self._report.log(logging.WARNING, "%s was returned to the queue: %s", delivery, reason)
 
     def _settle(self, method: Callable[[Message, *Ts], None], delivery: Delivery, *args: *Ts) -> bool:
         if (is_settled := self._consumer.settle(method, delivery, *args)) is not None:
