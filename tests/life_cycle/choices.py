@@ -15,7 +15,7 @@ from tests.life_cycle.workflow import ERRORS, Definition, Plan, Step
 
 FEATURES = (
     *("limit", "steps", "expires", "unique", "after", "delay", "queues", "schedule", "failures", "slow tasks"),
-    *("cancel", "delete", "pause", "old worker", "workflows"),
+    *("cancel", "delete", "pause", "old worker", "workflows", "debounce"),
 )
 
 OWNERS, SIGNALS = ("ada", "ada", "bob"), ("paid", "packed")
@@ -98,9 +98,10 @@ class Choices(Random):
             options |= self.choice(({}, {}, {"replace": True}, {"replace": True}, {"unique_for": 40}))
         if options.get("queue", task.options["queue"]) == ORDERED:
             return options | ({"group": self.choice(OWNERS)} if self.chance(0.2) else {})
-        if options.get("replace") and self.chance(0.6):
-            delay = self.choice(DURATIONS)
-            return options | {"delay": delay, "max_delay": delay + self.choice((0, *DURATIONS))}
+        is_delayed = any(call.task is task and call.unique and call.due > model.now for call in model.having("queued"))
+        if is_one_call and "unique_for" not in options and self.chance(0.8 if is_delayed else 0.4, "debounce"):
+            delay, more = self.choice(DURATIONS), self.choice((0, *DURATIONS))
+            return options | {"unique": "page", "replace": True, "delay": delay, "max_delay": delay + more}
         if self.chance(0.4, "delay"):
             options |= {"delay": self.choice(DURATIONS)} if self.chance(0.7) else {"at": self._time(model)}
         if "unique" not in options and model.calls and self.chance(0.55, "after"):

@@ -116,6 +116,8 @@ class History:
                 self.model.add(call, new.pop())
             assert sent is None or sent.ref == call.ref
             self.log.append(f"  is {call}")
+            if "max_delay" in options and call.due > self.model.now:
+                self.rows.check_due(call)
 
     def drain(self) -> None:
         queue = self.random.choice(self._queues_to_drain())

@@ -258,7 +258,7 @@ class Model(Rules):
                     self.cancel(other)
         elif outcome in ("parked", "postpone") or self.in_test:
             call.state, call.attempts, call.resumes = "queued", call.attempts - 1, outcome == "parked"
-            call.due = call.due if outcome == "parked" else self.now + RETRY_DELAY
+            call.due = call.due if outcome == "parked" or self.in_test else self.now + RETRY_DELAY
         elif is_retried and call.attempts < call.last_attempt:
             delay = RETRY_DELAY if outcome == "retry" else options["retry_delay"]
             call.state = "queued"

@@ -30,6 +30,12 @@ class Rows:
         self._check_leftovers(refs)
         self._check_trails()
 
+    def check_due(self, call: Call) -> None:
+        """The message of a delayed call has the time of the model, to a millisecond."""
+        message = self._tasks.stores.queue(call.queue).Message.__table__
+        [(visible_at,)] = self._read(f"SELECT visible_at FROM {message} WHERE id = {call.id}")
+        assert abs(visible_at - 1000 * call.due) < 2, f"{call} is due at {visible_at / 1000}, expected {call.due}"
+
     def check_swept(self) -> None:
         """After a sweep, only rows that still count are left."""
         self.awaiting_sweep.clear()

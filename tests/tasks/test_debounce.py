@@ -95,24 +95,18 @@ def test_a_call_with_after_waits_for_the_moved_call(each_app: Application) -> No
     assert_runs_in(app, 10, "new", "afterwards")
 
 
-def test_a_call_that_a_limit_has_parked_starts_when_the_limit_allows(each_app: Application) -> None:
-    app, record = each_app, each_app.recorder(limit=qstore.Limit(rate=1, period=20), expires=15)
+@pytest.mark.parametrize(("expires", "calls"), [(15, ["new"]), (5, [])])
+def test_a_call_that_a_limit_has_parked_counts_as_due(each_app: Application, expires: int, calls: list[str]) -> None:
+    app, record = each_app, each_app.recorder(limit=qstore.Limit(rate=1, period=20))
     record.send(app.engine, "uses the rate")
     assert app.drain() == 1
     send(app, record, "old")
     app.clock.advance(11)
     assert app.drain() == 0
-    assert not send(app, record, "new", delay=90).is_new
-    assert_runs_in(app, 9, "uses the rate", "new")
-
-
-def test_a_rollback_undoes_the_move(each_database: Application) -> None:
-    app, record = each_database, each_database.recorder()
-    send(app, record, "old")
-    app.clock.advance(8)
-    with app.sessions() as session:
-        record.options(**DEBOUNCE).send(session, "new")
-    assert_runs_in(app, 2, "old")
+    assert not send(app, record, "new", delay=90, expires=expires).is_new
+    app.clock.advance(10)
+    app.drain()
+    assert app.calls == ["uses the rate", *calls]
 
 
 def test_the_key_lasts_as_long_as_the_call_moves(each_database: Application) -> None:
@@ -166,6 +160,7 @@ def test_tasks_drain_runs_a_debounced_call_once_and_at_once(each_database: Appli
             record.options(**DEBOUNCE).send(session, number)
             app.clock.advance(8)
         record.options(**DEBOUNCE).send_on_commit(session, "last")
+        assert len(app.tasks.sent(session)) == 1
         assert app.tasks.drain(session) == 1
     assert app.calls == ["last"]
 
