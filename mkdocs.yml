@@ -63,6 +63,7 @@ nav:
           - how-to/query-in-a-notebook.md
       - Fit it into your application:
           - how-to/organize.md
+          - how-to/tenants.md
           - how-to/migrate.md
           - how-to/test.md
           - how-to/middleware.md

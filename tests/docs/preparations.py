@@ -64,5 +64,5 @@ PREPARATIONS: dict[str, Callable[[], None]] = {
     **dict.fromkeys(
         ("convert-a-localkv", "notebooks", "operations", "upgrade", "upgrade-from-02f065f"), data_directory
     ),
-    **dict.fromkeys(("postgresql", "use-postgresql"), server),
+    **dict.fromkeys(("postgresql", "tenants", "use-postgresql"), server),
 }
