@@ -19,7 +19,7 @@ PLAIN = {"max_delay": None}
 
 def send(app: Application, task: Any, value: object, **options: Any) -> qstore.Sent:
     """Send a debounced call. In an async application, this uses an async driver."""
-    sent = []
+    sent: list[qstore.Sent] = []
 
     def work(session: Session) -> None:
         sent.append(task.options(**DEBOUNCE | options).send(session, value))
