@@ -12,6 +12,7 @@ import pytest
 from sqlalchemy import text
 
 from qstore import StoreBusy
+from qstore.backends.database.watcher import Watcher
 from qstore.worker.store.queue import Queue
 from qstore.worker.store.write_lock import WriteLock
 from tests.worker.shop import Shop, id_of, shop_on
@@ -138,3 +139,30 @@ def test_claim_takes_its_turn_among_the_sessions(sqlite_shop: Shop, monkeypatch:
     sqlite_shop.send("a")
     assert sqlite_shop.worker(lambda _: None, in_session=False).drain() == 1
     assert steps[:3] == ["turn", "claim", "claim"]
+
+
+def test_a_claim_that_has_emptied_the_queue_is_not_followed_by_one_in_vain(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits, add = list[bool](), Watcher.add
+
+    def note(watcher: Watcher, call: Any) -> None:
+        waits.append(call.wait.begins_asleep)
+        add(watcher, call)
+
+    monkeypatch.setattr(Watcher, "add", note)
+    shop.send("a")
+    handled = []
+
+    def handle(message: Any) -> None:
+        until(lambda: waits)
+        if not handled:
+            shop.send("b")
+        handled.append(id_of(message))
+        until(lambda: len(handled) == 2)
+        worker.stop()
+
+    worker = shop.worker(handle, in_session=False, concurrency=2)
+    worker.run()
+
+    assert (waits[0], len(handled)) == (True, 2)

@@ -319,7 +319,7 @@ def _read_threads() -> ThreadPoolExecutor:
 
 async def _take_async(database: EngineDatabase, wait: Wait, write: Callable[[], Any]) -> Any:
     """Await a write that takes messages. If there are none, wait for them. See `EngineDatabase.take`."""
-    if result := await write():
+    if result := [] if wait.begins_asleep else await write():
         return result
     loop, woken = asyncio.get_running_loop(), asyncio.Event()
     call = database.waiting_call(wait, lambda: _call_soon(loop, woken.set))

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
 from functools import partial
-from typing import Never, Self, TypeVar, TypeVarTuple
+from typing import Never, Self, TypeVar, TypeVarTuple, cast
 
 from sqlalchemy import Connection, Engine, Pool
 from typing_extensions import override
@@ -172,7 +172,7 @@ class EngineDatabase(Database):
     ) -> R:
         # After an operation has taken a message, no other function may be called here. If a signal handler interrupted
         # it with an exception, the message would be lost until its lease expires.
-        if result := self.write(operation, *args, undo=undo):
+        if result := cast(R, []) if wait.begins_asleep else self.write(operation, *args, undo=undo):
             return result
         woken = threading.Lock()
         woken.acquire()

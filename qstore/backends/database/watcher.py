@@ -87,6 +87,8 @@ class EndableWait(float):
     call: WaitingCall | None = None
     """The call, once it has found no message."""
     is_ended = False
+    begins_asleep = False
+    """Whether the watcher looks first, because the caller has just emptied the queue. Only for calls of lists."""
 
     def end(self) -> None:
         """Let the call return without a message, unless it is just taking one. This does not block."""
@@ -104,6 +106,11 @@ class Wait:
     first_due: FirstDue
     args: tuple[Any, ...] = ()
     endable: EndableWait | None = None
+
+    @property
+    def begins_asleep(self) -> bool:
+        """Whether the call waits before it first tries to take messages."""
+        return self.endable is not None and self.endable.begins_asleep
 
 
 @dataclass(slots=True, eq=False)

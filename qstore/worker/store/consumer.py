@@ -59,6 +59,8 @@ class Consumer:
         """Finds out whether a message was lost because it was cancelled."""
         self._wait = EndableWait()
         """The wait of the latest claim."""
+        self._has_emptied = False
+        """Whether the latest claim has found messages, but fewer than it has asked for."""
         self._unavailable: Exception | None = None
         """The error if the store was not available after the grace period. Then the leases expire."""
 
@@ -103,11 +105,12 @@ class Consumer:
         """Take messages."""
         if wait:
             wait = self._wait = EndableWait(wait)
+            wait.begins_asleep = self._has_emptied and bool(self.held)  # a handler that has ended can have sent more
             if self.is_stopped:  # `stop` has ended the previous wait
                 return []
         settings = self._settings
         found = self.own.claim(settings.worker_id, count, settings.visibility, settings.min_priority, wait)
-        self.reached_at = time.monotonic()
+        self.reached_at, self._has_emptied = time.monotonic(), 0 < len(found) < count
         return found
 
     def call(self, method: Callable[[*Ts], R], *args: *Ts) -> R:
