@@ -272,11 +272,12 @@ def with_own_pool(repository: AnyRepository, *, shared_with: AnyRepository | Non
     database = async_engine_database(engine, context)
     if engine.driver == "aiosqlite" and not sync._stays_open:
         database = GreenletDatabase(DriverThreadDatabase(engine, database.context))
-    sync._database = database
+    sync._database, pool = database, engine.pool
 
     async def close() -> None:
         await database.finish()
         await greenlet_spawn(database.dispose)
+        await greenlet_spawn(pool.dispose)  # closing a repository that shares the pool can have replaced it
 
     twin = copy(repository)
     twin._sync, twin._close = sync, close

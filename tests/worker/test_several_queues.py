@@ -11,9 +11,10 @@ from typing import Any
 
 import pytest
 from sqlalchemy.orm import Session
+from sqlalchemy.util import greenlet_spawn
 
 from qstore import AsyncWorker, Event, InvalidInput, QstoreError, Worker, WorkerEvent
-from qstore.repository import engine_behind
+from qstore.repository import engine_behind, with_own_pool
 from qstore.worker.run import Run
 from qstore.worker.runtime import Threads
 from tests.worker.shop import STORES, AwaitedWorker, Effect, Shop, also_on_server, async_engine, shop_on
@@ -187,6 +188,27 @@ def test_queues_of_one_database_share_the_spare_pool_and_the_write_turns(tmp_pat
         )
         assert first == second
         assert not {*first} & {*third, shop.engine.pool}
+
+
+def test_a_connection_is_closed_that_returns_to_the_shared_pool_after_the_first_queue_was_closed(
+    tmp_path: Path,
+) -> None:
+    """A stop cancels the claims of an async worker, and their undoing goes on in the background."""
+
+    async def close_in_turn(shop: Shop) -> int:
+        engine = async_engine(shop.engine.url, shop.database)
+        first = with_own_pool(STORES.transport(engine))
+        second = with_own_pool(STORES.localqueue(engine), shared_with=first)
+        pool: Any = engine_behind(second).pool
+        connection = await greenlet_spawn(pool.connect)
+        await first.close()
+        await greenlet_spawn(connection.close)
+        await second.close()
+        await engine.dispose()
+        return int(pool.checkedin())
+
+    with shop_on("sqlite", tmp_path, "transport") as shop:
+        assert asyncio.run(close_in_turn(shop)) == 0
 
 
 def test_only_returns_a_worker_for_some_queues(sync: Both) -> None:
