@@ -113,6 +113,10 @@ class AsyncDatabase(Database):
         return cast(R, _take_async(self._database, wait, lambda: self.write(operation, *args, undo=undo)))
 
     @override
+    def watch(self, wait: Wait, notify: Callable[[], object], pause: float) -> None:
+        self._database.watch(wait, notify, pause)
+
+    @override
     def for_store(self, context: StoreContext) -> Self:
         other = super().for_store(context)
         other._database = self._database.for_store(context)

@@ -100,6 +100,13 @@ class Database(ABC):
     ) -> R:
         """Run an operation that takes messages. If there are none, wait for them."""
 
+    def watch(self, wait: Wait, notify: Callable[[], object], pause: float) -> None:  # noqa: ARG002  it needs an engine
+        """Return at once, and let the watcher call a function when there may be messages, but not within `pause`.
+
+        That call ends the watch. So does the end of `wait.endable`, which calls the function too.
+        """
+        raise waiting_in_transaction_error(wait)
+
     def end_waiting(self) -> None:
         """Let the calls that wait for messages return without one. The repository was closed."""
         self._is_closed = True
@@ -190,6 +197,16 @@ class EngineDatabase(Database):
             return result
         finally:
             call.is_finished = True
+
+    @override
+    def watch(self, wait: Wait, notify: Callable[[], object], pause: float) -> None:
+        def finish() -> None:
+            call.is_finished = True
+            notify()
+
+        call = self.waiting_call(wait, finish)
+        call.pause = pause
+        self.watcher.add(call)
 
     def waiting_call(self, wait: Wait, notify: Callable[[], object]) -> WaitingCall:
         """Return a call that waits for messages."""

@@ -113,6 +113,17 @@ class Consumer:
         self.reached_at, self._has_emptied = time.monotonic(), 0 < len(found) < count
         return found
 
+    def watch(self, seconds: float, notify: Callable[[], object], *, backs_off: bool) -> None:
+        """In place of a claim that waits: call a function when there may be a message, or when the wait is ended.
+
+        `backs_off`: whether the last watch has reported a message that no claim could take.
+        """
+        wait, pause = EndableWait(seconds), 0.0
+        if (last := self._wait.call) is not None:
+            last.is_finished, pause = True, last.pause if backs_off else 0.0
+        self.own.watch(wait, notify, pause, self._settings.min_priority)
+        self._wait = wait
+
     def call(self, method: Callable[[*Ts], R], *args: *Ts) -> R:
         """Call a method of a `Queue`. After the grace period, wait only once for a store that is not available."""
         if self._unavailable is not None:

@@ -10,6 +10,8 @@ from sqlalchemy import Connection, Engine
 
 from qstore.activity.records import Attempt
 from qstore.backends.database.transaction import Transaction
+from qstore.backends.database.watcher import EndableWait
+from qstore.queues.watching import watch
 from qstore.repository import as_guest, engine_behind, followed_by, on_connection, with_own_pool
 from qstore.transport import AsyncTransportRepository, TransportRepository
 from qstore.worker.delivery import AnyRepository, Message, Write
@@ -68,6 +70,10 @@ class Queue:
         else:
             found = claim(self._methods.receive, count, visibility_timeout=visibility, wait=wait)
         return [Message(each) for each in found]
+
+    def watch(self, wait: EndableWait, notify: Callable[[], object], pause: float, min_priority: int) -> None:
+        """Let the watcher's thread call a function when there may be a message."""
+        watch(self.repository, wait, notify, pause, *([min_priority] if self._is_ordered else []))
 
     def renew(self, message: Message, seconds: float) -> None:
         """Let the lease end some seconds from now."""

@@ -1,0 +1,41 @@
+"""For a worker whose queues share threads: which queues have messages, and waiting for several queues at once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from typing import Any
+
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.database.watcher import EndableWait, Wait, seconds_until_due
+from qstore.backends.sql import Statement
+from qstore.repository import AsyncRepository, Repository, _sync_of
+
+_statement = lru_cache(maxsize=32)(Statement)
+
+
+def seconds_until_messages(repositories: Sequence[Repository[Any] | AsyncRepository]) -> list[float]:
+    """Return the seconds for which each queue of one database has no message, with one statement.
+
+    A time can be too early, but never too late. For async repositories, await the result.
+    """
+    queues = [_sync_of(each) for each in repositories]
+    first_dues = [(each._database.context, each._operations.FIRST_DUE) for each in queues]
+
+    def read(tx: Transaction) -> list[float]:
+        return seconds_until_due(first_dues, lambda sql: tx.rows(_statement(sql))[0])
+
+    return queues[0]._database.read(read)
+
+
+def watch(
+    repository: Repository[Any] | AsyncRepository,
+    wait: EndableWait,
+    notify: Callable[[], object],
+    pause: float,
+    *args: int,
+) -> None:
+    """Call a function when a queue may have a message, as `Database.watch` does. `args`: those of `count_available`."""
+    queue = _sync_of(repository)
+    operations = queue._operations
+    queue._database.watch(Wait(wait, operations.count_available, operations.FIRST_DUE, args, wait), notify, pause)
