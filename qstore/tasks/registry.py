@@ -199,7 +199,9 @@ class Tasks(CallQueries):
         sessions: sessionmaker[Any] | scoped_session[Any],
         *,
         queues: Iterable[str] | None = None,
-        concurrency: int | Mapping[str, int] = 1,
+        concurrency: int | Mapping[str, int] | None = None,
+        total_concurrency: int | None = None,
+        priorities: Mapping[str, int] | None = None,
         **options: Unpack[QueueOptions],
     ) -> Worker: ...
     @overload
@@ -208,14 +210,19 @@ class Tasks(CallQueries):
         sessions: async_sessionmaker[Any] | async_scoped_session[Any],
         *,
         queues: Iterable[str] | None = None,
-        concurrency: int | Mapping[str, int] = 1,
+        concurrency: int | Mapping[str, int] | None = None,
+        total_concurrency: int | None = None,
+        priorities: Mapping[str, int] | None = None,
         **options: Unpack[QueueOptions],
     ) -> AsyncWorker: ...
-    def worker(self, sessions: Any, *, queues: Any = None, concurrency: Any = 1, **options: Any) -> Any:
+    def worker(self, sessions: Any, *, queues: Any = None, concurrency: Any = None, **options: Any) -> Any:
         """Return a worker for all queues or for some. It also sends the ticks of their schedules.
 
         `concurrency`: for each queue, or a dict by queue, in which a missing one gets 1. The other options are those of
         `Worker`. With async sessions, the worker is async, and runs sync tasks without a session in threads.
+
+        `total_concurrency`: the queues share so many threads, and a queue without a `concurrency` can use all of them.
+        `priorities`: a dict by queue, in which a missing one has 0. A free thread takes a call of the highest queue.
         """
         return create_worker(self.schedules, sessions, queues, concurrency, options)
 

@@ -10,10 +10,11 @@ from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks.handler import TaskHandler
 from qstore.tasks.schedules import Schedules
+from qstore.tasks.task import Catalog
 from qstore.tasks.waking import Waker
-from qstore.validation import check_list, seconds
+from qstore.validation import check_int, check_list, seconds
 from qstore.worker import AsyncWorker, Worker
-from qstore.worker.settings import check_callbacks, check_periodic, new_worker_id
+from qstore.worker.settings import HIGHEST_CONCURRENCY, TotalConcurrency, check_callbacks, check_periodic, new_worker_id
 
 HISTORY = 86400
 """Seconds for which the activity store keeps the successes of tasks."""
@@ -37,10 +38,12 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
     given = tasks.all_queues if queues is None else check_list("queues", queues, "names of queues")
     if not (names := list(dict.fromkeys(tasks.check_queue(name, "queues") for name in given))):
         raise InvalidInput("queues", f"expected some of {', '.join(tasks.all_queues)}, found none")
+    total, priorities = _check_sharing(tasks, options.pop("total_concurrency", None), options.pop("priorities", None))
     if not isinstance(concurrency, Mapping):
-        concurrency = dict.fromkeys(names, concurrency)
+        concurrency = {} if concurrency is None else dict.fromkeys(names, concurrency)
     for name in concurrency:
         tasks.check_queue(name, "concurrency")
+    concurrency = {**dict.fromkeys(names, 1 if total is None else HIGHEST_CONCURRENCY), **concurrency}
     for task in tasks.registered.values():
         if task.queue in names and (reason := task.session_mismatch(is_async=awaited)):
             raise InvalidInput("sessions", f"{reason}, or leave its queue {task.queue!r} to another worker (queues=)")
@@ -61,10 +64,29 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
         raise InvalidInput("sessions", NO_ENGINE) from error
     stores, workers = CallStores(tasks.all_queues, repositories.__getitem__, lambda: localkv), []
     for name in names:
-        own = {"concurrency": concurrency.get(name, 1), "periodic": schedules.periodic(name)}
+        own = {"concurrency": concurrency[name], "periodic": schedules.periodic(name)}
         handler = TaskHandler(
             schedules, name, stores, localkv, waker, periodic, is_async=awaited, has_around=has_around
         )
         handler.history = None if shared["history"] is None else seconds("history", shared["history"])
-        workers.append(kind(repositories[name], handler, session=sessions, **shared | own))
+        workers.append(worker := kind(repositories[name], handler, session=sessions, **shared | own))
+        worker.settings.total, worker.settings.priority = total, priorities.get(name, 0)
     return kind.combine(workers)
+
+
+def _check_sharing(tasks: Catalog, total: Any, priorities: Any) -> tuple[TotalConcurrency | None, dict[str, int]]:
+    """Check `total_concurrency` and `priorities`."""
+    if total is not None:
+        total = TotalConcurrency(check_int("total_concurrency", total, at_least=1, at_most=HIGHEST_CONCURRENCY))
+    if priorities is None:
+        return total, {}
+    if not isinstance(priorities, Mapping):
+        raise InvalidType.of("priorities", priorities, "a dict by queue, such as {'urgent': 1, 'bulk': -1}")
+    if total is None:
+        raise InvalidInput(
+            "priorities", "expected queues that share threads, but each queue has its own. Add total_concurrency="
+        )
+    return total, {
+        tasks.check_queue(name, "priorities"): check_int("priorities", priority, at_least=-1000, at_most=1000)
+        for name, priority in priorities.items()
+    }

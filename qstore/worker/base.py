@@ -40,7 +40,7 @@ class BaseWorker(ABC):
         """Return one worker for the queues of several. Each queue keeps its handler, concurrency and other options.
 
         It handles signals unless one of them has `handle_signals=False`. It enters a `lifespan` once, also if several
-        of them have it. The given workers do not change.
+        of them have it. The given workers do not change. Queues that shared a `total_concurrency` still share it.
         """
         if not isinstance(workers, Iterable):
             raise InvalidType.of("workers", workers, "a list of workers")

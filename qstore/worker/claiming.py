@@ -7,6 +7,7 @@ import math
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 
 from qstore.backends.database.errors import in_one_line
 from qstore.errors import BackendUnsupported, StoreBusy
@@ -61,6 +62,10 @@ class Claims:
         """Whether no queue holds a message, or has found one at its last claim."""
         return all(each.is_quiet for each in self.members)
 
+    def count_held(self) -> int:
+        """Return how many messages all queues hold."""
+        return sum(len(each._consumer.held) for each in self.members)
+
     @property
     def is_drained(self) -> bool:
         """Whether each queue was empty after the last handler had ended. A handler can send to any of them."""
@@ -113,9 +118,34 @@ class Claiming:
                 taken = self._take()
             finally:
                 self._idle_threads.pop()
-        for delivery in taken[1:]:
-            delivery.ends_at = time.monotonic() + LONGEST_WAIT
-        return taken
+        return _as_batch(taken)
+
+    def claim_for(self, threads: int) -> tuple[list[list[Delivery]], Delivery | None]:
+        """For shared threads: claim without waiting. Returns a batch for each thread, or a message to handle alone."""
+        if self._handling.turns.writers:
+            messages = self._claim_in_turn(lambda: threads)
+        else:
+            messages = self._consumer.claim(self._claim_size(threads), 0)
+        self.has_claimed = True
+        kept, suspect = self._hold(messages, threads) if messages else ([], None)
+        size = max(self._batch_size(), math.ceil(len(kept) / threads))
+        return [_as_batch(kept[start : start + size]) for start in range(0, len(kept), size)], suspect
+
+    def tolerates(self, error: Exception) -> bool:
+        """Whether a claim that has failed is simply tried again. If so, log a warning."""
+        is_unfit = isinstance(error, BackendUnsupported) and not self.has_claimed
+        if not isinstance(error, StoreBusy if self._is_draining else TRANSIENT) or is_unfit:
+            return False
+        log(logging.WARNING, "cannot claim messages, trying again: %s", in_one_line(error))
+        return True
+
+    def end_drain(self, latest: object) -> None:
+        """Note that the queue was empty although no handler has run since the claim `latest`, or wake parked calls."""
+        self._was_empty = True
+        if self._runtime.call_with_engine(self._settings.handler.wake_for_drain, self._consumer.own.engine):
+            self._claims.latest = object()
+        else:
+            self.empty_after = latest
 
     def _take(self) -> list[Delivery]:
         while not self._ready:
@@ -134,18 +164,14 @@ class Claiming:
         if self.empty_after is latest:  # the other queues have yet to look
             self._runtime.pause(POLL_INTERVAL)
             return
-        is_last_look = not any(each._consumer.held for each in claims.members)
+        is_last_look = not claims.count_held()
         if (messages := self._claim()) is None:
             return
         self._was_empty = not messages
         if messages:
             self._receive(messages)
-        elif is_last_look and self._runtime.call_with_engine(
-            self._settings.handler.wake_for_drain, consumer.own.engine
-        ):
-            claims.latest = object()
         elif is_last_look:
-            self.empty_after = latest
+            self.end_drain(latest)
         else:
             ends = time.monotonic() + CLAIM_INTERVAL
             while len(consumer.held) == count_held and not (claims.is_quiet or consumer.is_stopped):
@@ -164,9 +190,9 @@ class Claiming:
         free = self._settings.concurrency - len(self._consumer.held) - len(self._consumer.abandoned)
         return max(len(self._idle_threads), free)
 
-    def _claim_size(self) -> int:
+    def _claim_size(self, idle: int) -> int:
         """Return how many messages to claim: a batch for each idle thread, as far as the prefetch limit allows."""
-        idle, prefetched = self._idle(), sum(each.state is State.WAITING for each in tuple(self._consumer.held))
+        prefetched = sum(each.state is State.WAITING for each in tuple(self._consumer.held))
         count = max(idle, min(idle * self._batch_size(), MAX_BATCH, MAX_PREFETCH - prefetched))
         return self._settings.quota.limit(1 if self._is_careful else count)
 
@@ -178,48 +204,50 @@ class Claiming:
                 self._runtime.pause(PAUSED_INTERVAL)
             return []
         try:
-            messages = self._claim_in_turn() if self._handling.turns.writers else []
+            messages = self._claim_in_turn(self._idle) if self._handling.turns.writers else []
             if not (messages or self._consumer.is_stopped):
-                messages = self._consumer.claim(self._claim_size(), 0 if self._is_draining else IDLE_WAIT)
+                messages = self._consumer.claim(self._claim_size(self._idle()), 0 if self._is_draining else IDLE_WAIT)
         except TRANSIENT as error:
-            is_unfit = isinstance(error, BackendUnsupported) and not self.has_claimed
-            if is_unfit or (self._is_draining and not isinstance(error, StoreBusy)):
+            if not self.tolerates(error):
                 raise
-            log(logging.WARNING, "cannot claim messages, trying again: %s", in_one_line(error))
             if not self._consumer.is_stopped:
                 self._runtime.pause(1)
             return None
         self.has_claimed = True
         return messages
 
-    def _claim_in_turn(self) -> list[Message]:
+    def _claim_in_turn(self, count_idle: Callable[[], int]) -> list[Message]:
         """Claim between two sessions on SQLite, without waiting for messages.
 
         In SQLite's own wait for the write lock, the claim would sleep until the sessions have run out of work.
         """
         turns = self._handling.turns
         try:
-            return self._consumer.claim(self._claim_size(), 0) if turns.take(self) else []
+            return self._consumer.claim(self._claim_size(count_idle()), 0) if turns.take(self) else []
         finally:
             turns.release(self)
 
     def _receive(self, messages: list[Message]) -> None:
+        kept, suspect = self._hold(messages, self._idle())
+        self._ready.extend(kept)
+        if suspect:
+            self.handle_alone(suspect)
+
+    def _hold(self, messages: list[Message], idle: int) -> tuple[list[Delivery], Delivery | None]:
+        """Keep claimed messages. Returns those for the idle threads, or the message that must be handled alone."""
         consumer, new_lock, visibility = self._consumer, self._runtime.new_lock, self._settings.visibility
         name = consumer.queue.name if len(self._claims.members) > 1 else None
         claimed = [Delivery(each, self._rules_for(each), new_lock(), visibility, name) for each in messages]
         suspect = next(filter(_may_crash, claimed), None)
         self._is_careful = suspect is not None
         self._expects_last_attempts = any(each.is_last_attempt for each in claimed)
-        kept = [suspect] if suspect else claimed[: self._idle()] if self._expects_last_attempts else claimed
+        kept = [suspect] if suspect else claimed[:idle] if self._expects_last_attempts else claimed
         if len(kept) < len(claimed):
             consumer.give_back_many(consumer.queue, [each for each in claimed if each not in kept])
         consumer.held.update(kept)
         self._settings.quota.left -= len(kept)
         self._claims.latest = object()  # last: a thread that sees it must also see the held messages
-        if suspect:
-            self._handle_alone(suspect)
-        else:
-            self._ready.extend(kept)
+        return [] if suspect else kept, suspect
 
     def _rules_for(self, message: Message) -> Rules:
         rules = self._rules
@@ -230,7 +258,7 @@ class Claiming:
                 log(logging.ERROR, "options_for failed. The worker goes on without it: %r", error, error=error)
         return self._settings.handler.rules_for(message, rules)
 
-    def _handle_alone(self, delivery: Delivery) -> None:
+    def handle_alone(self, delivery: Delivery) -> None:
         """Handle a message while no other handler of this queue runs, and no other queue has such a message.
 
         No other thread of the queue claims at the same time.
@@ -253,6 +281,13 @@ class Claiming:
         consumer.held.discard(delivery)
         while self._is_draining and suspect.locked() and not consumer.is_stopped:
             self._runtime.pause(POLL_INTERVAL)
+
+
+def _as_batch(deliveries: list[Delivery]) -> list[Delivery]:
+    """Limit the time for which the messages of one thread wait behind its first one."""
+    for delivery in deliveries[1:]:
+        delivery.ends_at = time.monotonic() + LONGEST_WAIT
+    return deliveries
 
 
 def _may_crash(delivery: Delivery) -> bool:

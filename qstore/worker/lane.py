@@ -11,6 +11,7 @@ from sqlalchemy import Engine
 from qstore.backends.binds import same_database
 from qstore.repository import place_of
 from qstore.worker.claiming import Claiming, Claims
+from qstore.worker.delivery import Delivery
 from qstore.worker.events import Reporter
 from qstore.worker.handling import Handling
 from qstore.worker.runtime import Runtime
@@ -33,7 +34,7 @@ class Lane:
         earlier: Sequence[Lane],
         on_error: Callable[[Lane, Exception], None],
     ) -> None:
-        self.settings = settings
+        self.settings, self.concurrency = settings, settings.concurrency
         self.on_error: Callable[[Exception], None] = partial(on_error, self)
         queue = Queue(settings.queue, runtime)
         self.engine: Engine = queue.engine
@@ -54,6 +55,23 @@ class Lane:
         )
         settings.handler.begin_run(self.consumer.end_wait)
         self.claiming = Claiming(settings, runtime, self.consumer, self.handling, claims)
+
+    @property
+    def progress_at(self) -> float:
+        """When its claims and acks have last made progress."""
+        return self.consumer.progress_at
+
+    def handle_next(self) -> list[Delivery]:
+        """Wait for messages, handle them, and return them. Empty at the end of the run."""
+        if deliveries := self.claiming.next():
+            self.handling.handle(deliveries)
+        else:
+            self.handling.acks.finish()
+        return deliveries
+
+    def hanging(self, threads: int, seconds: float) -> str | None:
+        """Return the text for an error if all its threads are in handlers that hang."""
+        return self.overrun(seconds) if self.is_stuck(threads) else None
 
     def is_stuck(self, threads: int) -> bool:
         """Whether all threads or tasks that the lane still has are in abandoned handlers, or wait for one."""

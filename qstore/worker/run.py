@@ -1,8 +1,8 @@
 """One run of a worker.
 
-Each queue has a lane, for which several threads or tasks run `handle_messages`. The services in `background` have
-one each. The thread or task that has started the run calls `supervise`. It never waits for the store, so the
-run ends in time whatever the server does.
+Each queue has a lane. Several threads or tasks run `handle_messages` for a lane, or for the lanes that share them. The
+services in `background` have one each. The thread or task that has started the run calls `supervise`. It never waits
+for the store, so the run ends in time whatever the server does.
 """
 
 from __future__ import annotations
@@ -23,9 +23,13 @@ from qstore.worker.lane import Lane
 from qstore.worker.process import Reason
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
+from qstore.worker.shared_threads import SharedThreads
 
 Mode = Literal["run", "drain", "background"]
 """`drain` raises each error. `run` raises those before the first claim. In the background, the worker only logs."""
+
+ThreadGroup = Lane | SharedThreads
+"""What has threads or tasks of its own: one queue, or the queues with one `total_concurrency`."""
 
 HEALTHY_FOR = 30.0
 """Seconds without progress for which a worker counts as healthy."""
@@ -46,6 +50,10 @@ class Run:
         claims = Claims(is_draining=mode == "drain")
         for settings in all_settings:
             self.lanes.append(Lane(settings, runtime, claims, self.lanes, self._on_error))
+        self.groups: list[ThreadGroup] = [lane for lane in self.lanes if lane.settings.total is None]
+        for total in dict.fromkeys(each.total for each in all_settings if each.total is not None):
+            sharing = [lane for lane in self.lanes if lane.settings.total is total]
+            self.groups.append(SharedThreads(sharing, total.concurrency, runtime, claims))
         for text in dict.fromkeys(text for each in all_settings for text in each.handler.warnings()):
             log(logging.WARNING, "%s", text)
         self.services: dict[str, Renewal | Periodic | Heartbeat | Failover] = {
@@ -68,7 +76,8 @@ class Run:
     @property
     def is_healthy(self) -> bool:
         """Whether the claims, the acks, the schedules and the activity store have all made progress recently."""
-        times = [it for lane in self.lanes for it in (lane.consumer.progress_at, lane.history.activity.progress_at)]
+        times = [group.progress_at for group in self.groups]
+        times += [lane.history.activity.progress_at for lane in self.lanes]
         times += [each.progress_at for each in self.services.values() if isinstance(each, Periodic)]
         return time.monotonic() - min(times) <= HEALTHY_FOR
 
@@ -115,21 +124,19 @@ class Run:
             raise self._error
         return sum(lane.report.count_finished() for lane in self.lanes)
 
-    def handle_messages(self, lane: Lane) -> None:
-        """Handle messages of one queue until the run is stopped."""
+    def handle_messages(self, group: ThreadGroup) -> None:
+        """In one thread or task of a group, handle messages until the run is stopped."""
         while True:
             try:
-                if not (deliveries := lane.claiming.next()):
-                    lane.handling.acks.finish()
+                if not (deliveries := group.handle_next()):
                     return
-                lane.handling.handle(deliveries)
                 self._quota.left += sum(each.started is None for each in deliveries)
                 self._retire_after_timeout()
                 if self._quota.is_used:
                     self._retire("quota")
             except Exception as error:  # noqa: BLE001  it is logged, or raised by the thread that started the run
-                self._on_error(lane, error)
-                if not lane.consumer.is_stopped:
+                group.on_error(error)
+                if not self.is_stopped:
                     self._runtime.pause(1)
             except BaseException as error:  # noqa: BLE001  the same
                 self._error = self._error or error

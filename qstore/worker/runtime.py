@@ -21,6 +21,7 @@ from sqlalchemy import Engine
 from sqlalchemy.util import await_only, greenlet_spawn
 from typing_extensions import override
 
+from qstore.backends.database.watcher import release
 from qstore.worker.delivery import Delivery
 
 
@@ -46,6 +47,16 @@ class Event(Protocol):
 
     def wait(self, timeout: float) -> bool:
         """Returns whether the event is set."""
+
+
+class Wakeup(Protocol):
+    """An event for one waiter, which clears it. Any thread and a signal handler can set it."""
+
+    def set(self) -> None:
+        """End the wait, or the next one."""
+
+    def wait(self, timeout: float) -> object:
+        """Wait until it is set, and clear it."""
 
 
 class Runtime(ABC):
@@ -86,6 +97,10 @@ class Runtime(ABC):
     @abstractmethod
     def new_event(self) -> Event:
         """Return an event."""
+
+    @abstractmethod
+    def new_wakeup(self) -> Wakeup:
+        """Return a wake-up."""
 
     @abstractmethod
     def finish(self, result: Any) -> Any:
@@ -136,6 +151,10 @@ class Threads(Runtime):
     @override
     def new_event(self) -> Event:
         return threading.Event()
+
+    @override
+    def new_wakeup(self) -> Wakeup:
+        return _ThreadWakeup()
 
     @override
     def finish(self, result: Any) -> Any:
@@ -200,6 +219,10 @@ class Greenlets(Runtime):
         return _AwaitedEvent()
 
     @override
+    def new_wakeup(self) -> Wakeup:
+        return _AwaitedWakeup()
+
+    @override
     def finish(self, result: Any) -> Any:
         return await_only(result) if result is not None and inspect.isawaitable(result) else result
 
@@ -258,3 +281,33 @@ class _AwaitedEvent:
         with suppress(TimeoutError):
             await_only(asyncio.wait_for(self._event.wait(), timeout))
         return self._event.is_set()
+
+
+class _ThreadWakeup:
+    """A lock that is released to set it. A signal handler could deadlock in `threading.Event.set`."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    def set(self) -> None:
+        release(self._lock)
+
+    def wait(self, timeout: float) -> None:
+        self._lock.acquire(timeout=timeout)
+
+
+class _AwaitedWakeup:
+    """An event of asyncio that other threads can set."""
+
+    def __init__(self) -> None:
+        self._event, self._loop = asyncio.Event(), asyncio.get_running_loop()
+
+    def set(self) -> None:
+        with suppress(RuntimeError):  # the event loop is closed
+            self._loop.call_soon_threadsafe(self._event.set)
+
+    def wait(self, timeout: float) -> None:
+        timer = self._loop.call_later(timeout, self._event.set)
+        await_only(self._event.wait())
+        timer.cancel()
+        self._event.clear()

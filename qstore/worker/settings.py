@@ -35,6 +35,8 @@ from qstore.worker.events import WorkerEvent
 from qstore.worker.handler import FunctionHandler, Handler, PeriodicFunction
 from qstore.worker.process import Process, Quota
 
+HIGHEST_CONCURRENCY = 1000
+
 LONGEST_ID = 1024
 """Bytes of UTF-8 in a worker id."""
 
@@ -65,6 +67,13 @@ class WorkerOptions(QueueOptions, total=False):
     concurrency: int
 
 
+@dataclass(frozen=True, eq=False)
+class TotalConcurrency:
+    """The queues whose settings have the same object share so many threads or tasks."""
+
+    concurrency: int
+
+
 @dataclass(repr=False)
 class Settings:
     """The arguments of `Worker` or `AsyncWorker`, with their defaults. Durations are in seconds."""
@@ -89,6 +98,9 @@ class Settings:
     periodic: Sequence[PeriodicFunction] = ()
     history: float | None = None
     atomic: bool = True
+    total: TotalConcurrency | None = None
+    priority: int = 0
+    """Among the queues with the same `total`."""
     process: Process = field(default_factory=Process)
     quota: Quota = field(default_factory=Quota)
 
@@ -115,7 +127,7 @@ class Settings:
         if not isinstance(self.handle_signals, bool):
             raise InvalidType.of("handle_signals", self.handle_signals, "bool")
         self.min_priority = check_min_priority(self.queue, self.min_priority)
-        self.concurrency = check_int("concurrency", self.concurrency, at_least=1, at_most=1000)
+        self.concurrency = check_int("concurrency", self.concurrency, at_least=1, at_most=HIGHEST_CONCURRENCY)
         self.visibility = seconds("visibility", self.visibility, above_zero=True)
         self.timeout = check_timeout(self.timeout)
         self.max_attempts = check_max_attempts(self.max_attempts)
@@ -127,7 +139,11 @@ class Settings:
         self.worker_id = check_text("worker_id", self.worker_id, at_most=LONGEST_ID, reserved=PARKED)
 
     def __str__(self) -> str:
-        return f"{self.worker_id}: {self.handler.label}, {self.concurrency} at a time"
+        start = f"{self.worker_id}: {self.handler.label}"
+        if self.total is None:
+            return f"{start}, {self.concurrency} at a time"
+        total = self.total.concurrency
+        return f"{start}, {min(self.concurrency, total)} of {total} at a time with priority {self.priority}"
 
 
 SYNC = TransportRepository, LocalQueueRepository

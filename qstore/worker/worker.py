@@ -18,8 +18,7 @@ from qstore.validation import Seconds
 from qstore.worker.background.renewal import INTERVAL
 from qstore.worker.base import BaseWorker, Variables, lifespans
 from qstore.worker.events import log
-from qstore.worker.lane import Lane
-from qstore.worker.run import Mode, Run
+from qstore.worker.run import Mode, Run, ThreadGroup
 from qstore.worker.runtime import Threads
 from qstore.worker.settings import Settings, WorkerOptions
 
@@ -155,13 +154,13 @@ class Worker(BaseWorker):
         if self._is_stopped:
             run.stop()
         services: set[threading.Thread] = set()
-        handlers: dict[Lane, set[threading.Thread]] = {lane: set() for lane in run.lanes}
+        handlers: dict[ThreadGroup, set[threading.Thread]] = {group: set() for group in run.groups}
         try:
             for name, service in run.services.items():
                 self._start_thread(service.run, f"qstore-{name}", services)
-            places = [lane for lane in run.lanes for _ in range(lane.settings.concurrency)]
-            for number, lane in enumerate(places, 1):
-                self._start_thread(partial(run.handle_messages, lane), f"qstore-worker-{number}", handlers[lane])
+            places = [group for group in run.groups for _ in range(group.concurrency)]
+            for number, group in enumerate(places, 1):
+                self._start_thread(partial(run.handle_messages, group), f"qstore-worker-{number}", handlers[group])
             self._supervise(run, handlers)
         except BaseException:  # perhaps of a signal handler. No handler may go on without a renewal of its lease
             run.stop(grace=0)
@@ -192,14 +191,14 @@ class Worker(BaseWorker):
             running.discard(thread)
             raise
 
-    def _supervise(self, run: Run, handlers: dict[Lane, set[threading.Thread]]) -> None:
+    def _supervise(self, run: Run, handlers: dict[ThreadGroup, set[threading.Thread]]) -> None:
         """Wait until all threads have ended, except those whose handlers do not end."""
         while any(handlers.values()) and not run.is_overdue:
-            for lane, threads in handlers.items():
-                if lane.is_stuck(len(threads)) and not run.is_stopped and (text := lane.overrun(TIME_TO_STOP)):
+            for group, threads in handlers.items():
+                if not run.is_stopped and (text := group.hanging(len(threads), TIME_TO_STOP)):
                     advice = "Python cannot stop threads: exit this process, and start a new one"
                     run.give_up(QstoreError(f"{text}. {advice}"))
-            if run.is_stopped and all(lane.is_stuck(len(threads)) for lane, threads in handlers.items()):
+            if run.is_stopped and all(group.is_stuck(len(threads)) for group, threads in handlers.items()):
                 return
             self._wait(run)
 
