@@ -21,9 +21,10 @@ import typer
 
 from qstore.cli.child import Link
 from qstore.cli.processes import Parent, ReloadingParent
-from qstore.errors import FormatError, QstoreError
+from qstore.errors import FormatError, InvalidInput, QstoreError
 from qstore.validation import check_int
 from qstore.worker import AsyncWorker, Worker
+from qstore.worker.settings import HIGHEST_CONCURRENCY, TotalConcurrency
 
 logger = logging.getLogger("qstore.worker")
 
@@ -53,6 +54,9 @@ def work(
         int | None,
         typer.Option(help="How many messages of each queue to handle at a time, instead of the worker's own setting."),
     ] = None,
+    total_concurrency: Annotated[
+        int | None, typer.Option(help="How many threads the queues share, instead of the worker's total_concurrency.")
+    ] = None,
     queues: Annotated[
         str | None, typer.Option(help="Run only these queues of the worker, such as mails,reports.", metavar="NAMES")
     ] = None,
@@ -75,25 +79,39 @@ def work(
     Exit codes: 0 after the first signal; 1 or 2 after an error.
     """
     if concurrency is not None:
-        check_int("--concurrency", concurrency, at_least=1, at_most=1000)
+        check_int("--concurrency", concurrency, at_least=1, at_most=HIGHEST_CONCURRENCY)
+    if total_concurrency is not None:
+        check_int("--total-concurrency", total_concurrency, at_least=1, at_most=HIGHEST_CONCURRENCY)
     if processes is not None:
         check_int("--processes", processes, at_least=1, at_most=1000)
     if max_messages is not None:
         check_int("--max-messages", max_messages, at_least=1)
     if child is not None or not (processes or max_messages or reload):
-        raise typer.Exit(_run(target, concurrency, queues, max_messages, None if child is None else Link(child)))
+        link = None if child is None else Link(child)
+        raise typer.Exit(_run(target, (concurrency, total_concurrency), queues, max_messages, link))
     if os.name != "posix":
         if processes:
             raise QstoreError("--processes needs Linux, macOS or another Unix. Start the command several times instead")
         raise QstoreError(f"{'--reload' if reload else '--max-messages'} needs Linux, macOS or another Unix")
     _set_up_logging()
-    options = {"concurrency": concurrency, "queues": queues, "max-messages": max_messages}
+    options = {
+        "concurrency": concurrency,
+        "total-concurrency": total_concurrency,
+        "queues": queues,
+        "max-messages": max_messages,
+    }
     arguments = ["work", target, *(f"--{name}={value}" for name, value in options.items() if value is not None)]
     raise typer.Exit((ReloadingParent if reload else Parent)(arguments, processes or 1).run())
 
 
-def _run(target: str, concurrency: int | None, queues: str | None, max_messages: int | None, link: Link | None) -> int:
-    """Run the worker in this process. Returns the exit code."""
+def _run(
+    target: str,
+    concurrency: tuple[int | None, int | None],
+    queues: str | None,
+    max_messages: int | None,
+    link: Link | None,
+) -> int:
+    """Run the worker in this process. Returns the exit code. `concurrency`: for each queue, and the total."""
     with closing(
         asyncio.Runner(loop_factory=_loop_factory())
     ) as runner:  # it creates an event loop only when one is needed
@@ -101,8 +119,7 @@ def _run(target: str, concurrency: int | None, queues: str | None, max_messages:
         _set_up_logging()
         if queues is not None:
             worker = worker.only([name.strip() for name in queues.split(",")])
-        for settings in worker.all_settings:
-            settings.concurrency = concurrency or settings.concurrency
+        _set_concurrency(worker, *concurrency)
         code = 0
         try:
             with nullcontext() if link is None else link.running(worker, max_messages):
@@ -126,6 +143,20 @@ def _run(target: str, concurrency: int | None, queues: str | None, max_messages:
             end.daemon = True
             end.start()
     return code
+
+
+def _set_concurrency(worker: Worker | AsyncWorker, each: int | None, total: int | None) -> None:
+    """Apply `--concurrency` and `--total-concurrency`. A combined worker can have several totals."""
+    totals = {it.total: TotalConcurrency(total or it.total.concurrency) for it in worker.all_settings if it.total}
+    if total is not None and not totals:
+        advice = "Pass total_concurrency= to tasks.worker, or use --concurrency"
+        raise InvalidInput("--total-concurrency", f"expected a worker whose queues share threads. {advice}")
+    if each is not None and totals and each > (most := min(it.concurrency for it in totals.values())):
+        advice = "For more threads, use --total-concurrency"
+        raise InvalidInput("--concurrency", f"expected at most the total of {most}, found {each}. {advice}")
+    for settings in worker.all_settings:
+        settings.concurrency = each or settings.concurrency
+        settings.total = settings.total and totals[settings.total]
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:

@@ -12,6 +12,7 @@ import pytest
 from sqlalchemy import Engine
 
 from qstore import LocalQueueRepository
+from tests.command import refused
 from tests.programs import run
 from tests.worker.test_leases import PATIENCE, until
 
@@ -81,6 +82,19 @@ migrated.create_all(engine)
 worker = Tasks(MetaData(), queues=["default", "albums"]).worker(sessionmaker(engine))
 """
 
+SHARING = """
+from sqlalchemy import MetaData, create_engine
+from sqlalchemy.orm import sessionmaker
+from qstore import Tasks
+
+metadata, engine = MetaData(), create_engine("sqlite:///shop.db")
+tasks = Tasks(metadata, queues=["default", "urgent", "bulk"])
+metadata.create_all(engine)
+sharing = {"total_concurrency": 4, "priorities": {"urgent": 1}, "concurrency": {"bulk": 2}}
+worker = tasks.worker(sessionmaker(engine), worker_id="shop", **sharing)
+separate = tasks.worker(sessionmaker(engine))
+"""
+
 SHOP = """
 from sqlalchemy import MetaData, create_engine
 from qstore import AsyncWorker, Worker, mount, open_async_engine
@@ -140,6 +154,41 @@ def test_queues_can_be_chosen_and_each_gets_the_concurrency(
         process.communicate(timeout=PATIENCE)
     assert line.endswith(f"worker {name}: print, 3 at a time from mails; {name}: print, 3 at a time from bills\n")
     assert process.returncode == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "urgent", "bulk"),
+    [
+        (["--total-concurrency=6"], "6 of 6", "2 of 6"),
+        (["--total-concurrency=6", "--concurrency=5", "--processes=1"], "5 of 6", "5 of 6"),
+    ],
+)
+def test_the_total_concurrency_can_be_replaced(tmp_path: Path, options: list[str], urgent: str, bulk: str) -> None:
+    (tmp_path / "shop.py").write_text(SHARING)
+    command = [sys.executable, "-m", "qstore", "work", "shop:worker", "--queues=urgent,bulk", *options]
+    with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:
+        assert process.stderr is not None
+        line = process.stderr.readline()
+        process.terminate()
+        process.communicate(timeout=PATIENCE)
+    assert f"{urgent} at a time with priority 1 from urgent; " in line
+    assert line.endswith(f"{bulk} at a time with priority 0 from bulk\n")
+    assert process.returncode == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        (["shop:worker", "--concurrency=5"], "--concurrency: expected at most the total of 4, found 5"),
+        (["shop:worker", "--total-concurrency=0"], "--total-concurrency: expected"),
+        (["shop:separate", "--total-concurrency=5"], "Pass total_concurrency= to tasks.worker"),
+    ],
+)
+def test_a_concurrency_that_cannot_apply_is_refused(tmp_path: Path, arguments: list[str], error: str) -> None:
+    (tmp_path / "shop.py").write_text(SHARING)
+    assert error in refused("work", *arguments, cwd=tmp_path)
 
 
 @pytest.mark.slow
