@@ -133,6 +133,7 @@ def test_why_a_ready_message_waits(queue: Queue) -> None:
 
     queue.worker("w3", 0, ["mail"])
     assert {kind: each.severity for kind, each in queue.findings().items()} == {"backlog": "hint"}
+    assert "priorities=, higher queues can take all threads" in str(queue.findings()["backlog"])
     assert queue.explain().sentence.endswith("2 workers of this queue are alive.")
 
     queue.add(queue.models.ActivityPause, queue=queue.name, reason="incident\x1b", paused_at=ago(7200))

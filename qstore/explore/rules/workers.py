@@ -32,6 +32,11 @@ MANY_KINDS = 5
 
 START = "start a worker, or check that it uses this database"
 
+MORE_THREADS = (
+    "add workers, or raise their concurrency. If they have priorities=, higher queues can take all threads: limit"
+    " these queues with concurrency="
+)
+
 _EXPIRED_SINCE = f"""
     SELECT lock_expiry FROM (SELECT seq, group_id, locked_by, lock_expiry FROM {{messages}} ORDER BY seq LIMIT {SAMPLE})
       AS m WHERE CASE WHEN locked_by IS NOT NULL AND lock_expiry < :now THEN {states.MESSAGE} END = 'ready'
@@ -80,8 +85,8 @@ def _waited(facts: Facts, waited: float) -> Iterator[Problem]:
         return
     ready = f"a message has been ready for {format_duration(waited)}"
     if facts.alive:
-        what, advice = f"{ready}, although the queue has a living worker", "add workers, or raise their concurrency"
-        yield Problem("backlog", what, advice, is_hint=True, holds=_has_work)
+        what = f"{ready}, although the queue has a living worker"
+        yield Problem("backlog", what, MORE_THREADS, is_hint=True, holds=_has_work)
     else:
         why = f"and {absence(facts)}" if facts.has_activity else "so no worker runs, or the workers are far behind"
         yield Problem("no worker", f"{ready}, {why}", START, holds=_needs_worker)
