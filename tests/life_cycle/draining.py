@@ -1,6 +1,6 @@
 """Drains a queue in a thread. Each task waits there for its plan, so a history can go on while a call is running."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from threading import Thread
 from typing import Any, NamedTuple
 
@@ -25,16 +25,21 @@ class Drained(NamedTuple):
 
 
 class Drain:
-    """A worker with one thread for one queue, or `tasks.drain` if the queue is None. It reports to its release."""
+    """A worker with one thread, or `tasks.drain` if there are no queues. It reports to its release.
 
-    def __init__(self, release: Release, queue: str | None, *, time_out: bool = False) -> None:
-        self.release, self.queue, self._time_out = release, queue, time_out
+    Several queues share the thread, and the first one has the highest priority.
+    """
+
+    def __init__(self, release: Release, queues: Sequence[str], *, time_out: bool = False) -> None:
+        self.release, self.queues, self._time_out = release, queues, time_out
         self.deliveries: list[str] = []
         """The refs of the calls that the worker has begun to handle."""
         self._worker: Any = None
-        if queue is not None:
+        if queues:
             options: dict[str, Any] = {"visibility": LEASE, "on_event": self._report, "handle_signals": False}
-            self._worker = release.tasks.worker(release.database.sessions, queues=[queue], **options)
+            if len(queues) > 1:
+                options |= {"total_concurrency": 1, "priorities": {queues[0]: 1}}
+            self._worker = release.tasks.worker(release.database.sessions, queues=queues, **options)
         drain = self._drain_in_session if self._worker is None else self._worker.drain
         self._thread = Thread(target=self._run, args=[drain], daemon=True)
         self._thread.start()

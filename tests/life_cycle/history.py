@@ -120,9 +120,12 @@ class History:
                 self.rows.check_due(call)
 
     def drain(self) -> None:
+        """With an odd seed, the worker shares its thread with the other queues that are not paused."""
         queue = self.random.choice(self._queues_to_drain())
         release = self.random.choice([each for each in self.releases if queue in each.queues])
-        self.workers.drain(release, queue)
+        shares_thread = self.seed % 2 and queue not in self.model.paused
+        others = [each for each in release.queues if each not in (queue, *self.model.paused)] if shares_thread else []
+        self.workers.drain(release, queue, *others)
         if release is self.releases[0]:
             self.drained.add(queue)
 
@@ -186,7 +189,7 @@ class History:
     def pause(self) -> None:
         """Pause a queue, or resume it. Not one with a worker, which would notice this by the real time."""
         queue = min(self.model.paused, default=self.random.choice(self.random.queues))
-        if all(each.drain.queue != queue for each in self.workers.slow):
+        if all(queue not in each.drain.queues for each in self.workers.slow):
             action = "resume" if queue in self.model.paused else "pause"
             self.log.append(f"{action} {queue}")
             getattr(self.tasks.repository(self.engine, queue), action)()

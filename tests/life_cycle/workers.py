@@ -44,12 +44,12 @@ class Workers:
         self._drains: list[Drain] = []
         self._tokens = count(1001)
 
-    def drain(self, release: Release, queue: str, *, is_calm: bool = False) -> None:
+    def drain(self, release: Release, *queues: str, is_calm: bool = False) -> None:
         """`is_calm`: whether all tasks succeed at once."""
         in_test = self.model.in_test
         time_out = self.model.times_out = in_test and self.random.chance(0.5)
-        self.log.append(f"tasks.drain({time_out=})" if in_test else f"{release.name} drains {queue}")
-        self._drains.append(drain := Drain(release, None if in_test else queue, time_out=time_out))
+        self.log.append(f"tasks.drain({time_out=})" if in_test else f"{release.name} drains {', '.join(queues)}")
+        self._drains.append(drain := Drain(release, () if in_test else queues, time_out=time_out))
         self._follow(drain, is_calm=is_calm)
 
     def finish(self, slow: Slow, *, is_calm: bool = False) -> None:
@@ -133,7 +133,7 @@ class Workers:
         if not has_failed:
             if self.model.times_out:
                 self.model.time_out(_code(drain.release))
-            self.model.check_drained([drain.queue] if drain.queue else QUEUES, _code(drain.release))
+            self.model.check_drained(drain.queues or QUEUES, _code(drain.release))
 
     def _next_report(self) -> Any:
         try:

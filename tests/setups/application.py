@@ -162,7 +162,7 @@ class Application:
 
     def worker(self, queue="default", **options):
         settings = {"on_event": self.events.append, "around": self.around, "handle_signals": False}
-        return self.tasks.worker(self.sessions, queues=[queue], **settings, **options)
+        return self.tasks.worker(self.sessions, **{"queues": [queue], **settings, **options})
 
     def drain(self, queue="default", **options):
         """Run the calls that are due. Returns how many have ended.
@@ -172,9 +172,9 @@ class Application:
         return done(self.worker(queue, **options).drain())
 
     @contextmanager
-    def running(self):
+    def running(self, **options):
         """Run a worker in the background."""
-        worker = self.worker()
+        worker = self.worker(**options)
         with ThreadPoolExecutor(1) as threads:
             run = asyncio.ensure_future(worker.run()) if self.is_async else threads.submit(worker.run)
             try:

@@ -103,6 +103,16 @@ def ordered_queues(app):
     assert app.rows()[-3:] == ["placed", "paid", "shipped"]
 
 
+def shared_threads(app):
+    write = writer(app, "shared")
+    with app.request() as session:
+        done(write.send(session, "low"))
+        done(write.options(queue="orders").send(session, "high"))
+    assert app.drain(queues=["default", "orders"], total_concurrency=1, priorities={"orders": 1}) == 2
+    app.expect("high", "low")
+    assert app.rows()[-2:] == ["high", "low"]
+
+
 def results(app):
     @app.task(keep_result=3600)
     def total(session: Session, net: Decimal) -> Decimal:
@@ -407,7 +417,7 @@ def schedules(app):
         ticks.append(f"tick {message().scheduled_for}")
         app.work(session, ticks[-1])
 
-    with app.running():
+    with app.running(total_concurrency=1):  # shared threads have their own way to wait for messages
         app.wait_until(lambda: len(ticks) >= 2)
     app.drain()  # the worker can have sent a tick while it stopped
     assert [call.state for call in app.find(task=tick)] == ["succeeded"] * len(ticks)
@@ -416,7 +426,7 @@ def schedules(app):
 
 FEATURES = [
     *(sending, sending_from_tasks, kinds_of_session, ordered_queues, results, retries, conflicts, cancelling),
-    *(deadlines, unique_calls, debouncing, concurrency_limits, rate_limits, lists_of_limits),
+    *(shared_threads, deadlines, unique_calls, debouncing, concurrency_limits, rate_limits, lists_of_limits),
     *(dependencies, steps_and_signals, workflows, finding),
     *(draining_in_tests, views_and_exports, progress_and_stopping),
     schedules,  # the last one, because each later `run()` would send ticks
