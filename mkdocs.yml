@@ -52,6 +52,7 @@ nav:
           - how-to/schedule.md
           - how-to/user-schedules.md
           - how-to/limits.md
+          - how-to/priorities.md
           - how-to/after.md
           - how-to/steps.md
           - how-to/workflows.md
