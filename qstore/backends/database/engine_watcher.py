@@ -70,12 +70,7 @@ class EngineWatcher(Watcher):
         if not self._is_async:
             return super().watch(calls)
         with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # psycopg needs this one on Windows
-            return self.watch_in(runner, calls)
-
-    def watch_in(self, runner: asyncio.Runner, calls: WaitingCalls) -> bool:
-        """Run `watch` in an event loop that only this thread uses, if the engine has an async driver."""
-        watch = super().watch
-        return runner.run(greenlet_spawn(watch, calls)) if self._is_async else watch(calls)
+            return runner.run(greenlet_spawn(super().watch, calls))
 
     _connection: Connection
 

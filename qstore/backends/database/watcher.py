@@ -311,6 +311,8 @@ class Watcher(ABC):
 
     def _look(self, calls: WaitingCalls) -> float:
         """Wake as many calls as there are messages. Returns the seconds after which to look again."""
+        if all(call.woken_at is not None for call in chain(*calls.values())):  # there is no call to wake
+            return RETRY
         pause, is_woken = self.slow_poll, False
         for same, (count, next_in) in self._count(calls):
             if count:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import selectors
+import socket
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from sqlalchemy import Engine
@@ -14,7 +17,7 @@ from typing_extensions import override
 
 from qstore.backends.database.engine_watcher import EngineWatcher
 from qstore.backends.database.transaction import Row, StoreContext
-from qstore.backends.database.watcher import Available, CountAvailable, WaitingCalls, threads_are_greenlets
+from qstore.backends.database.watcher import Available, CountAvailable, threads_are_greenlets
 from qstore.backends.postgresql.notifier import CHANNEL, CHECK_INTERVAL, HOLD_LOCK, NOTIFY_INTERVAL
 from qstore.backends.postgresql.silence import shut_down
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
@@ -35,8 +38,8 @@ class Listener(EngineWatcher):
     slow_poll = 2.0
     linger = 1.0
     transaction = PostgreSQLTransaction
-    _loop: asyncio.AbstractEventLoop | None = None
-    """The event loop of the thread."""
+    _interrupt: Callable[[], object] | None = None
+    """Ends the wait for a notification, from any thread."""
     _driver: Any = None
     _needs_transactions = False
     """Through PgBouncer, only a transaction keeps a statement in the session that has prepared it."""
@@ -44,6 +47,8 @@ class Listener(EngineWatcher):
     """When the statement that is running was sent."""
     _was_notified = False
     """Whether a notification has come since the last look that woke no call."""
+    _has_news = False
+    """The same since the last wait. One can come with the answer to a statement."""
     _in_vain = 0
 
     def __init__(self, engine: Engine) -> None:
@@ -52,31 +57,21 @@ class Listener(EngineWatcher):
         self._only_polls = bool(engine.get_execution_options().get("qstore_pooled"))
 
     @override
-    def watch(self, calls: WaitingCalls) -> bool:
-        if not self._is_async and threads_are_greenlets():  # an event loop would also be that of all other greenlets
-            self._only_polls = True
-            return super().watch(calls)
-        self._woken = asyncio.Event()
-        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
-            self._loop, self._await = runner.get_loop(), runner.run
-            return self.watch_in(runner, calls)
-
-    @override
     def wake(self) -> None:
         super().wake()
-        if self._loop is not None:
-            with suppress(RuntimeError):  # the thread has ended
-                self._loop.call_soon_threadsafe(self._woken.set)
+        if (interrupt := self._interrupt) is not None:
+            with suppress(RuntimeError, OSError):  # the thread has ended, or has enough reasons to wake up
+                interrupt()
 
     @override
     @contextmanager
     def connect(self) -> Iterator[None]:
-        with super().connect():
+        with super().connect(), ExitStack() as stack:
             # Publishers notice within a second that this process listens. Until then, look often.
             self._notified_at = time.monotonic() + CHECK_INTERVAL
             self._driver = self._connection.connection.driver_connection
             # With psycopg, applications that connect through PgBouncer turn prepared statements off.
-            if getattr(self._driver, "prepare_threshold", 0) is None:
+            if getattr(self._driver, "prepare_threshold", 0) is None or threads_are_greenlets():
                 self._only_polls = True
             with self._awaiting_answer():
                 if not self._only_polls and not self._has_own_session():
@@ -84,7 +79,7 @@ class Listener(EngineWatcher):
                 if self._needs_transactions:
                     self._connection.execution_options(isolation_level="READ COMMITTED")
                 if not self._only_polls:
-                    self._listen()
+                    self._listen(stack)
             yield
             if self._is_asyncpg:  # its `close` would wait for ever for a server that hangs
                 self._driver.terminate()
@@ -128,13 +123,26 @@ class Listener(EngineWatcher):
 
     def _note_notification(self, *_: object) -> None:
         self._notified_at, self._was_notified = max(self._notified_at, time.monotonic()), True
-        self._woken.set()
+        self._has_news = True
 
-    def _listen(self) -> None:
-        if self._is_asyncpg:
-            self._driver.add_termination_listener(self._note_notification)
-            await_only(self._driver.add_listener(CHANNEL, self._note_notification))
+    def _listen(self, stack: ExitStack) -> None:
+        if self._is_asyncpg:  # it reads from its socket by itself, in the thread's event loop
+            woken = self._woken = asyncio.Event()
+            self._interrupt = partial(asyncio.get_running_loop().call_soon_threadsafe, woken.set)
+
+            def notified(*_: object) -> None:
+                self._note_notification()
+                woken.set()
+
+            self._driver.add_termination_listener(notified)
+            await_only(self._driver.add_listener(CHANNEL, notified))
         else:
+            self._alarm, ringing = map(stack.enter_context, socket.socketpair())
+            ringing.setblocking(False)
+            self._interrupt = partial(ringing.send, b"!")
+            self._selector = stack.enter_context(selectors.DefaultSelector())
+            for each in (self._alarm, self._driver.fileno()):
+                self._selector.register(each, selectors.EVENT_READ)
             if not self._is_psycopg2:  # psycopg2 appends the notifications to a list
                 self._driver.add_notify_handler(self._note_notification)
             self._connection.exec_driver_sql(f"LISTEN {CHANNEL}")
@@ -152,32 +160,31 @@ class Listener(EngineWatcher):
 
     @override
     def wait_for_change(self, timeout: float) -> None:
-        if self._loop is None:
+        if self._only_polls:
             super().wait_for_change(min(timeout, POLL_INTERVAL))
             return
         # Look again soon after a notification: not every message has one of its own.
-        again = max((time.monotonic() - self._notified_at) / 2, 1.2 * NOTIFY_INTERVAL)
-        waiting = self._wait(min(timeout, POLL_INTERVAL if self._only_polls else again))
-        await_only(waiting) if self._is_async else self._await(waiting)
+        timeout = min(timeout, max((time.monotonic() - self._notified_at) / 2, 1.2 * NOTIFY_INTERVAL))
+        if self._is_asyncpg:
+            await_only(self._wait_in_loop(timeout))
+        else:
+            self._wait_for_socket(timeout)
 
-    async def _wait(self, seconds: float) -> None:
-        """Wait for a notification or for `wake`."""
-        loop = asyncio.get_running_loop()
-        socket = None if self._is_asyncpg else self._driver.fileno()  # asyncpg reads from its socket by itself
-        if socket is not None:
-            self._take_notifications()  # those that came with the answer to a statement
-            loop.add_reader(socket, self._woken.set)
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
-                    await self._woken.wait()
-        finally:
-            if socket is not None:
-                loop.remove_reader(socket)
-        if socket is not None:
-            self._driver.poll() if self._is_psycopg2 else self._driver.pgconn.consume_input()
-            self._take_notifications()
+    async def _wait_in_loop(self, seconds: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._woken.wait()
         self._woken.clear()
+
+    def _wait_for_socket(self, seconds: float) -> None:
+        self._take_notifications()
+        for key, _ in self._selector.select(0 if self._has_news else seconds):
+            if key.fileobj is self._alarm:
+                self._alarm.recv(4096)
+            else:
+                self._driver.poll() if self._is_psycopg2 else self._driver.pgconn.consume_input()
+                self._take_notifications()
+        self._has_news = False
 
     def _take_notifications(self) -> None:
         """Note the notifications that psycopg or psycopg2 has read from the socket."""
