@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -55,6 +56,8 @@ def test_the_trap_is_real_a_second_thread_finds_no_table() -> None:
 
 @pytest.mark.parametrize("make_engine", HOSTS.values(), ids=HOSTS)
 def test_an_in_memory_engine_is_one_database_for_all_threads_or_refused(make_engine: Callable[[], Engine]) -> None:
+    if make_engine is HOSTS["shared by VFS"] and sqlite3.sqlite_version_info < (3, 36):
+        pytest.skip("SQLite has the VFS memdb from version 3.36")
     with disposed(make_engine()) as engine:
         try:
             transport = TransportRepository(engine, naming=MOUNTED)
