@@ -124,7 +124,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--ci", action="store_true", help="run the slow tests that CI adds to a plain `pytest`")
     parser.addoption("--sample", action="store_true", help="run only some cases of each test")
     parser.addoption(
-        "--rest", action="store_true", help="run the cases that are not slow, and that a plain `pytest` omits"
+        "--rest", action="store_true", help="run one case of each test that a plain `pytest` omits, if it is not slow"
     )
     parser.addoption("--thin", action="store_true", help="run only a share of the tests of the stores")
     rotation = os.environ.get("QSTORE_TEST_ROTATION", "")

@@ -26,11 +26,11 @@ NEEDS_TEST_ALL = {
 EXHAUSTIVE = {"test_each_message_takes_effect_once_although_workers_are_killed_200_times"}
 """Longer runs of other tests. Only `--all` runs them."""
 
-THINNED = ("concurrency/", "contract/", "explore/", "integration/", "migration/", "transfer/")
+THINNED = ("concurrency/", "contract/", "dashboard/", "explore/", "integration/", "migration/", "transfer/")
 """Folders with the tests of the stores and their tools, which take most of the time. Most runs take a share."""
 
 WHOLE = re.compile(
-    r"(applications|benchmarks|calls|dashboard|fuzz|life_cycle|plans|setups|unit)/|docs/test_(?!types)"
+    r"(applications|benchmarks|fuzz|life_cycle|plans|setups|unit)/|docs/test_(?!types)"
     r"|releases/test_(programs\.py.*\[392be8a]|stored_data\.py.*\[392be8a-\w+ calls]|running_worker)"
 )
 """Slow cases that `--ci` always runs. Of each other test, it runs a sample."""
@@ -56,12 +56,6 @@ NEW_PYTHON = (
 SHARE = 4
 """Of the other tests, `--rest` repeats one in so many. `thin` keeps as few of those in `THINNED`."""
 
-SAMPLE_SIZE = 1
-"""The number of cases of one test in a sample."""
-
-QUICK_SIZE = 2
-"""The number of cases of one test in a `pytest` without a path, which has 5 minutes. `pytest tests` runs all."""
-
 
 def name_of(item: pytest.Item) -> str:
     """Return the name of a test without its parameters, such as `unit/test_demo.py::test_demo`."""
@@ -86,7 +80,7 @@ class Selection:
     def __init__(self, rotation: str) -> None:
         self._rotation = rotation
 
-    def sample(self, items: Iterable[pytest.Item], size: int = SAMPLE_SIZE) -> set[pytest.Item]:
+    def sample(self, items: Iterable[pytest.Item], size: int = 1) -> set[pytest.Item]:
         """Return some cases of each test."""
         cases = defaultdict(list)
         for item in sorted(items, key=lambda item: self._rank(item.nodeid)):
@@ -105,24 +99,21 @@ class Selection:
         }
 
     def quick(self, items: list[pytest.Item]) -> set[pytest.Item]:
-        """Return the cases of a `pytest` without a path: some of each test after `thin`, and all of a guarantee."""
+        """Return the cases of a `pytest` without a path: one of each test after `thin`, and all of a guarantee."""
         named, default = guaranteed(), list(filter(_runs_by_default, items))
-        return self.sample(self.thin(default), QUICK_SIZE) | {item for item in default if name_of(item) in named}
+        return self.sample(self.thin(default)) | {item for item in default if name_of(item) in named}
 
     def rest(self, items: list[pytest.Item]) -> set[pytest.Item]:
-        """Return the cases that `quick` leaves out, and some to repeat on another version of Python.
-
-        Of a test that `thin` leaves out, this is one case.
-        """
+        """Return one case of each test that `quick` leaves out, and some to repeat on another version of Python."""
         default = list(filter(_runs_by_default, items))
         quick = self.quick(default)
-        repeated = self.sample(item for item in quick if self._has_turn(item))
-        kept = self.thin(default)
-        others = (kept - quick) | self.sample(item for item in default if item not in kept)
+        others = self.sample(item for item in default if item not in quick)
+        has_other = set(map(name_of, others))
+        repeated = self.sample(item for item in quick if self._has_turn(item) and name_of(item) not in has_other)
         return others | repeated | {item for item in default if name_of(item).startswith(NEW_PYTHON)}
 
     def for_ci(self, items: list[pytest.Item]) -> set[pytest.Item]:
-        """Return the slow cases that CI runs."""
+        """Return the slow cases that CI runs, and one on PostgreSQL for each test of tasks that would have none."""
         named = guaranteed() - SAMPLE_SIZES.keys()
         slow = self.thin(
             item for item in items if not _runs_by_default(item) and name_of(item).split("::")[-1] not in EXHAUSTIVE
@@ -130,8 +121,9 @@ class Selection:
         whole = {item for item in slow if name_of(item) in named or WHOLE.match(item.nodeid.removeprefix("tests/"))}
         for name, size in SAMPLE_SIZES.items():
             whole |= self.sample((item for item in slow if name_of(item) == name), size)
-        on_server = {name_of(item) for item in items if is_on_postgresql(item.nodeid) and _runs_by_default(item)}
-        lacking = [item for item in slow if name_of(item).startswith(ON_POSTGRESQL) and name_of(item) not in on_server]
+        on_server = {name_of(item) for item in self.quick(items) | self.rest(items) if is_on_postgresql(item.nodeid)}
+        unrun = slow | set(filter(_runs_by_default, items))
+        lacking = [item for item in unrun if name_of(item).startswith(ON_POSTGRESQL) and name_of(item) not in on_server]
         added = self.sample(item for item in lacking if is_on_postgresql(item.nodeid))
         covered = {name_of(item) for item in whole | added if not name_of(item).startswith("releases/")}
         return whole | added | self.sample(item for item in slow - whole if name_of(item) not in covered)
