@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from sqlalchemy import AsyncAdaptedQueuePool
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
@@ -196,7 +198,8 @@ def test_a_connection_is_closed_that_returns_to_the_shared_pool_after_the_first_
     """A stop cancels the claims of an async worker, and their undoing goes on in the background."""
 
     async def close_in_turn(shop: Shop) -> int:
-        engine = async_engine(shop.engine.url, shop.database)
+        url = shop.engine.url.set(drivername="sqlite+aiosqlite")
+        engine = create_async_engine(url, poolclass=AsyncAdaptedQueuePool)  # before 2.0.38, the default keeps none
         first = with_own_pool(STORES.transport(engine))
         second = with_own_pool(STORES.localqueue(engine), shared_with=first)
         pool: Any = engine_behind(second).pool
