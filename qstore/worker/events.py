@@ -136,13 +136,14 @@ class Reporter:
             return
         message = delivery.message
         duration = 0.0 if name == "started" else delivery.duration
+        # Before the log record: Sentry drops the second event for one error, and that of `on_failure` must stay.
+        if name in ("failed", "dead-lettered") and error is not None:
+            self._handler.on_failure(delivery, error, self._runtime, is_dead=name == "dead-lettered")
         if name in TEXTS:
             values = message.attempt, *([] if retry_delay is None else [retry_delay]), reason
             self.log(
                 *TEXTS[name], delivery, *values, error=error, outcome=name, duration=duration, retry_delay=retry_delay
             )
-        if name in ("failed", "dead-lettered") and error is not None:
-            self._handler.on_failure(delivery, error, self._runtime, is_dead=name == "dead-lettered")
         if self._on_event is not None:
             try:
                 event = WorkerEvent(name, message.received, self._worker_id, duration, error, retry_delay, self._queue)

@@ -261,6 +261,20 @@ def test_parking_postponing_cancelling_and_expiry_are_no_failures(each_app):
     assert ([state_of(app, call) for call in calls], tenants.failures) == (["succeeded", "cancelled", "expired"], [])
 
 
+def test_on_failure_comes_before_the_log_record(app, caplog):
+    """Sentry drops the second event for one error."""
+
+    class Counting(qstore.Middleware):
+        def on_failure(self, *_, **__):
+            app.calls.append(caplog.text.count("is a dead letter"))
+
+    app.tasks.add_middleware(Counting())
+    app.put("default", without="a kind")
+    app.drain()
+
+    assert (app.calls, caplog.text.count("is a dead letter")) == ([0], 1)
+
+
 def test_add_middleware_refuses_a_class(app):
     with pytest.raises(qstore.InvalidType, match=r"an instance of a subclass of qstore\.Middleware"):
         app.tasks.add_middleware(Tenants)

@@ -8,6 +8,7 @@ import threading
 
 import pytest
 import sentry_sdk
+from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.transport import Transport
 
@@ -20,6 +21,10 @@ from tests.tasks.workflows import pass_sleeps, workflow
 
 CARD, USER, CRUMB = "4111-1111", "an earlier user", "an earlier breadcrumb"
 """Constants, because an event quotes the source code around each frame."""
+
+
+class UnknownTenant(Exception):
+    pass
 
 
 class Collector(Transport):
@@ -54,7 +59,7 @@ def sentry(each_app):
         dsn="http://key@127.0.0.1/1",
         traces_sample_rate=1,
         default_integrations=False,
-        integrations=[LoggingIntegration(event_level=logging.WARNING)],
+        integrations=[DedupeIntegration(), LoggingIntegration(event_level=logging.WARNING)],
     )
     instrument(each_app.tasks)
     with sentry_sdk.isolation_scope():
@@ -135,6 +140,18 @@ def test_a_timeout_and_a_crash_have_the_task_in_their_fingerprint(each_app, sent
 
     found = [(each["fingerprint"][1], each["tags"]["qstore.dead"]) for each in sentry.events() if "fingerprint" in each]
     assert sorted(found) == [("hang", "true"), ("record", "true")]
+
+
+def test_an_error_of_a_middleware_is_one_event(each_app, sentry):
+    class Tenants(qstore.Middleware):
+        def around_run(self, message):
+            raise UnknownTenant(message.ref)
+
+    each_app.tasks.add_middleware(Tenants())
+    ref = each_app.recorder(max_attempts=1).send(each_app.engine).ref
+    each_app.drain()
+
+    assert list(map(tags_of, sentry.events())) == [["record", ref, "1", "true"]]
 
 
 def test_each_tick_has_a_trace_of_its_own(each_app, sentry):
