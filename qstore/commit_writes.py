@@ -44,6 +44,8 @@ class _Write:
     added_in: SessionTransaction | None
     """The transaction or savepoint whose rollback drops it. None after a commit of a held session."""
     written_in: SessionTransaction | None = None
+    handled: BaseException | None = None
+    """The exception that the caller was handling when it added the write."""
 
 
 @dataclass(slots=True)
@@ -75,7 +77,7 @@ def add(session: Session, writer: Writer, value: Any) -> None:
     writes = _writes_of(session)
     if not writes.unexplained:
         _watch_closing(session)
-    writes.all.append(write := _Write(writer, value, _innermost(session)))
+    writes.all.append(write := _Write(writer, value, _innermost(session), handled=sys.exception()))
     writes.unexplained.append(write)
     if not writes.is_held and session.get_transaction() in _committing:
         _write(session)
@@ -238,8 +240,8 @@ def _watch_closing(session: Session) -> None:
 
 def _close_async(outer: Any) -> Any:
     """In place of `AsyncSession.close`, which goes on in a greenlet that cannot see the caller's exception."""
-    if sys.exception() is not None:
-        _explain_all(outer.sync_session)
+    if (writes := outer.sync_session.info.get(KEY)) is not None:
+        _explain_by_exception(writes)
     return type(outer).close(outer)
 
 
@@ -248,9 +250,16 @@ def _explain_all(session: Session) -> None:
         session.info[KEY].unexplained.clear()
 
 
+def _explain_by_exception(writes: _Writes) -> None:
+    """An exception explains the writes that were added before it, but not those of the code that handles it."""
+    if (error := sys.exception()) is not None:
+        writes.unexplained = [write for write in writes.unexplained if write.handled is error]
+
+
 def _warn_of_dropped(writes: _Writes) -> None:
+    _explain_by_exception(writes)
     names = dict.fromkeys(str(write.value) for write in writes.unexplained if write.written_in is None)
-    if names and sys.exception() is None:
+    if names:
         _log.warning(NOT_SENT, ", ".join(names))
 
 

@@ -129,3 +129,14 @@ def test_a_task_is_warned_only_if_its_close_drops_calls(each_app: Application, w
     work.send_many(app.engine, [{"fails": True}, {"fails": False}])
     app.drain()
     assert (warned(), app.calls) == (([], ["closed"]) if atomic else (["closed"], []))
+
+
+def test_a_session_that_is_closed_in_an_error_handler_warns(app, caplog):
+    alert = app.recorder()
+    try:
+        int("no number")
+    except ValueError:
+        with app.sessions() as session:
+            alert.send_on_commit(session)
+
+    assert "has not sent its calls of record" in caplog.text
