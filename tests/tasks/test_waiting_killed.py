@@ -64,7 +64,10 @@ def application(early):
 
         def write(part: str, seen: list[Any] | None = None) -> int:
             time.sleep(pause)
-            starts = session.execute(text("SELECT key, token, started_at FROM qstore_activity_starts"))
+            # A call that goes on after its sleep has the time 0, because it is no start for the rate.
+            starts = session.execute(
+                text("SELECT key, token, started_at FROM qstore_activity_starts WHERE started_at > 0")
+            )
             times = {"began": began, "written": time.monotonic(), "starts": [list(each) for each in starts]}
             session.add(row := Row(number=number, part=part, account=account, seen=seen, **times))
             session.flush()
