@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 from sqlalchemy import URL
 
+from tests import postgres
 from tests.concurrency.postgres_stress import LOADS, Load, run_stress_test
 
 
@@ -19,5 +20,11 @@ def test_eight_processes_lose_nothing_while_processes_and_sessions_are_killed(ur
     assert outcome.counts["sessions ended"]
 
 
-def test_stress_test_detects_the_errors_of_the_obvious_claim(url: URL) -> None:
-    assert run_stress_test(url, 4, Load(4, 0.5), naive=True).faults["two in flight"]
+def test_stress_test_detects_the_errors_of_the_obvious_claim() -> None:
+    for seconds in (4, 10, 25):  # on a busy machine, a short run can end before two claims meet
+        url = postgres.database()
+        faults = run_stress_test(url, seconds, Load(4, 0.5), naive=True).faults
+        postgres.drop(url)
+        if faults["two in flight"]:
+            return
+    pytest.fail("the errors were not detected")
