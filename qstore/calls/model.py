@@ -172,7 +172,7 @@ def _selects(queue: Tables, clock: Clock | None, *, for_view: bool) -> list[Sele
         sent_at = sql.sent_at_in(json) if part.sent_at is None else part.sent_at
         started_at = rows.started_at(part.id, NO_TIME if part.sent_at is None else part.sent_at)
         if part.task is None:
-            started_at = func.coalesce(sql.started_at_in(json), started_at)
+            started_at = case((started_at.is_not(None), func.coalesce(sql.started_at_in(json), started_at)))
         columns: dict[str, Sql] = {
             "ref": constant(f"{queue.name}:").concat(cast(part.id, Text)),
             "id": part.id,

@@ -220,7 +220,7 @@ class Scan:
             if (call := StoredCall.of(self.queue.name, id, arguments, enqueued_at=sent)) is None:
                 return None
             task, arguments, sent = call.task, call.arguments if isinstance(call.arguments, dict) else {}, call.sent_at
-            started = call.started_at or started
+            started = started and (call.started_at or started)
         if self._filter.task not in (None, task) or not self._filter.accepts_arguments(arguments):
             return None
         if not self._is_in_time(sent_at := _datetime(sent)):

@@ -59,7 +59,8 @@ def times(app, call):
         assert connection.execute(text("SELECT wait, duration FROM qstore_calls_view")).one() == pytest.approx(
             found, abs=0.01
         )
-        assert abs(connection.scalar(select(app.tasks.Call.started_at)) - status.started_at) < timedelta(seconds=0.01)
+        started_at = connection.scalar(select(app.tasks.Call.started_at))
+        assert started_at is status.started_at is None or abs(started_at - status.started_at) < timedelta(seconds=0.01)
     return pytest.approx(found, abs=0.01)
 
 
@@ -78,7 +79,7 @@ def test_all_runs_are_the_duration_and_the_wait_ends_at_the_first_start(app, que
     call = publish.send(app.engine)
     sent_at = app.tasks.status(app.engine, call).sent_at
     start(app, call)
-    assert times(app, call) == (5, None)
+    assert times(app, call) == (None, None)
     run(app, after=700)
     app.clock.advance(3 * DAY)
     app.tasks.signal(app.engine, "approved")
