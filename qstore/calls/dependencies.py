@@ -8,7 +8,7 @@ from functools import partial
 from hashlib import sha256
 from typing import NamedTuple
 
-from qstore.calls.parking import HAS_DEPENDENCIES, Parked, ParkedCall, Reason
+from qstore.calls.parking import HAS_DEPENDENCIES, IS_ASLEEP, Parked, ParkedCall, Reason
 from qstore.calls.records import parse_ref
 from qstore.calls.steps import Steps
 from qstore.calls.stored import CallId
@@ -29,8 +29,9 @@ Ids = Mapping[str, Sequence[int]]
 _UPDATE = f"""
     UPDATE {{parked}} SET key = CAST(:key AS text), waits_for = CAST(:waits_for AS text),
            witness = CAST(:witness AS bigint), calls = CAST(:calls AS text)
-     WHERE <row id> <in> (SELECT <row id> FROM {{parked}} WHERE {OF_CALL} AND {HAS_DEPENDENCIES} <skip locked>)"""
-
+     WHERE <row id> <in> (
+       SELECT <row id> FROM {{parked}} WHERE {OF_CALL} AND {HAS_DEPENDENCIES} AND {IS_ASLEEP} <skip locked>)"""
+"""It must not lock the row of a call that another worker has woken: the end of that call would skip the row."""
 
 _FAILED = f"""
     SELECT message_id, state FROM {{calls}} WHERE {OF_CALLS} AND state <> 'succeeded' ORDER BY message_id LIMIT 1"""

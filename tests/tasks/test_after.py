@@ -4,6 +4,8 @@ import pytest
 from sqlalchemy.orm import Session
 
 import qstore
+from qstore.calls.parking import Parked
+from qstore.tasks.waking import wake_due
 from tests.tasks.application import Note, notes_in, wait_until
 from tests.tasks.conftest import no_statements
 
@@ -154,3 +156,19 @@ def test_drain_obeys_after(each_database):
 
         assert (app.tasks.drain(session), app.calls) == (2, ["first", "second"])
         assert [each.arguments for each in app.tasks.sent(session)] == [{"value": "never"}]
+
+
+def test_a_second_waker_that_comes_late_does_not_keep_the_row_of_a_woken_call(on_server):
+    app, record = on_server, on_server.recorder()
+    first = record.options(delay=60).send(app.engine, "first")
+    record.options(after=first).send(app.engine, "second")
+    app.tasks.cancel(app.engine, first)
+    stores = app.tasks.call_stores(app.engine)
+    found = Parked(stores).look()
+    assert wake_due(stores, found) == {"default"}
+
+    with app.sessions.begin() as late:
+        assert wake_due(app.tasks.call_stores(late), found) == set()
+        assert app.drain() == 1
+
+    assert (app.calls, app.rows_of_waiting()) == (["second"], {})
