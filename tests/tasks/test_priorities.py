@@ -91,7 +91,7 @@ def statements(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         return seconds_until_messages(repositories)
 
     monkeypatch.setattr(Queue, "claim", note_claim)
-    monkeypatch.setattr("qstore.worker.shared_threads.seconds_until_messages", note_look)
+    monkeypatch.setattr("qstore.worker.lanes.shared_threads.seconds_until_messages", note_look)
     return seen
 
 
@@ -243,8 +243,8 @@ def test_a_free_thread_takes_a_higher_call_that_was_sent_just_now(
 def test_calls_that_were_claimed_in_advance_go_back(
     app: Application, gate: Gate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("qstore.worker.claiming.BATCH_TIME", 1000)
-    monkeypatch.setattr("qstore.worker.claiming.LONGEST_WAIT", 0)
+    monkeypatch.setattr("qstore.worker.lanes.claiming.BATCH_TIME", 1000)
+    monkeypatch.setattr("qstore.worker.lanes.claiming.LONGEST_WAIT", 0)
     gate.send("reports", 5)
     with running(app, gate, **ONE_THREAD):
         gate.wait_for(1)
@@ -285,7 +285,7 @@ def test_a_paused_queue_holds_up_no_other(app: Application, send: Any, monkeypat
 def test_a_queue_whose_claims_fail_holds_up_no_other(
     app: Application, send: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("qstore.worker.shared_threads.CLAIM_INTERVAL", 0.02)
+    monkeypatch.setattr("qstore.worker.lanes.shared_threads.CLAIM_INTERVAL", 0.02)
     broken = break_claims(monkeypatch, "orders", StoreBusy("it is locked"))
     send("orders", "reports", "reports")
     with running(app, **ONE_THREAD):
@@ -390,7 +390,7 @@ def test_a_worker_whose_queues_are_all_paused_is_healthy(app: Application) -> No
 def test_a_worker_is_not_healthy_while_the_claims_of_one_queue_keep_failing(
     app: Application, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("qstore.worker.shared_threads.CLAIM_INTERVAL", 0.02)
+    monkeypatch.setattr("qstore.worker.lanes.shared_threads.CLAIM_INTERVAL", 0.02)
     broken = break_claims(monkeypatch, "reports", StoreBusy("it is locked"))
     with running(app, **ONE_THREAD) as worker:
         wait_until(lambda: worker.is_healthy)
@@ -402,7 +402,7 @@ def test_a_worker_is_not_healthy_while_the_claims_of_one_queue_keep_failing(
 
 
 def test_a_stop_leaves_no_call_in_flight(app: Application, gate: Gate, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("qstore.worker.claiming.BATCH_TIME", 3)
+    monkeypatch.setattr("qstore.worker.lanes.claiming.BATCH_TIME", 3)
     for queue in QUEUES:
         gate.send(queue, 4)
     with running(app, gate, total_concurrency=2) as worker:
@@ -485,7 +485,7 @@ def test_a_claim_costs_one_look_and_none_in_the_empty_queues(
 
 
 def test_free_threads_do_not_poll(app: Application, statements: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("qstore.worker.shared_threads.PAUSED_INTERVAL", 0.001)
+    monkeypatch.setattr("qstore.worker.lanes.shared_threads.PAUSED_INTERVAL", 0.001)
     monkeypatch.setattr("qstore.worker.store.consumer.LONGEST_UNWATCHED", 3600)
     with running(app, total_concurrency=4) as worker:
         wait_until_idle(worker)

@@ -348,7 +348,7 @@ def test_pause_ends_a_waiting_claim_and_the_worker_stays_healthy(app: Shop) -> N
 def test_pause_returns_claimed_messages_without_an_attempt(
     tmp_path: Path, new_engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("qstore.worker.claiming.Claiming._batch_size", lambda _: 10)
+    monkeypatch.setattr("qstore.worker.lanes.claiming.Claiming._batch_size", lambda _: 10)
     monkeypatch.setattr("qstore.worker.store.pauses.OUTDATED_AFTER", 0)
     if new_engine.name == "postgresql":  # only a file gets this store from `open`
         qstore.migrate.upgrade(new_engine, stores=["activity"])

@@ -84,7 +84,7 @@ def test_worker_claims_by_itself_while_the_watcher_gets_no_answer(
     answers, handled = Flag(), list[Any]()
     monkeypatch.setattr(Watcher, "_look", lambda *_: answers.wait() and 0.01)
     monkeypatch.setattr("qstore.worker.store.consumer.LONGEST_UNWATCHED", 0.05)
-    monkeypatch.setattr("qstore.worker.claiming.IDLE_WAIT", 3600)
+    monkeypatch.setattr("qstore.worker.lanes.claiming.IDLE_WAIT", 3600)
     engine = create_engine(url)
     try:
         with idle_worker(url, 1, awaited=awaited, handled=handled):

@@ -18,7 +18,7 @@ from qstore.errors import StoreBusy
 from qstore.repository import with_own_pool
 from qstore.version import __version__
 from qstore.worker.delivery import Delivery, State
-from qstore.worker.lane import Lane
+from qstore.worker.lanes.lane import Lane
 from qstore.worker.runtime import Runtime
 from qstore.worker.store.pauses import ActivityStatus, is_unavailable
 

@@ -20,7 +20,7 @@ from qstore.backends.postgresql.checkouts import Use, used_for
 from qstore.errors import InvalidType
 from qstore.worker.events import log
 from qstore.worker.handler import PeriodicFunction
-from qstore.worker.lane import Lane
+from qstore.worker.lanes.lane import Lane
 from qstore.worker.runtime import Runtime
 
 SHORTEST_PAUSE, LONGEST_PAUSE = 1.0, 30.0

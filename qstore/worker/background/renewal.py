@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from qstore.worker.lane import Lane
+from qstore.worker.lanes.lane import Lane
 from qstore.worker.runtime import Runtime
 from qstore.worker.store.consumer import TRANSIENT
 

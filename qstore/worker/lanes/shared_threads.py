@@ -12,9 +12,9 @@ from collections import deque
 from collections.abc import Sequence
 
 from qstore.queues.watching import seconds_until_messages
-from qstore.worker.claiming import CLAIM_INTERVAL, IDLE_WAIT, PAUSED_INTERVAL, POLL_INTERVAL, Claims
 from qstore.worker.delivery import Delivery
-from qstore.worker.lane import Lane
+from qstore.worker.lanes.claiming import CLAIM_INTERVAL, IDLE_WAIT, PAUSED_INTERVAL, POLL_INTERVAL, Claims
+from qstore.worker.lanes.lane import Lane
 from qstore.worker.runtime import Runtime, Wakeup
 
 FAILURE_MEMORY = 10.0

@@ -10,10 +10,10 @@ from sqlalchemy import Engine
 
 from qstore.backends.binds import same_database
 from qstore.repository import place_of
-from qstore.worker.claiming import Claiming, Claims
 from qstore.worker.delivery import Delivery
 from qstore.worker.events import Reporter
 from qstore.worker.handling import Handling
+from qstore.worker.lanes.claiming import Claiming, Claims
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
 from qstore.worker.store.consumer import Consumer
