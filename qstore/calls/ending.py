@@ -7,12 +7,12 @@ from typing import Literal
 
 from qstore.activity.records import EndedCall
 from qstore.calls import trail
-from qstore.calls.keys import delete_keys
 from qstore.calls.limits import Starts
 from qstore.calls.parking import Parked
 from qstore.calls.steps import Steps
 from qstore.calls.stored import StoredCall, postponement_key, result_key, trail_key
 from qstore.calls.stores import CallStores
+from qstore.localkv.keys import delete_keys
 
 Ending = Literal["succeeded", "expired", "cancelled", "dead", "replaced"]
 

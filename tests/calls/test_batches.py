@@ -5,8 +5,8 @@ from contextlib import contextmanager
 import pytest
 from sqlalchemy import Engine, event, text
 
-from qstore.calls.keys import delete_keys
 from qstore.calls.stored import postponement_key
+from qstore.localkv.keys import delete_keys
 from tests.calls.scene import id_of
 
 CALLS = 100

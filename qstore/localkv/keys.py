@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 
 from qstore.backends.sql import LIMIT_LOCK_WAIT, Statement
-from qstore.localkv import LocalKvRepository
+from qstore.localkv.repository import LocalKvRepository
 
 _DELETE_IN_FILE = Statement("""
     DELETE FROM {kv} WHERE key IN (SELECT value FROM json_each(:keys))
