@@ -121,7 +121,7 @@ _RESUME_FILE = "DELETE FROM {pauses}"
 
 def exists(tx: Transaction, sql: Dialect) -> bool:
     """Whether the database has all tables of the store. This reads only the catalog."""
-    return revision.look(tx, sql).store
+    return revision.read_catalog(tx, sql).store
 
 
 def _inserts(tx: Transaction, sql: Dialect, rows: Sequence[Values], context: StoreContext | None = None) -> _Inserts:

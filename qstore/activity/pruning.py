@@ -157,7 +157,7 @@ _STRICT_LISTS = f"""
     SELECT calls FROM {{parked}} WHERE reason IN ('strictly after', 'strictly after despite dead')
        AND EXISTS (SELECT 1 FROM {{calls}} WHERE {_HAS_FAILED_AND_IS_OLD})"""
 
-_SPARE_CALLS = f"""
+_KEEP_CALLS = f"""
     UPDATE {{calls}} SET kept_until = <ago :later>
      WHERE queue = CAST(:queue AS text) AND message_id <among :ids> AND {_HAS_FAILED_AND_IS_OLD} AND <bounded>"""
 
@@ -178,7 +178,7 @@ def prune(tx: Transaction, sql: Dialect, queue: Queue, history: float | None, co
     oldest = sql.ago(tx, RETENTION)
     deleted += tx.change(sql[_DELETE_TOTALS], oldest=oldest, batch=BATCH)
     if revision.has_calls(tx, sql):
-        _spare_listed_calls(tx, sql)
+        _keep_failed_dependencies(tx, sql)
         deleted += tx.change(sql[_DELETE_CALLS], now=sql.ago(tx, 0), batch=BATCH)
     replaced, alive = sql.ago(tx, WORKER_RETENTION), sql.ago(tx, ALIVE)
     return deleted + tx.change(
@@ -186,7 +186,7 @@ def prune(tx: Transaction, sql: Dialect, queue: Queue, history: float | None, co
     )
 
 
-def _spare_listed_calls(tx: Transaction, sql: Dialect) -> None:
+def _keep_failed_dependencies(tx: Transaction, sql: Dialect) -> None:
     """Keep cancelled and expired calls for another day if a waiting call lists them, and must learn of their end."""
     soon, later = sql.ago(tx, -600), sql.ago(tx, -86_400)
     listed: dict[str, set[int]] = {}
@@ -194,7 +194,7 @@ def _spare_listed_calls(tx: Transaction, sql: Dialect) -> None:
         for queue, ids in json.loads(calls).items():
             listed.setdefault(queue, set()).update(ids)
     for queue, ids in sorted(listed.items()):
-        tx.change(sql[_SPARE_CALLS], queue=queue, ids=sql.ids(sorted(ids)), soon=soon, later=later)
+        tx.change(sql[_KEEP_CALLS], queue=queue, ids=sql.ids(sorted(ids)), soon=soon, later=later)
 
 
 def _successes_to_delete(

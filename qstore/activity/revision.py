@@ -11,7 +11,7 @@ from qstore.errors import FormatError
 from qstore.formats import ACTIVITY, later_tables
 from qstore.formats.activity import V1_1
 
-LOOK_AGAIN = 60.0
+RECHECK_AFTER = 60.0
 """Seconds for which a missing revision is taken to be still missing."""
 
 # The index tells the table `calls` from one that another program has added to the file of a queue.
@@ -32,7 +32,7 @@ class Found(NamedTuple):
     at: float
 
 
-def look(tx: Transaction, sql: Dialect, context: StoreContext | None = None) -> Found:
+def read_catalog(tx: Transaction, sql: Dialect, context: StoreContext | None = None) -> Found:
     """Read the catalog. `context`: that of the activity store, if the transaction belongs to a queue."""
     context = context or tx.context
     names = context.names
@@ -51,18 +51,18 @@ def look(tx: Transaction, sql: Dialect, context: StoreContext | None = None) -> 
 def last_found(tx: Transaction, sql: Dialect, context: StoreContext | None = None) -> Found:
     """Return what the last look has found. This runs a statement only if there was none."""
     context = context or tx.context
-    return context.found.get((tx.database_key, context.names.naming.schema)) or look(tx, sql, context)
+    return context.found.get((tx.database_key, context.names.naming.schema)) or read_catalog(tx, sql, context)
 
 
 def has_calls(tx: Transaction, sql: Dialect) -> bool:
     """Whether the database has the revision. While it is missing, this looks again once a minute."""
     found = last_found(tx, sql)
-    return found.calls or (monotonic() - found.at >= LOOK_AGAIN and look(tx, sql).calls)
+    return found.calls or (monotonic() - found.at >= RECHECK_AFTER and read_catalog(tx, sql).calls)
 
 
 def require_calls(tx: Transaction, sql: Dialect, target: str) -> None:
     """FormatError if the database lacks the revision. `target`: the name of the database in the error."""
-    if last_found(tx, sql).calls or (found := look(tx, sql)).calls:
+    if last_found(tx, sql).calls or (found := read_catalog(tx, sql)).calls:
         return
     remedy = "Run `qstore migrate upgrade PLACE --store activity`"
     if not tx.context.naming.native:

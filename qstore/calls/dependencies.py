@@ -91,9 +91,9 @@ class Dependencies(Parked):
             while ids:
                 if (newest := self._newest(name, ids[-CHUNK:], or_dead=or_dead)) is not None:
                     del ids[ids.index(newest) + 1 :]
-                    return _narrowed(row, {name: ids} | left)
+                    return _with_pending(row, {name: ids} | left)
                 del ids[-CHUNK:]  # a call that has ended never comes back
-        return _narrowed(row, left)
+        return _with_pending(row, left)
 
     def first_failure(self, ids: Ids) -> Failure | None:
         """Return one of these calls that was cancelled or has expired."""
@@ -186,7 +186,7 @@ def row_for(task: str, ids: Ids, *, despite_dead: bool, is_strict: bool) -> Park
     reason: Reason = "strictly after" if is_strict else "after"
     if despite_dead:
         reason = "strictly after despite dead" if is_strict else "after despite dead"
-    return _narrowed(ParkedCall(task, reason, "", ""), ids)
+    return _with_pending(ParkedCall(task, reason, "", ""), ids)
 
 
 def digest(row: ParkedCall) -> str:
@@ -194,7 +194,7 @@ def digest(row: ParkedCall) -> str:
     return json.dumps(sha256(f"{row.reason} {row.calls}".encode()).hexdigest())
 
 
-def _narrowed(row: ParkedCall, ids: Ids) -> ParkedCall | None:
+def _with_pending(row: ParkedCall, ids: Ids) -> ParkedCall | None:
     """The witness is the newest call of the first queue, because it usually ends last."""
     if not (left := {queue: each for queue, each in ids.items() if each}):
         return None

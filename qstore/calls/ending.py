@@ -54,7 +54,7 @@ def end_calls(
         # In an ordered queue, the stub of a running call keeps its place until the task has ended.
         Starts(stores).free_calls(queue, [call.id for call in calls if not (call.is_running and call.group)])
     if ending == "dead":
-        Parked(stores).delete_unless_listing(queue, ids)
+        Parked(stores).delete_except_dependencies(queue, ids)
     elif has_rows:
         Parked(stores).delete(queue, ids)
         steps, seconds = Steps(stores).take(queue, ids), max(kept_for or 0, history or 0)

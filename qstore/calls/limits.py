@@ -2,7 +2,7 @@
 
 A row of `starts` stays while its call runs, and while a rate counts it. Each decision is made under the key's lock.
 
-A call *resumes* when it goes on after a sleep, a wait or a shutdown. It then needs a place, but is no start for a rate.
+A call *resumes* when it goes on after a sleep, a wait or a shutdown. It then needs a slot, but is no start for a rate.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from qstore.queues import states
 MOST = 1_000_000
 """The highest number in a limit."""
 
-TURN = 30
+RESERVED_FOR = 30
 """Seconds for which a call that was woken keeps its turn. Its queue can be paused, or have no worker."""
 
 RESUMING = "+"
@@ -40,7 +40,7 @@ _ADD = """
 
 _RECENT = f"SELECT count(*) FROM {{starts}} WHERE {_KEY} AND started_at > <now> - CAST(:period AS double precision)"
 
-_PLACE, _PLACES = "key, token, queue, message_id", "FROM {starts} WHERE has_place = TRUE"
+_SLOT, _SLOTS = "key, token, queue, message_id", "FROM {starts} WHERE has_place = TRUE"
 
 _RESUMING = f"""
     SELECT message_id FROM {{parked}} AS p WHERE {OF_CALLS} AND CASE
@@ -48,11 +48,11 @@ _RESUMING = f"""
       WHEN {HAS_DEPENDENCIES} THEN EXISTS (SELECT 1 FROM {{steps}} WHERE queue = p.queue AND message_id = p.message_id)
       ELSE 1 = 1 END"""
 
-_HAS_TURN = f"reason = 'limit' AND until > <now> - {TURN}"
+_IS_IN_LINE = f"reason = 'limit' AND until > <now> - {RESERVED_FOR}"
 
 _STARTS_OF_KEY = "FROM {starts} AS s WHERE s.key = w.key AND s.started_at > <now> - r.period"
 
-_RUNNING = f"(SELECT count(*) {_PLACES} AND key = w.key AND NOT <is lost>)"
+_RUNNING = f"(SELECT count(*) {_SLOTS} AND key = w.key AND NOT <is lost>)"
 
 _BACKLOGS = f"""
     WITH rules (kind, prefix, at_once, rate, period) AS (VALUES <rules>)
@@ -61,7 +61,7 @@ _BACKLOGS = f"""
       FROM (SELECT key AS line, ltrim(key, '{RESUMING}') AS key, queue, kind,
                    sum(CASE WHEN {IS_ASLEEP} THEN 0 WHEN <has left> THEN 0 ELSE 1 END) AS woken,
                    max(CASE WHEN NOT {IS_ASLEEP} THEN until END) AS woken_at
-              FROM {{parked}} AS p WHERE {_HAS_TURN} GROUP BY p.key, queue, kind HAVING max(until) > <now>) AS w
+              FROM {{parked}} AS p WHERE {_IS_IN_LINE} GROUP BY p.key, queue, kind HAVING max(until) > <now>) AS w
       LEFT JOIN rules AS r ON r.kind = w.kind AND substr(w.key, 1, length(r.prefix)) = r.prefix
      WHERE (r.at_once IS NULL OR {_RUNNING} < r.at_once)
        AND (r.rate IS NULL OR w.line <> w.key
@@ -77,17 +77,17 @@ class Rule(NamedTuple):
     rate: int | None
     period: float
 
-    def places(self, running: int) -> int:
+    def free_slots(self, running: int) -> int:
         """Return how many calls can resume beside some that run."""
         return MOST if self.at_once is None else max(0, self.at_once - running)
 
     def room(self, running: int, recent: int) -> int:
         """Return how many calls can start beside some that run, after some starts within the period."""
-        return min(self.places(running), MOST if self.rate is None else max(0, self.rate - recent))
+        return min(self.free_slots(running), MOST if self.rate is None else max(0, self.rate - recent))
 
 
-class Place(NamedTuple):
-    """The place of a call that has started. `token`: tells the deliveries of one message apart."""
+class Slot(NamedTuple):
+    """The slot of a call that has started. `token`: tells the deliveries of one message apart."""
 
     key: str
     token: str
@@ -127,7 +127,7 @@ class Backlog(NamedTuple):
 
     def can_wake(self, rule: Rule) -> bool:
         """Whether the limit lets more of these calls run than have been woken."""
-        room = rule.room(self.running, self.recent) if self.line == self.key else rule.places(self.running)
+        room = rule.room(self.running, self.recent) if self.line == self.key else rule.free_slots(self.running)
         return room > self.woken
 
 
@@ -141,10 +141,10 @@ class Starts(Table):
         if self._activity._sql.is_server:
             self._returning(_LOCK, key=key)
 
-    def add(self, place: Place, rule: Rule, *, resumes: bool) -> None:
+    def add(self, slot: Slot, rule: Rule, *, resumes: bool) -> None:
         """Note that a call runs. If it resumes, the time of its row is 0, so that no rate counts it."""
         period = 0 if resumes or rule.rate is None else rule.period
-        self._change(_ADD, **place._asdict(), has_place=rule.at_once is not None, period=period, resumes=resumes)
+        self._change(_ADD, **slot._asdict(), has_place=rule.at_once is not None, period=period, resumes=resumes)
 
     def recent(self, key: str, period: float) -> int:
         """Return the number of starts in the last seconds."""
@@ -154,37 +154,35 @@ class Starts(Table):
         """Return those of some calls that resume. Their row in `parked` says so, until `admit` deletes it."""
         return {id for (id,) in self._read(_RESUMING, queue=queue, ids=ids)}
 
-    def keys_with_lost_places(self) -> list[str]:
-        """Return the keys with a place whose message no worker holds."""
-        return [key for (key,) in self._read(f"SELECT DISTINCT key {_PLACES} AND {self._is_lost()}")]
+    def keys_with_lost_slots(self) -> list[str]:
+        """Return the keys with a slot whose message no worker holds."""
+        return [key for (key,) in self._read(f"SELECT DISTINCT key {_SLOTS} AND {self._is_lost()}")]
 
-    def free_lost(self, key: str) -> list[Place]:
-        """Free the places of a key whose leases have ended, and return the others."""
-        places = self._places(key)
-        if lost := [place for place, is_lost in places.items() if is_lost]:
-            for place in lost:  # a frozen worker must not renew its lease
-                self._stores.queue(place.queue)._end_lapsed(place.id)
-            places = self._places(key)
-            self.free(lost := [place for place in lost if places.get(place)])
-        return [place for place in places if place not in lost]
+    def free_lost(self, key: str) -> list[Slot]:
+        """Free the slots of a key whose leases have ended, and return the others."""
+        slots = self._slots(key)
+        if lost := [slot for slot, is_lost in slots.items() if is_lost]:
+            for slot in lost:  # a frozen worker must not renew its lease
+                self._stores.queue(slot.queue)._end_lapsed(slot.id)
+            slots = self._slots(key)
+            self.free(lost := [slot for slot in lost if slots.get(slot)])
+        return [slot for slot in slots if slot not in lost]
 
-    def free(self, places: Sequence[Place]) -> None:
-        """Give up places. A row that no rate counts is deleted."""
-        for key, token, *_ in sorted(places, key=lambda place: lock_order(place.key)):
-            of_place = f"{_KEY} AND token = CAST(:token AS text)"
+    def free(self, slots: Sequence[Slot]) -> None:
+        """Give up slots. A row that no rate counts is deleted."""
+        for key, token, *_ in sorted(slots, key=lambda slot: lock_order(slot.key)):
+            of_slot = f"{_KEY} AND token = CAST(:token AS text)"
             if not self._change(
-                f"DELETE FROM {{starts}} WHERE {of_place} AND kept_until <= started_at", key=key, token=token
+                f"DELETE FROM {{starts}} WHERE {of_slot} AND kept_until <= started_at", key=key, token=token
             ):
-                self._change(f"UPDATE {{starts}} SET has_place = FALSE WHERE {of_place}", key=key, token=token)
+                self._change(f"UPDATE {{starts}} SET has_place = FALSE WHERE {of_slot}", key=key, token=token)
 
     def free_calls(self, queue: str, ids: Sequence[int]) -> None:
-        """Give up the places that some calls have."""
-        self.free(
-            [Place(*row) for row in self._read(f"SELECT {_PLACE} {_PLACES} AND {OF_CALLS}", queue=queue, ids=ids)]
-        )
+        """Give up the slots that some calls have."""
+        self.free([Slot(*row) for row in self._read(f"SELECT {_SLOT} {_SLOTS} AND {OF_CALLS}", queue=queue, ids=ids)])
 
     def delete_old(self) -> None:
-        """Delete the rows that no longer count. A view counts the calls that run, also without a place."""
+        """Delete the rows that no longer count. A view counts the calls that run, also without a slot."""
         self._delete_where(f"has_place = FALSE AND kept_until <= <now> AND {self._is_lost(if_unknown=True)}")
 
     def first_in_line(self, key: str, queues: Sequence[str], *, starting: int, resuming: int) -> list[Waiting]:
@@ -195,7 +193,7 @@ class Starts(Table):
             for line, most in ((":key", ":starting"), (":resuming_key", ":resuming")):
                 parts.append(f"""SELECT * FROM (
                     SELECT queue, message_id, key, {IS_ASLEEP} AS is_asleep FROM {{parked}} AS p
-                     WHERE {_HAS_TURN} AND key = CAST({line} AS text) AND queue = '{queue}'
+                     WHERE {_IS_IN_LINE} AND key = CAST({line} AS text) AND queue = '{queue}'
                        AND (SELECT 1 FROM {messages} AS m WHERE m.{column} = p.message_id) IS NOT NULL
                      ORDER BY message_id LIMIT CAST({most} AS bigint)) AS w""")
         text = " UNION ALL ".join(parts)
@@ -203,7 +201,7 @@ class Starts(Table):
         return [Waiting(CallId(queue, id), line != key, bool(is_asleep)) for queue, id, line, is_asleep in rows]
 
     def backlogs(self, rules: Mapping[tuple[str, str], Rule], soon: float) -> list[Backlog]:
-        """Return all backlogs with one statement, except those without a place, or without a start for `soon` seconds.
+        """Return all backlogs with one statement, except those without a slot, or without a start for `soon` seconds.
 
         `rules`: by the name of a task and the prefix of the keys.
         """
@@ -216,10 +214,10 @@ class Starts(Table):
         found = self._read(text.replace("<is lost>", self._is_lost()), **binds)
         return [Backlog(*row) for row in found if row[1] in self._stores.names]
 
-    def _places(self, key: str) -> dict[Place, bool]:
-        """Return the places of a key that are taken, and whether each is lost."""
-        rows = self._read(f"SELECT {_PLACE}, {self._is_lost()} {_PLACES} AND {_KEY}", key=key)
-        return {Place(*row[:-1]): bool(row[-1]) for row in rows}
+    def _slots(self, key: str) -> dict[Slot, bool]:
+        """Return the slots of a key that are taken, and whether each is lost."""
+        rows = self._read(f"SELECT {_SLOT}, {self._is_lost()} {_SLOTS} AND {_KEY}", key=key)
+        return {Slot(*row[:-1]): bool(row[-1]) for row in rows}
 
     def _is_lost(self, *, if_unknown: bool = False) -> str:
         """Return the condition that no worker holds the message of a row. `if_unknown`: for a queue of other code."""
@@ -247,22 +245,22 @@ class LimitQueue:
             return True
         starts = Starts(stores)
         starts.lock(self.key)
-        places = self._places(starts)
-        starts.free(earlier := [each for each in places if each[2:] == call])  # of an earlier delivery
-        free, room = self._room(starts, len(places) - len(earlier))
+        slots = self._slots(starts)
+        starts.free(earlier := [each for each in slots if each[2:] == call])  # of an earlier delivery
+        free, room = self._room(starts, len(slots) - len(earlier))
         if not (free if resumes else room):
             return False
         line = starts.first_in_line(self.key, [call.queue], starting=room, resuming=free)
         older = [each for each in line if each.call.id < call.id]
         return len(older) < free and (resumes or sum(not each.resumes for each in older) < room)
 
-    def wake(self, stores: CallStores, *, freed: Place | None = None) -> set[str]:
+    def wake(self, stores: CallStores, *, freed: Slot | None = None) -> set[str]:
         """Wake the oldest calls of each queue, as many as can run. Returns their queues."""
         starts = Starts(stores)
         starts.lock(self.key)
         if freed is not None:
             starts.free([freed])
-        free, room = self._room(starts, len(self._places(starts)))
+        free, room = self._room(starts, len(self._slots(starts)))
         line = sorted(starts.first_in_line(self.key, stores.names, starting=room, resuming=free)) if free else []
         first = (each for _, of_queue in groupby(line, lambda it: it.call.queue) for each in islice(of_queue, free))
         return Parked(stores).wake(each.call for each in first if each.is_asleep)
@@ -274,10 +272,10 @@ class LimitQueue:
     def _room(self, starts: Starts, running: int) -> tuple[int, int]:
         """Return how many calls can run, and how many of these can be starts."""
         rule = self.rule
-        recent = starts.recent(self.key, rule.period) if rule.rate is not None and rule.places(running) else 0
-        return rule.places(running), rule.room(running, recent)
+        recent = starts.recent(self.key, rule.period) if rule.rate is not None and rule.free_slots(running) else 0
+        return rule.free_slots(running), rule.room(running, recent)
 
-    def _places(self, starts: Starts) -> list[Place]:
+    def _slots(self, starts: Starts) -> list[Slot]:
         return [] if self.rule.at_once is None else starts.free_lost(self.key)
 
 
@@ -290,7 +288,7 @@ def admit(
             return line
     Parked(stores).delete(call.queue, [call.id])
     for line in lines:
-        Starts(stores).add(Place(line.key, token, *call), line.rule, resumes=resumes)
+        Starts(stores).add(Slot(line.key, token, *call), line.rule, resumes=resumes)
     return None
 
 

@@ -4,7 +4,7 @@ A parked call is a delayed message and a row in `parked`, written in one transac
 `until` is in the future. A call that is woken checks its reason again, so waking it too early does no harm.
 
 A wake-up changes the row before the message. So it either sees the delayed message, or the row is written
-afterwards, and the next `look` finds it.
+afterwards, and the next `poll` finds it.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _WAKE = f"""
 
 _NOTHING = "CAST(NULL AS text), CAST(NULL AS bigint), CAST(NULL AS text)"
 
-_LOOK = f"""
+_POLL = f"""
     SELECT 'limit', {_NOTHING} WHERE EXISTS (SELECT 1 FROM {{parked}} WHERE reason = 'limit' AND {IS_ASLEEP})
     UNION ALL
     SELECT 'rows', {_NOTHING}
@@ -87,14 +87,14 @@ class ParkedCall(NamedTuple):
         return self.reason.startswith("strictly")
 
 
-class Look(NamedTuple):
+class PollResult(NamedTuple):
     """The result of a poll for parked calls that may be due."""
 
     has_limits: bool
     """Whether a call waits for a limit."""
     signalled: dict[str, list[CallId]]
     """The calls whose signal is kept, by its name. Under the empty name, those that already have its value."""
-    after_witness: list[CallId]
+    dependency_ended: list[CallId]
     """The calls whose witness has ended."""
     has_rows: bool
     """Whether the sweep can have anything to delete."""
@@ -130,19 +130,19 @@ class Parked(Table):
         woken = {queue: [id for (id,) in self._returning(_WAKE, queue=queue, ids=each)] for queue, each in ids.items()}
         return {queue for queue, each in woken.items() if each and self._stores.queue(queue).make_due(each)}
 
-    def delete_unless_listing(self, queue: str, ids: Sequence[int]) -> None:
+    def delete_except_dependencies(self, queue: str, ids: Sequence[int]) -> None:
         """Delete the rows of some calls, except a list of dependencies, which nothing could restore."""
         self._delete_where(f"{OF_CALLS} AND calls IS NULL", queue=queue, ids=ids)
 
-    def look(self) -> Look:
+    def poll(self) -> PollResult:
         """Find the calls whose reason can have gone, with one statement."""
         is_known = f"queue IN ({', '.join(map(repr, self._stores.names))})"
         has_left, is_not_dead = (self._is_absent("p.key", "p.witness", each) for each in ("messages", "dead_letters"))
         has_ended = f"{has_left} AND (NOT {WAITS_FOR_DEAD} OR {is_not_dead})"
-        rows = self._read(_LOOK.replace("<is known>", is_known).replace("<has ended>", has_ended))
+        rows = self._read(_POLL.replace("<is known>", is_known).replace("<has ended>", has_ended))
         found, signalled = {row[0] for row in rows}, dict[str, list[CallId]]()
         for what, queue, id, key in rows:
             if what == "signal":
                 signalled.setdefault(key, []).append(CallId(queue, id))
-        after_witness = [CallId(queue, id) for what, queue, id, _ in rows if what == "after"]
-        return Look("limit" in found, signalled, after_witness, "rows" in found)
+        dependency_ended = [CallId(queue, id) for what, queue, id, _ in rows if what == "after"]
+        return PollResult("limit" in found, signalled, dependency_ended, "rows" in found)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from qstore.dashboard.source import Place, Source
+from qstore.dashboard.source import DashboardTarget, Source
 from qstore.errors import BackendUnsupported, InvalidType
 from qstore.naming import Naming
 
@@ -26,7 +26,7 @@ __all__ = ["Access", "AsgiDashboard", "WsgiDashboard", "asgi", "wsgi"]
 
 
 def asgi(
-    target: Place,
+    target: DashboardTarget,
     *,
     authorize: Callable[[StarletteRequest], Access | Awaitable[Access]],
     naming: Naming | None = None,
@@ -43,7 +43,7 @@ def asgi(
 
 
 def wsgi(
-    target: Place,
+    target: DashboardTarget,
     *,
     authorize: Callable[[WerkzeugRequest], Access | Awaitable[Access]],
     naming: Naming | None = None,
@@ -56,7 +56,7 @@ def wsgi(
     return WsgiDashboard(_site(target, authorize, naming, show_payloads), authorize)
 
 
-def _site(target: Place, authorize: object, naming: Naming | None, show_payloads: bool) -> Site:
+def _site(target: DashboardTarget, authorize: object, naming: Naming | None, show_payloads: bool) -> Site:
     if not callable(authorize):
         raise InvalidType.of("authorize", authorize, 'a function that returns "read", "write" or None for a request')
     if not isinstance(show_payloads, bool):

@@ -14,7 +14,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.types import Message, Receive, Scope, Send
 from werkzeug import Response
 
-from qstore.dashboard.site import LARGEST_FORM, Call, Site, error_response
+from qstore.dashboard.site import LARGEST_FORM, HttpRequest, Site, error_response
 
 
 class AsgiDashboard:
@@ -51,10 +51,10 @@ class AsgiDashboard:
         await send({"type": "lifespan.shutdown.complete"})
 
     async def _respond(self, scope: Scope, receive: Receive) -> Response:
-        call = await _read(Request(scope, receive))
+        incoming = await _read(Request(scope, receive))
 
         async def receive_again() -> Message:
-            return {"type": "http.request", "body": call.body}
+            return {"type": "http.request", "body": incoming.body}
 
         try:
             access = await run_in_threadpool(self._authorize, Request(scope, receive_again))
@@ -64,10 +64,10 @@ class AsgiDashboard:
             if isinstance(scope.get("app"), Starlette):
                 raise  # for the exception handlers of the application
             return await run_in_threadpool(error_response, error.status_code, str(error.detail), error.headers)
-        return await run_in_threadpool(self._site.respond, call, access)
+        return await run_in_threadpool(self._site.respond, incoming, access)
 
 
-async def _read(request: Request) -> Call:
+async def _read(request: Request) -> HttpRequest:
     scope, body = request.scope, b""
     async for part in request.stream():
         body += part
@@ -75,7 +75,7 @@ async def _read(request: Request) -> Call:
             break
     # Litestar removes the path of the mount from `path`, and adds a slash.
     sent = unquote((scope.get("raw_path") or b"").partition(b"?")[0])
-    return Call(
+    return HttpRequest(
         method=request.method,
         address=_below_mount(scope).strip("/"),
         full_path=sent or scope["path"] or "/",

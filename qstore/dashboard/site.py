@@ -60,7 +60,7 @@ Access = Literal["read", "write"] | None
 
 
 @dataclass(frozen=True, kw_only=True)
-class Call:
+class HttpRequest:
     """A request, in the same form for ASGI and WSGI."""
 
     method: str
@@ -84,10 +84,10 @@ class Site:
         self._show_payloads = show_payloads
         self.checkups = Checkups(source)
 
-    def respond(self, call: Call, access: object) -> Response:
+    def respond(self, request: HttpRequest, access: object) -> Response:
         """Answer a request. `access`: what `authorize` has returned for it. This blocks."""
         try:
-            return self._route(call, can_write=_can_write(access))
+            return self._route(request, can_write=_can_write(access))
         except HTTPException as error:
             allowed = {name: value for name, value in error.get_headers() if name == "Allow"}
             return error_response(error.code or 500, error.description or "", allowed)
@@ -96,26 +96,26 @@ class Site:
         except (QstoreError, OSError, *ERRORS) as error:
             return error_response(503, _reason(error))
         except Exception:  # noqa: BLE001  it is logged
-            _log.exception("the page %r has failed", call.address)
+            _log.exception("the page %r has failed", request.address)
             return error_response(500, "The dashboard has failed. The log of the server has the error.")
 
-    def _route(self, call: Call, *, can_write: bool) -> Response:
-        address = call.address
+    def _route(self, request: HttpRequest, *, can_write: bool) -> Response:
+        address = request.address
         if address not in pages.PAGES and address != "act" and address not in _static_files():
             raise NotFound("The dashboard has no page at this address.")
         methods = ["POST"] if address == "act" else ["GET", "HEAD"]
-        if call.method not in methods:
+        if request.method not in methods:
             raise MethodNotAllowed(methods, f"This address takes only {' and '.join(methods)}.")
         if address in ("act", "confirm") and not can_write:
             raise Forbidden("You may only read. Nothing was changed.")
         if address == "act":
-            return self._act(call)
+            return self._act(request)
         if address in _static_files():
-            return _static(call)
-        if call.full_path.endswith("/") == bool(address):  # the relative links of the page would be wrong
-            path = f"../{address}" if address else f"./{quote(posixpath.basename(call.full_path))}/"
-            return _redirect(307, path, _fields(call.query))
-        args = {name: text for name, text in _fields(call.query).items() if text or name in CAN_BE_EMPTY}
+            return _static(request)
+        if request.full_path.endswith("/") == bool(address):  # the relative links of the page would be wrong
+            path = f"../{address}" if address else f"./{quote(posixpath.basename(request.full_path))}/"
+            return _redirect(307, path, _fields(request.query))
+        args = {name: text for name, text in _fields(request.query).items() if text or name in CAN_BE_EMPTY}
 
         def render(view: View, target: Reachable) -> str:
             checkup, naming = self.checkups.latest(), self._source.naming
@@ -124,21 +124,21 @@ class Site:
 
         return _html(200, self._with_view(render))
 
-    def _act(self, call: Call) -> Response:
-        if not _is_same_origin(call.headers):
+    def _act(self, request: HttpRequest) -> Response:
+        if not _is_same_origin(request.headers):
             raise Forbidden(
                 "The request does not come from a page of this dashboard. Nothing was changed. If it does, let your"
                 " proxy pass on the header Host, with its port."
             )
-        if len(call.body) > LARGEST_FORM:
+        if len(request.body) > LARGEST_FORM:
             raise RequestEntityTooLarge(f"Expected a form of at most {LARGEST_FORM:,} bytes. Nothing was changed.")
-        if call.body and not call.headers.get("content-type", "").startswith("application/x-www-form-urlencoded"):
+        if request.body and not request.headers.get("content-type", "").startswith("application/x-www-form-urlencoded"):
             raise UnsupportedMediaType("Expected a form as application/x-www-form-urlencoded. Nothing was changed.")
-        form = _fields(call.query + b"&" + call.body)
+        form = _fields(request.query + b"&" + request.body)
         path, query = _own_address(form.pop("back", ""))
         action = Action.parse(form, show_payloads=self._show_payloads)
         try:
-            count = self._with_view(lambda view, target: action.run(view, target, call.client))
+            count = self._with_view(lambda view, target: action.run(view, target, request.client))
         except (FormatError, BackendUnsupported, Outdated) as error:
             raise Conflict(_reason(error)) from error
         return _redirect(303, path, query | {"done": action.name, "count": str(count)})
@@ -213,13 +213,13 @@ def _static_files() -> dict[str, bytes]:
     return {f"static/{each.name}": each.read_bytes() for each in (files("qstore.dashboard") / "static").iterdir()}
 
 
-def _static(call: Call) -> Response:
-    content = _static_files()[call.address]
+def _static(request: HttpRequest) -> Response:
+    content = _static_files()[request.address]
     tag = generate_etag(content)
     headers = {**HEADERS, "Cache-Control": "private, no-cache", "ETag": f'"{tag}"'}
-    if parse_etags(call.headers.get("if-none-match")).contains_weak(tag):
+    if parse_etags(request.headers.get("if-none-match")).contains_weak(tag):
         return Response(None, 304, headers)
-    mimetype = _TYPES.get(posixpath.splitext(call.address)[1], "application/octet-stream")
+    mimetype = _TYPES.get(posixpath.splitext(request.address)[1], "application/octet-stream")
     return Response(content, 200, headers, mimetype=mimetype)
 
 

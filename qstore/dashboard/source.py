@@ -35,9 +35,9 @@ from qstore.naming import Naming
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
 
-    Place = Target | Engine | sessionmaker[Any] | AsyncEngine | async_sessionmaker[Any]
+    DashboardTarget = Target | Engine | sessionmaker[Any] | AsyncEngine | async_sessionmaker[Any]
 else:
-    Place = Any  # the async classes need the extra `async`
+    DashboardTarget = Any  # the async classes need the extra `async`
 
 T = TypeVar("T")
 
@@ -48,7 +48,7 @@ Reachable = Target | Engine
 class Source:
     """The stores that a dashboard shows."""
 
-    def __init__(self, target: Place, naming: Naming | None) -> None:
+    def __init__(self, target: DashboardTarget, naming: Naming | None) -> None:
         if isinstance(target, (str, os.PathLike, URL)):
             of_file(target)  # refuses an invalid URL now, and not at the first request
         elif not (isinstance(target, (Engine, sessionmaker)) or _makes_async_connections(target)):
@@ -81,7 +81,7 @@ class Source:
         if isinstance(target, Engine):
             return self._view_of(target)
         if is_directory(target) or not urls_at(target):
-            return open_databases(target, self.naming, lambda engine: self._known.look(engine)[0])
+            return open_databases(target, self.naming, lambda engine: self._known.find(engine)[0])
         engine = viewing.create(of_file(target))
         with ExitStack() as closing:
             closing.callback(engine.dispose)
@@ -90,7 +90,7 @@ class Source:
         return view
 
     def _view_of(self, engine: Engine, owned: tuple[Engine, ...] = ()) -> View:
-        places, clock = self._known.look(engine)
+        places, clock = self._known.find(engine)
         return View(places, clock=clock, owned=owned)
 
 

@@ -11,7 +11,7 @@ from wsgiref.types import StartResponse, WSGIEnvironment
 from werkzeug import Request, Response
 from werkzeug.exceptions import HTTPException
 
-from qstore.dashboard.site import HEADERS, LARGEST_FORM, Call, Site
+from qstore.dashboard.site import HEADERS, LARGEST_FORM, HttpRequest, Site
 
 
 class WsgiDashboard:
@@ -38,7 +38,7 @@ class WsgiDashboard:
         request, body = Request(environ, populate_request=False), b""
         while len(body) <= LARGEST_FORM and (part := request.stream.read(LARGEST_FORM + 1)):
             body += part
-        call = Call(
+        incoming = HttpRequest(
             method=request.method,
             address=request.path.strip("/"),
             full_path=(request.root_path + request.path if environ.get("PATH_INFO") else request.root_path) or "/",
@@ -50,7 +50,7 @@ class WsgiDashboard:
         access = self._authorize(Request({**environ, "wsgi.input": BytesIO(body)}, populate_request=False))
         if isawaitable(access):
             access = asyncio.run(_awaited(access))
-        return self._site.respond(call, access)
+        return self._site.respond(incoming, access)
 
 
 async def _awaited(result: Awaitable[object]) -> object:

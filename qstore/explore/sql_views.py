@@ -145,7 +145,7 @@ def _of_rows(kind: str, places: Sequence[StoreLocation]) -> Iterator[_Part]:
             yield _Part(place.naming, place.store, exact, VERSIONS, render(text), empty)
         else:
             given_back = GIVEN_BACK[place.engine.name]
-            exact, plain = (render(states.knowing(text, it)) for it in (given_back, None))
+            exact, plain = (render(states.with_given_back(text, it)) for it in (given_back, None))
             yield _Part(place.naming, place.store, exact, given_back.stored_in if exact != plain else "", plain)
 
 

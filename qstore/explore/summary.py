@@ -119,7 +119,7 @@ def summarise(reader: Reader) -> Summary:
     """Count the rows of a store by state, in one statement."""
     place = reader.place
     stored = place.state()  # FormatError if the tables belong to another program
-    statement = Statement(reader.completed(_COUNTS[place.store].text))
+    statement = Statement(reader.adapted(_COUNTS[place.store].text))
     with place.reading() as connection:
         now = reader.now(connection)
         names = place.naming.of(place.store)

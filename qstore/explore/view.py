@@ -30,7 +30,7 @@ from qstore.explore.explain.explanation import Explanation
 from qstore.explore.explain.localqueue import explain_queued
 from qstore.explore.explain.transport import explain_group, explain_key, explain_message
 from qstore.explore.frames.methods import FrameMethods
-from qstore.explore.rows.filters import check_id, narrowed
+from qstore.explore.rows.filters import check_id, filter_dead_letters
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import KINDS
 from qstore.explore.sql_views import define_in_queries
@@ -161,7 +161,7 @@ class View(FrameMethods, ChartMethods):
             raise InvalidInput("queue", f"expected a view with a queue, found only {', '.join(self.stores)}")
         if len(readers) > 1:
             raise _ambiguous(readers, "each has its own ids")
-        return DeadLetters(narrowed(readers[0], reason, kind, older_than, exact_reason))
+        return DeadLetters(filter_dead_letters(readers[0], reason, kind, older_than, exact_reason))
 
     def peek(
         self, kind: str, most: int = 10, *, queue: str | None = None, prefix: str = "", after: int | None = None

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 from qstore.calls.deadlines import until_deadline
 from qstore.calls.ending import forget_postponements
-from qstore.calls.limits import LimitQueue, Place, Starts, admit
+from qstore.calls.limits import LimitQueue, Slot, Starts, admit
 from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.readiness import readiness
 from qstore.calls.stored import CallId, StoredCall
@@ -56,7 +56,7 @@ class Admission:
                 each.wake(stores)
 
         def leave(stores: CallStores) -> set[str]:
-            woken = (line.wake(stores, freed=Place(line.key, token, call.queue, call.id)) for line in with_places)
+            woken = (line.wake(stores, freed=Slot(line.key, token, call.queue, call.id)) for line in with_places)
             return set[str]().union(*woken)
 
         write_with_lease(decide)

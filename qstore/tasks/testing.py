@@ -111,8 +111,8 @@ def _woken(stores: CallStores, parked: dict[tuple[str, object], list[_Entry]]) -
     """Wake calls as a worker does, and take out those that are no longer parked."""
     has_more = bool(parked)
     while has_more:
-        wake_due(stores, found := Parked(stores).look())
-        has_more = len(found.after_witness) >= BATCH
+        wake_due(stores, found := Parked(stores).poll())
+        has_more = len(found.dependency_ended) >= BATCH
     woken = [
         group for group, [first, *_] in parked.items() if not Parked(stores).is_asleep(first.queue, first.message.id)
     ]

@@ -11,7 +11,7 @@ from sqlalchemy import Engine
 
 from qstore.calls.dependencies import Dependencies, wake_lost
 from qstore.calls.limits import Backlog, LimitQueue, Starts, lock_order
-from qstore.calls.parking import BATCH, Look, Parked
+from qstore.calls.parking import BATCH, Parked, PollResult
 from qstore.calls.signals import Signals, deliver_kept
 from qstore.calls.steps import Steps
 from qstore.calls.stored import CallId
@@ -54,8 +54,8 @@ class Waker:
         self._due_at = now + IDLE_PAUSE
         if not stores.activity.has_calls():
             return False
-        found = Parked(stores).look()
-        has_more = len(found.after_witness) >= BATCH
+        found = Parked(stores).poll()
+        has_more = len(found.dependency_ended) >= BATCH
         if found.has_rows:
             self._due_at = now + (SHORTEST_PAUSE if has_more else PAUSE)
         woken = wake_due(stores, found) | (self._wake_limits(stores) if found.has_limits else set())
@@ -78,7 +78,7 @@ class Waker:
                     for ids in in_batches(orphans, 1000):
                         table.delete(queue, ids)
             starts = Starts(stores)
-            for key in starts.keys_with_lost_places():
+            for key in starts.keys_with_lost_slots():
                 stores.transaction(partial(_free_lost, key=key))
             starts.delete_old()
             Signals(stores).delete_old()
@@ -112,12 +112,12 @@ class Waker:
         self._due_at = min(self._due_at, time.monotonic() + max(seconds, SHORTEST_PAUSE))
 
 
-def wake_due(stores: CallStores, found: Look) -> set[str]:
+def wake_due(stores: CallStores, found: PollResult) -> set[str]:
     """Wake the calls that have their signal, or whose dependencies have ended. Returns their queues."""
     woken = _wake(stores, found.signalled.get("", []))
     for name in filter(None, found.signalled):
         woken |= stores.transaction(partial(deliver_kept, name=name))
-    for calls in in_batches(found.after_witness, 50):
+    for calls in in_batches(found.dependency_ended, 50):
         woken |= stores.transaction(partial(_advance, calls=calls))
     return woken
 

@@ -164,7 +164,7 @@ def test_a_second_waker_that_comes_late_does_not_keep_the_row_of_a_woken_call(on
     record.options(after=first).send(app.engine, "second")
     app.tasks.cancel(app.engine, first)
     stores = app.tasks.call_stores(app.engine)
-    found = Parked(stores).look()
+    found = Parked(stores).poll()
     assert wake_due(stores, found) == {"default"}
 
     with app.sessions.begin() as late:

@@ -43,7 +43,7 @@ class _Row(NamedTuple):
 def waiting_rows(queue: Reader) -> str | None:
     """Return FROM and WHERE for the calls of a queue that a limit holds back. None if the queue can have no limits."""
     place = queue.place
-    if place.naming.native or place.queue is None or not queue.beside().has("parked.witness"):
+    if place.naming.native or place.queue is None or not queue.unchecked_activity().has("parked.witness"):
         return None
     return f"""FROM {place.mount.of(ACTIVITY.name)["parked"]} AS p WHERE reason = 'limit'
        AND queue = '{stored_name(place)}' AND until > CAST(:now_microseconds AS DOUBLE PRECISION) / 1000000"""

@@ -12,14 +12,14 @@ from qstore.explore.rows.filters import start_of
 from qstore.explore.rows.reading import Reader
 
 
-def keeps_waiting(reader: Reader) -> bool:
+def has_calls_revision(reader: Reader) -> bool:
     """Whether the activity store has the revision for calls that wait."""
     return (activity := reader.activity()) is not None and activity.has("calls")
 
 
 def waits_for(reader: Reader, situation: Situation | None, id: int) -> str | None:
     """Return what the call of a delayed message waits for. None if it is not parked."""
-    if situation is None or not keeps_waiting(reader):
+    if situation is None or not has_calls_revision(reader):
         return None
     query = f"SELECT waits_for, until FROM {{parked}} WHERE queue = :queue AND message_id = {id:d}"
     return next((str(words) for words, until in situation.rows(query) if until > situation.now), None)
@@ -52,5 +52,5 @@ def steps_of(queue: Reader, id: int) -> list[tuple[str, str, str | None]]:
 
 def _rows(queue: Reader, query: str) -> list[Any]:
     with queue.connected() as reader:
-        sources = sources_of([reader]) if keeps_waiting(reader) else []
+        sources = sources_of([reader]) if has_calls_revision(reader) else []
         return [row for source in sources for row in source.fetch(query, 0)]

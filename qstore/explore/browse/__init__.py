@@ -16,7 +16,7 @@ from qstore.explore.activity.waiting import parked_among, steps_of
 from qstore.explore.browse import listing
 from qstore.explore.rows import states
 from qstore.explore.rows.calls import status_of
-from qstore.explore.rows.filters import check_id, narrowed, start_of
+from qstore.explore.rows.filters import check_id, filter_dead_letters, start_of
 from qstore.explore.rows.limits import Count, Counts, Matches, Page
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.schedules import stored_schedules
@@ -106,7 +106,7 @@ class Browse:
         Each has `id`, `kind`, `group_id`, `attempt`, `reason`, `dead_at`, `payload` and `size`.
         """
         with self._queue(queue).connected() as reader:
-            chosen = narrowed(reader, reason, kind, older_than, exact_reason)
+            chosen = filter_dead_letters(reader, reason, kind, older_than, exact_reason)
             return listing.dead_letters(chosen, _after(after), _most(most))
 
     def dead_matches(
@@ -120,7 +120,7 @@ class Browse:
     ) -> Matches:
         """Count the dead letters that match the same filters, in all and for each reason."""
         with self._queue(queue).connected() as reader:
-            return listing.dead_matches(narrowed(reader, reason, kind, older_than, exact_reason))
+            return listing.dead_matches(filter_dead_letters(reader, reason, kind, older_than, exact_reason))
 
     def failures(
         self,

@@ -31,7 +31,7 @@ class KnownStores:
         self._naming = naming
         self._known: dict[URL, tuple[object, list[StoreLocation]]] = {}
 
-    def look(self, engine: Engine) -> tuple[list[StoreLocation], Clock | None]:
+    def find(self, engine: Engine) -> tuple[list[StoreLocation], Clock | None]:
         """Return the stores, and the clock of a server. While the schema stays the same, this is one statement."""
         with translating_errors(engine), reading(engine) as connection:
             schema, clock = _schema_and_clock(connection, self._naming.schema if self._naming else None)

@@ -50,7 +50,7 @@ def messages(
     if state is not None:
         among = _narrowed_by_index(among, state)
         if not reader.place.kind.has_groups:
-            filters.append(f"{reader.completed(states.QUEUED)} = :state")
+            filters.append(f"{reader.adapted(states.QUEUED)} = :state")
         elif state in ("in flight", "delayed", "stuck"):
             filters.append(f"{states.STORED} = :state")
         else:  # each row costs two lookups of its group
@@ -130,7 +130,7 @@ def _of_messages(reader: Reader) -> tuple[Column, ...]:
     if not reader.place.kind.has_groups:
         return (
             *_of_both(reader),
-            Column("state", "word", reader.completed(states.QUEUED)),
+            Column("state", "word", reader.adapted(states.QUEUED)),
             Column("attempt", "integer"),
             Column("due_at", "instant", f"CASE WHEN visible_at > :now THEN {microseconds('visible_at', 1000)} END"),
             Column("locked_by", "text", _NO_TEXT),

@@ -21,7 +21,7 @@ _QUEUED = Statement(f"""
 def explain_queued(reader: Reader, id: int) -> Explanation:
     """Explain what a message of the queue waits for."""
     id = check_id("id", id)
-    now, row = fetch_row(reader, Statement(reader.completed(_QUEUED.text)), id=id)
+    now, row = fetch_row(reader, Statement(reader.adapted(_QUEUED.text)), id=id)
     if row is None and (dead := explain_dead_letter(reader, "id", id, now)):
         return dead
     if row is None:

@@ -13,7 +13,7 @@ from qstore.explore.activity import Activity, limits
 from qstore.explore.activity.tables import ATTEMPTS, PAUSES, TOTALS, WORKERS
 from qstore.explore.frames import Library
 from qstore.explore.rows import calls
-from qstore.explore.rows.filters import narrowed, of_localqueue, of_transport
+from qstore.explore.rows.filters import filter_dead_letters, of_localqueue, of_transport
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import KINDS, Payload
 from qstore.stores import LOCALQUEUE, TRANSPORT
@@ -104,7 +104,7 @@ class FrameMethods(ABC):
         older_than: Seconds | str | None = None,
     ) -> Any:
         """Return the dead letters of the transport in order of `seq`. See `messages` and `dead_letters`."""
-        readers = [narrowed(each, reason, kind, older_than) for each in self._choose(TRANSPORT.name, queue)]
+        readers = [filter_dead_letters(each, reason, kind, older_than) for each in self._choose(TRANSPORT.name, queue)]
         return _frame_of("dead_messages", readers, library, payload, chunk)
 
     def dead_queue(
@@ -119,7 +119,7 @@ class FrameMethods(ABC):
         older_than: Seconds | str | None = None,
     ) -> Any:
         """Return the dead letters of the queue in order of `id`. See `messages` and `dead_letters`."""
-        readers = [narrowed(each, reason, kind, older_than) for each in self._choose(LOCALQUEUE.name, queue)]
+        readers = [filter_dead_letters(each, reason, kind, older_than) for each in self._choose(LOCALQUEUE.name, queue)]
         return _frame_of("dead_queue", readers, library, payload, chunk)
 
     def calls(

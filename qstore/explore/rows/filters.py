@@ -45,13 +45,13 @@ def of_localqueue(reader: Reader, state: str | None, since: Since | None) -> Rea
     """Return a reader of only the messages of a localqueue that match the filters."""
     if state is not None:
         check_choice("state", state, states.OF_LOCALQUEUE)
-        reader = reader.where(f"{reader.completed(states.QUEUED)} = :state", state=state)
+        reader = reader.where(f"{reader.adapted(states.QUEUED)} = :state", state=state)
     if (ago := check_since(since)) is not None:
         reader = reader.where("enqueued_at >= :since", since=reader.to_store_time(start_of(reader, ago).timestamp()))
     return reader
 
 
-def narrowed(
+def filter_dead_letters(
     reader: Reader, reason: str | None, kind: str | None, older_than: Since | None, exact_reason: str | None = None
 ) -> Reader:
     """Return a reader of only the dead letters that match all filters.

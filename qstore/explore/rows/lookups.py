@@ -91,7 +91,7 @@ def held(reader: Reader) -> str:
     """
     if reader.place.kind.has_groups:
         return of_transport(reader).held
-    rows = reader.completed(f"SELECT id, {states.QUEUED} AS state FROM {{messages}} AS m")
+    rows = reader.adapted(f"SELECT id, {states.QUEUED} AS state FROM {{messages}} AS m")
     if not _has_ready(reader):
         return f"{rows} WHERE visible_at > :now ORDER BY visible_at LIMIT :searched"
     # Another program leaves `ready` true when it sends with a delay, or receives.

@@ -59,14 +59,14 @@ class Reader:
         """Whether the store is a localkv with a version for each key. That can change while a view is open."""
         return self.place.store == LOCALKV.name and self.has(VERSIONS)
 
-    def beside(self) -> Reader:
+    def unchecked_activity(self) -> Reader:
         """Return the activity store of the same mount or native file, without a check that it exists."""
         place = self.place
         return Reader(StoreLocation(place.bind, place.mount, ACTIVITY.name, columns=place.columns), self.clock)
 
     def activity(self) -> Reader | None:
         """Return the activity store of the same mount or native file. None if it has none, or only a part of it."""
-        found = self.beside()
+        found = self.unchecked_activity()
         with found.connected() as reader:
             is_complete = all(
                 reader._columns(table) - later_columns(ACTIVITY.name, table) == set(all_)
@@ -109,12 +109,12 @@ class Reader:
         """Return the values of `:now` and `:now_microseconds`."""
         return {"now": self.to_store_time(now), "now_microseconds": int(now * 1_000_000)}
 
-    def completed(self, sql: str) -> str:
+    def adapted(self, sql: str) -> str:
         """Adapt the state of the queue's messages in a statement to what this store records."""
-        if states.knowing(sql, None) == sql:
+        if states.with_given_back(sql, None) == sql:
             return sql
         given_back = GIVEN_BACK[self.place.engine.name]
-        return states.knowing(sql, given_back if self.has(given_back.stored_in) else None)
+        return states.with_given_back(sql, given_back if self.has(given_back.stored_in) else None)
 
     def to_store_time(self, now: float) -> float:
         """Convert a time to the unit of the store: seconds in the transport, whole milliseconds in the others."""

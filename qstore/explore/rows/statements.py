@@ -85,7 +85,7 @@ def select(kind: str, reader: Reader, payload: Payload | None) -> str:
     one_writer = has_one_writer(reader.place.engine.dialect)
     version = [VERSION if reader.has_versions() else NO_VERSION] if reader.shows_versions else []
     columns = ", ".join(selected(each, one_writer) for each in (*columns_of(kind, payload), *version))
-    return reader.completed(f"SELECT {columns} FROM {KINDS[kind].source}")
+    return reader.adapted(f"SELECT {columns} FROM {KINDS[kind].source}")
 
 
 def fetch(reader: Reader, query: str, now: float | None = None, /, **binds: object) -> tuple[float, Rows]:

@@ -23,7 +23,7 @@ comes first, or is in flight or delayed. orphaned: its group has no row in the g
 it."""
 
 QUEUED = in_localqueue(":now", "<given back>")
-"""The state of a message of the queue in `{messages} AS m`. Complete a statement that contains it with `knowing`."""
+"""The state of a localqueue message in `{messages} AS m`. Pass a statement that contains it to `with_given_back`."""
 
 KEY = "CASE WHEN expires_at <= :now THEN 'expired' ELSE 'live' END"
 """The state of a key."""
@@ -32,7 +32,7 @@ LAST = 253_402_300_799
 """Epoch seconds: the end of the year 9999. Later times are shown as this one, because datetime ends there."""
 
 
-def knowing(sql: str, given_back: GivenBack | None) -> str:
+def with_given_back(sql: str, given_back: GivenBack | None) -> str:
     """Complete QUEUED in a statement. None: the store does not record whether a worker gave a message back."""
     return sql.replace("<given back>", "CAST(NULL AS INTEGER)" if given_back is None else given_back.attempt)
 

@@ -21,7 +21,7 @@ QUICK: tuple[Callable[[Facts], Iterator[Problem]], ...] = (
 """The dashboard applies these for each request. They run no statement, except `failures` if there are many."""
 
 READING: tuple[Callable[[Inquiry], Iterator[Problem]], ...] = (
-    messages.held_back,
+    messages.dead_dependency,
     messages.blocked_group,
     workers.waiting_groups,
     workers.unknown_kinds,

@@ -9,7 +9,7 @@ from typing import Any
 from qstore.calls.parking import WAITS_FOR_DEAD
 from qstore.errors import short_repr
 from qstore.explore.activity.situation import read_situation
-from qstore.explore.activity.waiting import keeps_waiting, parked_ids, waits_for
+from qstore.explore.activity.waiting import has_calls_revision, parked_ids, waits_for
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.rows import states
 from qstore.explore.rows.aggregates import blockage
@@ -49,16 +49,16 @@ def dead_letters(facts: Facts) -> Iterator[Problem]:
         )
 
 
-def held_back(inquiry: Inquiry) -> Iterator[Problem]:
+def dead_dependency(inquiry: Inquiry) -> Iterator[Problem]:
     """A dead letter of the queue holds back a call that was sent with `after=`."""
     reader, situation, place = inquiry.reader, inquiry.situation, inquiry.facts.place
-    if not inquiry.facts.counts.dead.value or situation is None or not keeps_waiting(reader):
+    if not inquiry.facts.counts.dead.value or situation is None or not has_calls_revision(reader):
         return
     if not (waiting := situation.rows(_AFTER)):
         return
     key, ids = place.kind.key, ", ".join({str(witness) for _, _, witness in waiting})
     query = f"SELECT {key} FROM {{dead_letters}} WHERE {key} IN ({ids})"
-    dead = {id for (id,) in fetch(reader, reader.completed(query))[1]}
+    dead = {id for (id,) in fetch(reader, reader.adapted(query))[1]}
     if held := [row for row in waiting if row[2] in dead]:
         queue, id, witness = held[0]
         more = f" and {len(held) - 1:,} more" if held[1:] else ""
@@ -112,7 +112,7 @@ def failing_message(inquiry: Inquiry) -> Iterator[Problem]:
     key, ids = place.kind.key, ", ".join(map(str, set(failed)))
     where = f"{key} IN ({ids})" + (f" AND {states.IS_NO_STUB}" if place.kind.has_groups else "")
     query = f"SELECT {key}, {state}, {until} FROM {{messages}} AS m WHERE {where} ORDER BY {key}"
-    if not (rows := fetch(reader, reader.completed(query))[1]):
+    if not (rows := fetch(reader, reader.adapted(query))[1]):
         return
     id, state, until = max(rows, key=lambda row: failed.count(row[0]))
     if failure := situation.last_attempt(id):
@@ -125,17 +125,17 @@ def failing_message(inquiry: Inquiry) -> Iterator[Problem]:
 
 
 def _has_messages(facts: Facts) -> bool:
-    return bool(facts.counts.backlog.value) or _holds_messages(facts)
+    return bool(facts.counts.backlog.value) or _has_in_flight_or_delayed(facts)
 
 
-def _holds_messages(facts: Facts) -> bool:
+def _has_in_flight_or_delayed(facts: Facts) -> bool:
     return bool(facts.counts.in_flight.value or facts.counts.delayed.value)
 
 
 def blocked_group(inquiry: Inquiry) -> Iterator[Problem]:
     """Messages of a group wait behind one that is held for a long time, or has failed twice."""
     facts, name = inquiry.facts, inquiry.facts.place.name
-    if not (facts.place.kind.has_groups and _holds_messages(facts)):
+    if not (facts.place.kind.has_groups and _has_in_flight_or_delayed(facts)):
         return
     found = blockage(inquiry.reader, LONG)
     if (
@@ -144,7 +144,7 @@ def blocked_group(inquiry: Inquiry) -> Iterator[Problem]:
         and (reason := waits_for(inquiry.reader, inquiry.situation, group["head"]))
     ):
         what = f"group {short_repr(group['group_id'])} is behind {name}:{group['head']}, which waits for {reason}"
-        yield Problem("parked", what, is_hint=True, message_id=group["head"], holds=_holds_messages)
+        yield Problem("parked", what, is_hint=True, message_id=group["head"], holds=_has_in_flight_or_delayed)
         found = blockage(inquiry.reader, LONG, parked_ids(inquiry.situation))
     if group := found.longest:
         what = _describe_blocked(group)
@@ -153,7 +153,7 @@ def blocked_group(inquiry: Inquiry) -> Iterator[Problem]:
         if others := found.blocked - 1:
             what += f". {others:,} other group{' is' if others == 1 else 's are'} blocked, too"
         command = f"release PLACE {group['head']} {facts.place.option}"
-        yield Problem("blocked", what, command=command, message_id=group["head"], holds=_holds_messages)
+        yield Problem("blocked", what, command=command, message_id=group["head"], holds=_has_in_flight_or_delayed)
         return
     head = max(inquiry.browse.messages(name, state="delayed").rows, key=lambda row: row["attempt"] or 0, default=None)
     if head and waits_for(inquiry.reader, inquiry.situation, head["id"]):
@@ -164,7 +164,7 @@ def blocked_group(inquiry: Inquiry) -> Iterator[Problem]:
             f" {head['attempt'] + 1}, and the others wait behind it"
         )
         command = f"history PLACE {head['id']} --queue {name}"
-        yield Problem("blocked", what, command=command, message_id=head["id"], holds=_holds_messages)
+        yield Problem("blocked", what, command=command, message_id=head["id"], holds=_has_in_flight_or_delayed)
 
 
 def _describe_blocked(group: dict[str, Any]) -> str:
