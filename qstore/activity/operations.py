@@ -11,7 +11,7 @@ from qstore.activity import revision
 from qstore.activity.dialects import DIALECTS, Dialect, as_datetime, as_text, read_time
 from qstore.activity.records import Pause, Values
 from qstore.backends.database.transaction import StoreContext, Transaction
-from qstore.backends.sql import SERVER_NOW, BatchStatement, Rider
+from qstore.backends.sql import SERVER_NOW, AckInsert, BatchStatement
 from qstore.errors import FormatError
 from qstore.naming import Names
 from qstore.repository import READ_TIME
@@ -135,10 +135,10 @@ def record(tx: Transaction, sql: Dialect, row: Values) -> None:
     tx.change(sql[_inserts(tx, sql, [row]).bounded], **binds)
 
 
-def rider(tx: Transaction, context: StoreContext, row: Values) -> Rider:
+def ack_insert(tx: Transaction, context: StoreContext, row: Values) -> AckInsert:
     """Return what adds an attempt that ends now, as a part of the ack of its message in the transaction `tx`."""
     inserts = _inserts(tx, DIALECTS["postgresql"], [row], context)
-    return Rider(_insert_one(context.names, inserts), {**row, "started_at": row["duration"]})
+    return AckInsert(_insert_one(context.names, inserts), {**row, "started_at": row["duration"]})
 
 
 @cache

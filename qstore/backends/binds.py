@@ -85,10 +85,10 @@ def same_database(one: Engine, other: Engine) -> bool:
         return True
     if one.name == other.name == "postgresql" and (these := servers(one.url)) and (those := servers(other.url)):
         return set(these) == set(those) and one.url.database == other.url.database
-    return _place(one) == _place(other)
+    return _database_identity(one) == _database_identity(other)
 
 
-def _place(engine: Engine) -> tuple[object, ...]:
+def _database_identity(engine: Engine) -> tuple[object, ...]:
     url = engine.url
     if url.get_backend_name() == "sqlite":
         return (os.path.realpath(url.database),) if url.database else (engine,)  # each engine has its own memory

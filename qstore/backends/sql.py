@@ -150,7 +150,7 @@ def server_sql_texts(names: Names, dialect: Dialect) -> ServerSQLTexts:
     return found or _server_texts.setdefault((names, dialect.driver), ServerSQLTexts(names, dialect))
 
 
-class Rider(NamedTuple):
+class AckInsert(NamedTuple):
     """An INSERT … SELECT of another store, which joins the statement of an ack on PostgreSQL. It has no open names."""
 
     insert: str
@@ -158,6 +158,6 @@ class Rider(NamedTuple):
 
 
 @cache
-def with_rider(acked: str, insert: str) -> Statement:
+def ack_and_insert(acked: str, insert: str) -> Statement:
     """Return a statement that has the row of `acked`: a WITH clause with a query of this name."""
     return Statement(f"{cleandoc(acked)},\nrider AS ({insert} FROM acked)\nSELECT * FROM acked")

@@ -63,7 +63,7 @@ def read_target(target: Target) -> str | URL:
         raise InvalidType.of("target", target, "a path (str or os.PathLike), or a SQLAlchemy URL")
     check_text("target", path)
     if _looks_like_url(path):
-        raise InvalidInput("target", f"{_EXPECTED}, found {_flaw(target, path)}{_earlier_store(path)}")
+        raise InvalidInput("target", f"{_EXPECTED}, found {_describe_mistake(target, path)}{_earlier_store(path)}")
     refuse_memory(path)
     if path.strip() in ("", "-") and not os.path.lexists(path):
         raise InvalidInput("target", f"{_EXPECTED}, found {path!r}")
@@ -99,7 +99,7 @@ def expand(path: str, field: str) -> str:
         if "/" in path and not _exists_up_to(path, 1):
             raise InvalidInput(field, f"found no home directory for {path.partition('/')[0]}. Pass an absolute path")
         return path
-    return _meant_or_earlier(field, path, at_home, literal)
+    return _choose_path(field, path, at_home, literal)
 
 
 def _absolute(path: str) -> str:
@@ -111,10 +111,10 @@ def _absolute(path: str) -> str:
     found = os.path.join(os.path.realpath(PurePath(*parts[:end])), *parts[end:])
     if os.path.realpath(found) == os.path.realpath(as_text):
         return as_text
-    return _meant_or_earlier("target", path, found, as_text)
+    return _choose_path("target", path, found, as_text)
 
 
-def _meant_or_earlier(field: str, path: str, meant: str, literal: str) -> str:
+def _choose_path(field: str, path: str, meant: str, literal: str) -> str:
     """Return what a path means, unless an earlier release has taken it for `literal` and stored data there."""
     if not _has_data(literal) or os.path.realpath(literal) == os.path.realpath(meant):
         return meant
@@ -149,7 +149,7 @@ def _looks_like_url(path: str) -> bool:
     return scheme is not None or _ADDRESS.match(path) is not None
 
 
-def _flaw(target: object, text: str) -> str:
+def _describe_mistake(target: object, text: str) -> str:
     if not isinstance(target, str):
         return "a URL in a path object. Pass the URL as a str"
     if text[0].isspace() or text[0] in "\"'`\ufeff":

@@ -15,7 +15,7 @@ from qstore.backends.database.errors import BUSY_TIMEOUT
 from qstore.backends.postgresql import engine as postgresql
 from qstore.backends.sqlite.engine import prepare
 from qstore.backends.sqlite.file import FileConnection, StoreFile
-from qstore.backends.sqlite.probe import check_version, log_waits, on_turso
+from qstore.backends.sqlite.probe import check_version, has_nonempty_log, on_turso
 from qstore.backends.turso import engine as turso
 from qstore.errors import InvalidInput
 
@@ -151,4 +151,4 @@ class _ViewedFile(StoreFile):
 
     def _mode(self) -> str:
         # With `immutable`, SQLite would ignore the rows of a write-ahead log.
-        return "mode=ro&immutable=1" if self._immutable and not log_waits(self.path) else super()._mode()
+        return "mode=ro&immutable=1" if self._immutable and not has_nonempty_log(self.path) else super()._mode()

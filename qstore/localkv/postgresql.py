@@ -8,7 +8,7 @@ from qstore.backends.database.errors import sqlstate
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import COMMIT_WITHOUT_SYNC, LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, Statement
 from qstore.localkv.interface import VERSION, Entry, Items, OtherFormat, first_after, not_a_number_error, variants
-from qstore.localkv.sweep import portion
+from qstore.localkv.sweep import units_to_sweep
 from qstore.validation import check_text
 
 UNDEFINED_COLUMN = "42703"
@@ -314,7 +314,7 @@ def _run(tx: Transaction, statements: tuple[Statement, Statement], is_v2: bool, 
 
 
 def _sweep_if_due(tx: Transaction, key: str, size: int, keys: int = 1) -> None:
-    if limit := portion(tx, key, size, keys):
+    if limit := units_to_sweep(tx, key, size, keys):
         tx.clean_up_after_write(_sweep, limit)
 
 

@@ -13,7 +13,7 @@ from qstore.backends.sql import Statement
 from qstore.clock import milliseconds
 from qstore.formats import LOCALKV
 from qstore.localkv.interface import NUMBER, VERSION, Entry, Items, first_after, not_a_number_error, variants
-from qstore.localkv.sweep import UNIT_BYTES, portion
+from qstore.localkv.sweep import UNIT_BYTES, units_to_sweep
 from qstore.validation import HIGHEST_INTEGER
 
 # Other programs can store text in place of a number. SQLite sorts text after every number, so such a key never expires.
@@ -152,7 +152,7 @@ def put(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -
     """Insert or overwrite a key. Returns True."""
     expires_at = None if ttl is None else _expiry(tx, ttl)
     tx.change(PUT[is_v2], key=key, value=value, expires_at=expires_at, version=uuid4().hex if is_v2 else None)
-    if units := portion(tx, key, len(value)):
+    if units := units_to_sweep(tx, key, len(value)):
         _sweep(tx, units)
     return True
 
@@ -182,7 +182,7 @@ def increment(tx: Transaction, is_v2: bool, key: str, by: int, ttl: int | None) 
     if total is None or abs(total) > HIGHEST_INTEGER:
         raise not_a_number_error(key)
     tx.change(INCREMENT[is_v2], key=key, value=b"%d" % total, version=uuid4().hex if is_v2 else None)
-    if units := portion(tx, key, 0):
+    if units := units_to_sweep(tx, key, 0):
         _sweep(tx, units)
     return total
 
@@ -192,7 +192,7 @@ def put_many(tx: Transaction, is_v2: bool, items: Sequence[tuple[str, bytes]], t
     expires_at = None if ttl is None else _expiry(tx, ttl)
     for key, value in items:
         tx.change(PUT[is_v2], key=key, value=value, expires_at=expires_at, version=uuid4().hex if is_v2 else None)
-    if items and (units := portion(tx, items[0][0], sum([len(value) for _, value in items]), len(items))):
+    if items and (units := units_to_sweep(tx, items[0][0], sum([len(value) for _, value in items]), len(items))):
         _sweep(tx, units)
 
 
@@ -238,7 +238,7 @@ def _put_if(
     expires_at = None if ttl is None else min(now + ttl, HIGHEST_INTEGER)
     version = uuid4().hex if is_v2 else None
     changed = tx.change(statement, key=key, value=value, expires_at=expires_at, version=version, now=now, **condition)
-    if changed and (units := portion(tx, key, len(value))):
+    if changed and (units := units_to_sweep(tx, key, len(value))):
         _sweep(tx, units)
     return changed == 1
 

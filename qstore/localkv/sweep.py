@@ -18,7 +18,7 @@ PACE = 4
 """Units that sweeps look at for each unit that is written."""
 
 
-def portion(tx: Transaction, key: str, size: int, keys: int = 1) -> int:
+def units_to_sweep(tx: Transaction, key: str, size: int, keys: int = 1) -> int:
     """Return the units that a write of `size` bytes sweeps. For most writes, this is 0.
 
     A counter alone would never become due in a process that writes only a few keys. So it is mixed with the key.

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available, FirstDue
 from qstore.backends.postgresql.isolation import is_snapshot_isolated
-from qstore.backends.sql import Rider, with_rider
+from qstore.backends.sql import AckInsert, ack_and_insert
 from qstore.localqueue import postgresql_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, not_held_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage, queued_message
@@ -93,11 +93,11 @@ def ack_strictly(tx: Transaction, receipt: Receipt) -> None:
         raise not_held_error(id, "ack", exists=_exists(tx, id))
 
 
-def ack_with_rider(tx: Transaction, receipt: Receipt, rider: Rider) -> None:
+def ack_with_insert(tx: Transaction, receipt: Receipt, extra: AckInsert) -> None:
     """As `ack_strictly`. If it succeeds, the same statement writes to another store."""
     tx.skip_notification()
     id, uuid = receipt
-    if tx.row(with_rider(statements.ACKED, rider.insert), **rider.binds, id=id, receipt=uuid) is None:
+    if tx.row(ack_and_insert(statements.ACKED, extra.insert), **extra.binds, id=id, receipt=uuid) is None:
         raise not_held_error(id, "ack", exists=_exists(tx, id))
 
 

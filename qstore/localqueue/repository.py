@@ -276,7 +276,9 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
     def _ack_and_record(self, message: ReceivedMessage, attempt: Attempt) -> None:
         """For workers on PostgreSQL: a strict ack, whose statement also adds a row to the activity store."""
         receipt = _valid_receipt(message, "ack")
-        return self._database.delete_row(lambda tx: postgresql.ack_with_rider(tx, receipt, self._history(tx, attempt)))
+        return self._database.delete_row(
+            lambda tx: postgresql.ack_with_insert(tx, receipt, self._attempt_insert(tx, attempt))
+        )
 
 
 def _encode_payload(payload: Payload, limit: int) -> tuple[str, str]:

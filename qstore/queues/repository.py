@@ -13,7 +13,7 @@ from qstore.activity.repository import ActivityRepository, AsyncActivityReposito
 from qstore.backends.database.database import ClosedDatabase, Database
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import CountAvailable, EndableWait, FirstDue, Wait
-from qstore.backends.sql import Rider
+from qstore.backends.sql import AckInsert
 from qstore.queues import cancelling
 from qstore.queues.lapsed import end_lapsed
 from qstore.queues.locks import MessageState, lock_dead_letters, lock_message
@@ -116,9 +116,9 @@ class QueueRepository(Repository[OperationsT]):
         self._database.write(end_lapsed, self._database.dialect, self._key, id)
 
     @staticmethod
-    def _history(tx: Transaction, attempt: Attempt) -> Rider:
+    def _attempt_insert(tx: Transaction, attempt: Attempt) -> AckInsert:
         """Return the part of an ack's statement that records an attempt."""
-        return operations.rider(tx, context_beside(tx.context), records.of_attempt(attempt))
+        return operations.ack_insert(tx, context_beside(tx.context), records.of_attempt(attempt))
 
     def _to_prune(self) -> pruning.Queue:
         return pruning.Queue(self.name, self._context.names, self._key)

@@ -52,7 +52,7 @@ def _dump_checked(
     try:
         arrived = read(dumped, adapter)
     except (ValueError, TypeError) as error:  # pydantic does not wrap the TypeError of a validator
-        raise _unreadable(field, value, adapter, dumped, error) from error
+        raise _unreadable_error(field, value, adapter, dumped, error) from error
     if MASK not in dumped and (_same_fields(value, arrived) if is_plain_model else equal(value, arrived)):
         return dumped
     comparison = Comparison(untyped)
@@ -71,7 +71,7 @@ def dump_model(field: str, model: BaseModel, *, at_most: int) -> str:
     try:
         arrived = from_json(dumped, allow_inf_nan=False)
     except ValueError as error:
-        raise _unreadable(field, model, None, dumped, error) from error
+        raise _unreadable_error(field, model, None, dumped, error) from error
     if not equal(model.__dict__, arrived) and (loss := _loss(model, None, dumped)):
         raise loss.error(field)
     return dumped
@@ -83,11 +83,13 @@ def _to_json(
     """For a model, do what `model_dump_json()` does, as the file formats require."""
     try:
         if is_plain_model:  # takes half the time of the method
-            dumped: bytes = value.__pydantic_serializer__.to_json(value, fallback=_unknown, round_trip=round_trip)
+            dumped: bytes = value.__pydantic_serializer__.to_json(
+                value, fallback=_convert_unknown, round_trip=round_trip
+            )
         elif isinstance(value, BaseModel) or adapter is None:
             return str(value.model_dump_json(round_trip=True) if round_trip else value.model_dump_json())
         else:
-            dumped = adapter.dump_json(value, warnings="error", fallback=_unknown, round_trip=round_trip)
+            dumped = adapter.dump_json(value, warnings="error", fallback=_convert_unknown, round_trip=round_trip)
     except (ValueError, TypeError) as error:
         if loss := _loss(value, adapter, ""):
             raise loss.error(field) from error
@@ -105,7 +107,7 @@ def _to_json(
     return dumped.decode()
 
 
-def _unknown(value: object) -> object:
+def _convert_unknown(value: object) -> object:
     if (number := plain_number(value)) is value or type(number) is type(value):
         raise TypeError(f"the type {type(value).__qualname__} is unknown")
     return number
@@ -114,7 +116,7 @@ def _unknown(value: object) -> object:
 def _failing_field(model: BaseModel) -> str | None:
     for name, _ in model:
         try:
-            model.__pydantic_serializer__.to_json(model, include={name}, fallback=_unknown, warnings=False)
+            model.__pydantic_serializer__.to_json(model, include={name}, fallback=_convert_unknown, warnings=False)
         except (ValueError, TypeError):
             return name
     return None
@@ -152,7 +154,7 @@ def _loss(value: Any, adapter: TypeAdapter[Any] | None, dumped: str) -> Loss | N
         return None
 
 
-def _unreadable(
+def _unreadable_error(
     field: str, value: object, adapter: TypeAdapter[Any] | None, dumped: str, error: Exception
 ) -> InvalidInput:
     if loss := _loss(value, adapter, dumped):

@@ -24,7 +24,7 @@ def dump_json(field: str, value: object, *, at_most: int) -> str:
     PayloadTooLarge for more than `at_most` bytes.
     """
     try:
-        if loss := _Inspection(field, at_most).loss(value):
+        if loss := _TypeCheck(field, at_most).loss(value):
             raise loss.error(field)
         dumped = _ENCODER.encode(value)
     except RecursionError as error:
@@ -47,7 +47,7 @@ def check_size(field: str, text: str, at_most: int) -> str:
     return text
 
 
-class _Inspection:
+class _TypeCheck:
     """Checks the types in a value. It counts what it has seen, so that it can stop in one that is far too large."""
 
     def __init__(self, field: str, at_most: int) -> None:

@@ -18,7 +18,7 @@ from pydantic import TypeAdapter
 
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available, FirstDue
-from qstore.backends.sql import LOCK_TIMEOUT, Rider, Statement, with_rider
+from qstore.backends.sql import LOCK_TIMEOUT, AckInsert, Statement, ack_and_insert
 from qstore.errors import StaleLease, StoreBusy
 from qstore.queues.ids import chosen
 from qstore.queues.locks import RowLocked
@@ -155,10 +155,10 @@ def ack(tx: Transaction, lease: Lease[EventT]) -> None:
     tidy_after_ack(tx, 1)
 
 
-def ack_strictly(tx: Transaction, lease: Lease[EventT], rider: Rider | None = None) -> None:
-    """As `ack`, but StaleLease also if the message is gone. With `rider`, it also writes to another store."""
-    statement = statements.ACK_EXISTING if rider is None else with_rider(statements.ACKED, rider.insert)
-    if not (rows := tx.rows(statement, **(rider.binds if rider else {}) | _lease_binds(lease))):
+def ack_strictly(tx: Transaction, lease: Lease[EventT], extra: AckInsert | None = None) -> None:
+    """As `ack`, but StaleLease also if the message is gone. With `extra`, it also writes to another store."""
+    statement = statements.ACK_EXISTING if extra is None else ack_and_insert(statements.ACKED, extra.insert)
+    if not (rows := tx.rows(statement, **(extra.binds if extra else {}) | _lease_binds(lease))):
         check_message_is_gone(tx, lease, "ack")
         raise gone_error(lease, "ack")
     _notify_of_next_messages(tx, rows)

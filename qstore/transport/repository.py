@@ -273,7 +273,9 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
 
     def _ack_and_record(self, lease: Lease[EventT], attempt: Attempt) -> None:
         """For workers on PostgreSQL: a strict ack, whose statement also adds a row to the activity store."""
-        return self._database.write_at_once(lambda tx: postgresql.ack_strictly(tx, lease, self._history(tx, attempt)))
+        return self._database.write_at_once(
+            lambda tx: postgresql.ack_strictly(tx, lease, self._attempt_insert(tx, attempt))
+        )
 
     def _undo_claim(self, tx: Transaction, lease: Lease[EventT] | None) -> None:
         if lease is not None:

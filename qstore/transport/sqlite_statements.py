@@ -114,7 +114,7 @@ CLAIM_GROUP = Statement("UPDATE {groups} SET last_claimed_at = :now WHERE group_
 # The trigger of CLAIM_GROUP forgets the drained groups that were claimed before this group, because it assumes that no
 # group has waited longer. With `min_priority`, one of a lower priority may have. Then this statement replaces the row,
 # which runs only the trigger for INSERT. Otherwise it changes nothing.
-_ONE_WAITS_LONGER = " OR ".join(
+_OTHER_GROUP_WAITS_LONGER = " OR ".join(
     f"""EXISTS (SELECT 1 FROM {_SCHEDULE} AND locked_until IS NULL AND priority = {priority}
           AND last_claimed_at > 0 AND last_claimed_at < g.last_claimed_at)"""
     for priority in range(4)
@@ -122,7 +122,7 @@ _ONE_WAITS_LONGER = " OR ".join(
 CLAIM_GROUP_OUT_OF_TURN = Statement(f"""
     INSERT OR REPLACE INTO {{groups}} (group_id, priority, last_claimed_at)
     SELECT group_id, priority, :now FROM {{groups}} AS g
-      WHERE group_id = CAST(:group_id AS TEXT) AND ({_ONE_WAITS_LONGER})
+      WHERE group_id = CAST(:group_id AS TEXT) AND ({_OTHER_GROUP_WAITS_LONGER})
 """)
 
 CLAIM_MESSAGE = Statement("UPDATE {messages} SET locked_by = :worker_id, lock_expiry = :lock_expiry WHERE seq = :seq")

@@ -171,7 +171,7 @@ def test_silent_call_fails_and_later_calls_use_new_connections(url: URL, kind: s
         wait_until(lambda: not listeners(url) & old_listeners)
 
 
-@pytest.mark.parametrize(("kind", "step"), [("opened", "_look"), ("async psycopg", "_listen")])
+@pytest.mark.parametrize(("kind", "step"), [("opened", "_poll"), ("async psycopg", "_listen")])
 def test_silent_listener_makes_the_waiting_call_try_its_own_connection(
     url: URL, kind: str, step: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -49,7 +49,7 @@ def path(tmp_path: Path) -> Path:
 def waiting_call(path: Path, driver: str, **connect_args: Any) -> Iterator[Looks]:
     """Let a call wait during the block, and then check that it gets a message. Gives the statements of each look."""
     tracing, looks, wait = Tracing(), Looks(), EndableWait(GUARD)
-    url, look = f"sqlite+{driver}:///{path}", Watcher._look
+    url, look = f"sqlite+{driver}:///{path}", Watcher._poll
 
     def traced_look(watcher: Watcher, calls: Any) -> float:
         before = len(tracing.seen)
@@ -76,7 +76,7 @@ def waiting_call(path: Path, driver: str, **connect_args: Any) -> Iterator[Looks
             await engine.dispose()
 
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as thread:
-        patch.setattr(Watcher, "_look", traced_look)
+        patch.setattr(Watcher, "_poll", traced_look)
         received = thread.submit(receive if driver == "pysqlite" else lambda: asyncio.run(receive_async()))
         sender = create_engine(f"sqlite:///{path}")
         try:

@@ -240,12 +240,12 @@ def test_claims_and_acks_notify_only_of_the_next_message_of_a_group(engine, list
 
 def test_a_listener_rests_only_after_several_notifications_in_vain(engine, monkeypatch):
     watcher, rests = Listener(engine), []
-    monkeypatch.setattr(Watcher, "rest", lambda _, seconds: rests.append(seconds))
+    monkeypatch.setattr(Watcher, "back_off", lambda _, seconds: rests.append(seconds))
     watcher._notified_at = 0
     for look in range(6):
-        watcher.rest(0)  # after a look that no notification has caused
+        watcher.back_off(0)  # after a look that no notification has caused
         watcher._note_notification()
-        watcher.rest(look)
+        watcher.back_off(look)
     assert rests == [3, 4, 5]
 
 

@@ -45,14 +45,14 @@ def test_ten_idle_queues_need_one_statement_for_each_look_and_one_for_their_paus
     url: URL, awaited: bool, statements: list[tuple[object, str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looks: list[int] = []
-    look = Watcher._look
+    look = Watcher._poll
 
     def count(watcher: Watcher, calls: Any) -> float:
         if len(calls) == 10:
             looks.append(len(statements))
         return look(watcher, calls)
 
-    monkeypatch.setattr(Watcher, "_look", count)
+    monkeypatch.setattr(Watcher, "_poll", count)
     monkeypatch.setattr("qstore.worker.store.consumer.LONGEST_UNWATCHED", 60)
     monkeypatch.setattr("qstore.worker.background.heartbeat.TOTALS_INTERVAL", 0.1)
     for name in ("PRESENCE_INTERVAL", "IDLE_PRUNING_INTERVAL"):
@@ -82,7 +82,7 @@ def test_worker_claims_by_itself_while_the_watcher_gets_no_answer(
     url: URL, awaited: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers, handled = Flag(), list[Any]()
-    monkeypatch.setattr(Watcher, "_look", lambda *_: answers.wait() and 0.01)
+    monkeypatch.setattr(Watcher, "_poll", lambda *_: answers.wait() and 0.01)
     monkeypatch.setattr("qstore.worker.store.consumer.LONGEST_UNWATCHED", 0.05)
     monkeypatch.setattr("qstore.worker.lanes.claiming.IDLE_WAIT", 3600)
     engine = create_engine(url)

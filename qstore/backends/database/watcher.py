@@ -43,7 +43,7 @@ CLAIM_TIME = 0.1
 RETRY = 0.005
 """Seconds after which the thread looks again while woken calls claim messages."""
 
-SHORTEST_REST, LONGEST_REST = 0.002, 0.015
+SHORTEST_BACKOFF, LONGEST_BACKOFF = 0.002, 0.015
 """After a look that woke no call, the thread rests. Each rest is twice as long, within these limits of seconds."""
 
 ERROR_PAUSE = 0.5
@@ -189,7 +189,7 @@ class Watcher(ABC):
         self._is_running = threading.Lock()  # held by the thread, or by `stop`
         self._is_held = False  # by `stop`
         self._is_stopped = False
-        self._rest = SHORTEST_REST
+        self._backoff = SHORTEST_BACKOFF
         self._change = threading.Lock()  # released to wake the thread
         self._change.acquire()
 
@@ -280,7 +280,7 @@ class Watcher(ABC):
                     now = time.monotonic()
                     if calls:
                         ends = now + self.linger
-                        self.wait_for_change(self._look(calls))
+                        self.wait_for_change(self._poll(calls))
                     elif now < ends and self._lingers:
                         self.wait_for_change(ends - now)
                     else:
@@ -309,7 +309,7 @@ class Watcher(ABC):
                 del calls[key]
         self.has_calls = bool(calls)  # from now on, changes are announced
 
-    def _look(self, calls: WaitingCalls) -> float:
+    def _poll(self, calls: WaitingCalls) -> float:
         """Wake as many calls as there are messages. Returns the seconds after which to look again."""
         if all(call.woken_at is not None for call in chain(*calls.values())):  # there is no call to wake
             return RETRY
@@ -325,13 +325,13 @@ class Watcher(ABC):
             if next_in is not None:
                 pause = min(pause, max(next_in, 0.001))
         if is_woken:
-            self._rest = SHORTEST_REST
+            self._backoff = SHORTEST_BACKOFF
         else:  # publishers should not have to share the CPU with looks in vain
-            self.rest(self._rest)
-            self._rest = min(2 * self._rest, LONGEST_REST)
+            self.back_off(self._backoff)
+            self._backoff = min(2 * self._backoff, LONGEST_BACKOFF)
         return pause
 
-    def rest(self, seconds: float) -> None:
+    def back_off(self, seconds: float) -> None:
         """Notice no change for some time, after a look that woke no call."""
         time.sleep(seconds)
 

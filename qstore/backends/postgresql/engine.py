@@ -144,7 +144,7 @@ def connected(engine: Engine) -> Iterator[Connection]:
     try:
         connection = _connect(engine)
     except TypeError as error:
-        raise _unreadable(engine, error) from error
+        raise _sql_ascii_error(engine, error) from error
     with connection:
         yield connection
 
@@ -249,7 +249,7 @@ def _end_manual_transactions(connection: Connection) -> None:
         raise
 
 
-def _unreadable(engine: Engine, error: TypeError) -> BackendUnsupported:
+def _sql_ascii_error(engine: Engine, error: TypeError) -> BackendUnsupported:
     # With SQL_ASCII, psycopg returns bytes for text. SQLAlchemy then fails when it parses the server's version with
     # a function of `re`. Other errors come from the driver, for example for an option in the URL.
     functions = [frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)]

@@ -25,7 +25,7 @@ from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 POLL_INTERVAL = 0.05
 """Seconds between two looks at the messages without notifications."""
 
-MOST_IN_VAIN = 3
+MAX_EMPTY_NOTIFICATIONS = 3
 """After so many notifications without a message, such as those of other queues, the thread rests between looks."""
 
 
@@ -47,9 +47,9 @@ class Listener(EngineWatcher):
     """When the statement that is running was sent."""
     _was_notified = False
     """Whether a notification has come since the last look that woke no call."""
-    _has_news = False
+    _has_new_notification = False
     """The same since the last wait. One can come with the answer to a statement."""
-    _in_vain = 0
+    _empty_notifications = 0
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
@@ -99,7 +99,7 @@ class Listener(EngineWatcher):
         with self._awaiting_answer():
             available = super().read(context, operation, *args)
         if available[0]:  # more messages can follow without a notification
-            self._notified_at, self._in_vain = max(self._notified_at, time.monotonic()), 0
+            self._notified_at, self._empty_notifications = max(self._notified_at, time.monotonic()), 0
         return available
 
     @override
@@ -123,7 +123,7 @@ class Listener(EngineWatcher):
 
     def _note_notification(self, *_: object) -> None:
         self._notified_at, self._was_notified = max(self._notified_at, time.monotonic()), True
-        self._has_news = True
+        self._has_new_notification = True
 
     def _listen(self, stack: ExitStack) -> None:
         if self._is_asyncpg:  # it reads from its socket by itself, in the thread's event loop
@@ -137,11 +137,11 @@ class Listener(EngineWatcher):
             self._driver.add_termination_listener(notified)
             await_only(self._driver.add_listener(CHANNEL, notified))
         else:
-            self._alarm, ringing = map(stack.enter_context, socket.socketpair())
-            ringing.setblocking(False)
-            self._interrupt = partial(ringing.send, b"!")
+            self._wakeup_reader, wakeup_writer = map(stack.enter_context, socket.socketpair())
+            wakeup_writer.setblocking(False)
+            self._interrupt = partial(wakeup_writer.send, b"!")
             self._selector = stack.enter_context(selectors.DefaultSelector())
-            for each in (self._alarm, self._driver.fileno()):
+            for each in (self._wakeup_reader, self._driver.fileno()):
                 self._selector.register(each, selectors.EVENT_READ)
             if not self._is_psycopg2:  # psycopg2 appends the notifications to a list
                 self._driver.add_notify_handler(self._note_notification)
@@ -152,11 +152,11 @@ class Listener(EngineWatcher):
         self._connection.commit()
 
     @override
-    def rest(self, seconds: float) -> None:
+    def back_off(self, seconds: float) -> None:
         was_notified, self._was_notified = self._was_notified, False
-        self._in_vain += was_notified
-        if self._only_polls or (was_notified and self._in_vain > MOST_IN_VAIN):
-            super().rest(seconds)
+        self._empty_notifications += was_notified
+        if self._only_polls or (was_notified and self._empty_notifications > MAX_EMPTY_NOTIFICATIONS):
+            super().back_off(seconds)
 
     @override
     def wait_for_change(self, timeout: float) -> None:
@@ -178,13 +178,13 @@ class Listener(EngineWatcher):
 
     def _wait_for_socket(self, seconds: float) -> None:
         self._take_notifications()
-        for key, _ in self._selector.select(0 if self._has_news else seconds):
-            if key.fileobj is self._alarm:
-                self._alarm.recv(4096)
+        for key, _ in self._selector.select(0 if self._has_new_notification else seconds):
+            if key.fileobj is self._wakeup_reader:
+                self._wakeup_reader.recv(4096)
             else:
                 self._driver.poll() if self._is_psycopg2 else self._driver.pgconn.consume_input()
                 self._take_notifications()
-        self._has_news = False
+        self._has_new_notification = False
 
     def _take_notifications(self) -> None:
         """Note the notifications that psycopg or psycopg2 has read from the socket."""

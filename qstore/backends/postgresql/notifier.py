@@ -58,7 +58,7 @@ class Notifier:
     """Decides when the operations on one engine notify. `commits`: each statement commits by itself."""
 
     def __init__(self) -> None:
-        self._is_heard = False
+        self._has_listeners = False
         self._next_check = 0.0
         self._next_notification = {True: 0.0, False: 0.0}
 
@@ -69,7 +69,7 @@ class Notifier:
 
     def for_send(self, *, commits: bool) -> When:
         """Return the value of `:notify` for a send that begins now."""
-        if not self._is_heard:
+        if not self._has_listeners:
             return "never"
         if commits:
             return "in turn of statements"
@@ -83,8 +83,8 @@ class Notifier:
         with suppress(*ERRORS) if commits else nullcontext():
             if (now := time.monotonic()) >= self._next_check:
                 self._next_check = now + CHECK_INTERVAL
-                [self._is_heard] = execute(IS_HELD).fetchone()
-            if self._is_heard and not has_notified and self._is_due(commits=commits):
+                [self._has_listeners] = execute(IS_HELD).fetchone()
+            if self._has_listeners and not has_notified and self._is_due(commits=commits):
                 execute(NOTIFY_AND_COMMIT if commits else NOTIFY)
 
     def _is_due(self, *, commits: bool) -> bool:

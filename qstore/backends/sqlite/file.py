@@ -20,8 +20,8 @@ from qstore.backends.database.errors import (
     translating_probe_errors,
 )
 from qstore.backends.sqlite.file_lock import remove_turso_index, sqlite_open_lock, uri
-from qstore.backends.sqlite.fork import Identity, leave_file_to_parent, used_by_parent
-from qstore.backends.sqlite.probe import log_waits, refuse_other_files, retry_while_busy
+from qstore.backends.sqlite.fork import FileIdentity, leave_file_to_parent, used_by_parent
+from qstore.backends.sqlite.probe import has_nonempty_log, refuse_other_files, retry_while_busy
 from qstore.errors import BackendUnsupported, FormatError
 from qstore.validation import check_choice
 
@@ -52,7 +52,7 @@ class FileConnection(sqlite3.Connection):
     """A connection that supports weak references, and knows whether it is open and which log it writes to."""
 
     is_open = True
-    log: Identity | None = None
+    log: FileIdentity | None = None
     directory: str | int
     """The directory of the file: a descriptor, because `os.stat` then takes half the time, or its path."""
     _close_directory: Callable[[], object] = staticmethod(lambda: None)
@@ -91,7 +91,7 @@ class StoreFile:
         self.watcher: Any = None
         """The file's FileWatcher, once a store uses the file."""
         self._durability = durability
-        self._identity: Identity | None = None
+        self._identity: FileIdentity | None = None
         self._is_lost = False
         self._checked: tuple[object, object] | None = None
         """The time of the directory and the identity of the log when both files were last in place."""
@@ -233,7 +233,7 @@ class StoreFile:
             return "mode=rwc" if self._identity is None else "mode=rw"
         # A read-only connection leaves an empty log behind if there was none; a writable one deletes it. But if there
         # is a log, a writable connection would write it into the file. PRAGMA query_only holds in both cases.
-        return "mode=ro" if log_waits(self.path) else "mode=rw"
+        return "mode=ro" if has_nonempty_log(self.path) else "mode=rw"
 
     def _configure(self, connection: sqlite3.Connection) -> None:
         connection.execute("PRAGMA foreign_keys = ON")
@@ -282,7 +282,7 @@ def shared_file(path: str, *, read_only: bool, durability: Durability, fair: boo
     return file
 
 
-def _identities(path: str) -> tuple[Identity | None, Identity | None]:
+def _identities(path: str) -> tuple[FileIdentity | None, FileIdentity | None]:
     """The inode and device of a file, and of its write-ahead log."""
     file = log = None
     try:

@@ -10,10 +10,10 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-Identity = tuple[int, int]
+FileIdentity = tuple[int, int]
 """Inode and device."""
 
-used_by_parent: set[Identity] = set()
+used_by_parent: set[FileIdentity] = set()
 """Files on which the parent of this process had a connection in use when it forked."""
 
 _short_connections: list[str] = []

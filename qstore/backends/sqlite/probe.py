@@ -20,7 +20,7 @@ from qstore.errors import FormatError
 
 T = TypeVar("T")
 
-FLOOR = (3, 35, 0)
+OLDEST_SQLITE = (3, 35, 0)
 """The oldest supported SQLite. It is the first with RETURNING."""
 
 TURSO, ASYNC_TURSO = "sqlite+qstore_turso", "sqlite+qstore_aioturso"
@@ -34,11 +34,11 @@ _SMALLEST_PAGE = 512
 
 def check_version(target: Callable[[], str]) -> None:
     """FormatError if the SQLite library is too old."""
-    if sqlite3.sqlite_version_info < FLOOR:
+    if sqlite3.sqlite_version_info < OLDEST_SQLITE:
         raise FormatError(
             "this Python's SQLite library is too old",
             found=f"SQLite {sqlite3.sqlite_version}",
-            supported=f"SQLite {'.'.join(map(str, FLOOR))} or newer",
+            supported=f"SQLite {'.'.join(map(str, OLDEST_SQLITE))} or newer",
             target=target(),
         )
 
@@ -85,7 +85,7 @@ def _probe(path: str, inspect: Callable[[Connection], T]) -> T:
     SQLite may rebuild the log's index (`-shm`). Do not prevent this with `readonly_shm` or a hard link: all connections
     of a process use the index that the first one has opened. Other threads could then not write, or would lose commits.
     """
-    first, second = ("mode=ro", "mode=rw") if log_waits(path) else ("mode=rw", "mode=ro")
+    first, second = ("mode=ro", "mode=rw") if has_nonempty_log(path) else ("mode=rw", "mode=ro")
     with translating_errors(path):
         try:
             return retry_while_busy(lambda: _inspect(path, first, inspect))
@@ -106,7 +106,7 @@ def _inspect(path: str, mode: str, inspect: Callable[[Connection], T]) -> T:
             raise error.orig or error from error
 
 
-def log_waits(path: str) -> bool:
+def has_nonempty_log(path: str) -> bool:
     """Whether there is a write-ahead log beside the file that is not empty. Does not open it."""
     try:
         return os.stat(os.path.realpath(path) + "-wal").st_size > 0

@@ -116,14 +116,14 @@ class Statements:
 class _Prepared:
     """A prepared statement with its parameters, which are named or positional."""
 
-    __slots__ = ("_named", "_places", "columns", "describes_schema", "inserts", "reads", "statement")
+    __slots__ = ("_count", "_named", "columns", "describes_schema", "inserts", "reads", "statement")
 
     def __init__(self, sql: str, statement: Any) -> None:
         self.statement: Any = statement
         self.columns = len(statement.columns())
-        places = [place for place in _PARAMETER.findall(sql) if place]
-        self._named = {place[1:]: statement.named_position(place) for place in places if place[0] != "?"}
-        self._places = len(self._named) + sum(place[0] == "?" for place in places)
+        markers = [marker for marker in _PARAMETER.findall(sql) if marker]
+        self._named = {marker[1:]: statement.named_position(marker) for marker in markers if marker[0] != "?"}
+        self._count = len(self._named) + sum(marker[0] == "?" for marker in markers)
         found = _FIRST_WORD.match(sql)
         word = found[1].upper() if found else ""
         self.describes_schema = word == "PRAGMA" and "(" in sql  # such as table_info(kv)
@@ -145,9 +145,9 @@ class _Prepared:
                     raise sqlite3.ProgrammingError(f"You did not supply a value for binding parameter :{name}.")
                 bind(position, _value(values[name]))
             return
-        if len(values) != self._places:
+        if len(values) != self._count:
             raise sqlite3.ProgrammingError(
-                f"Incorrect number of bindings supplied. The statement uses {self._places}, but got {len(values)}."
+                f"Incorrect number of bindings supplied. The statement uses {self._count}, but got {len(values)}."
             )
         for position, value in enumerate(values, 1):
             bind(position, _value(value))

@@ -15,7 +15,7 @@ from qstore.backends.database.errors import in_one_line
 from qstore.backends.engines import log_size
 from qstore.backends.sqlite.file import CHECKPOINT
 from qstore.backends.sqlite.host_transaction import is_in_transaction, savepoint_can_commit
-from qstore.backends.sqlite.probe import FLOOR, on_turso
+from qstore.backends.sqlite.probe import OLDEST_SQLITE, on_turso
 
 Check = Callable[[Connection], Iterator[str]]
 
@@ -78,8 +78,8 @@ def checks(engine: Engine, *, own: bool) -> Iterator[tuple[str, Check]]:
 
 
 def _version() -> Iterator[str]:
-    if sqlite3.sqlite_version_info < FLOOR:
-        floor = ".".join(map(str, FLOOR))
+    if sqlite3.sqlite_version_info < OLDEST_SQLITE:
+        floor = ".".join(map(str, OLDEST_SQLITE))
         yield f"SQLite {sqlite3.sqlite_version} is too old: qstore needs {floor} or newer; use a newer Python"
 
 
