@@ -15,7 +15,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from qstore.errors import InvalidType, QstoreError
 from qstore.tasks.running import current_call
 from qstore.tasks.sent import AnyCall
-from qstore.tasks.steps import LONGEST_NAME, NoSignal, StepLog, UnfitTask
+from qstore.tasks.steps import LONGEST_NAME, NoSignal, StepLog, StepMisuse
 from qstore.validation import Seconds, check_text, seconds
 from qstore.worker.handler import current_session
 from qstore.worker.sessions.base import sync_session
@@ -127,13 +127,13 @@ def _step_log(*, is_async: bool) -> StepLog | None:
         return None
     task = f"the task {call.task.name}"
     if call.is_atomic:
-        raise UnfitTask(f"steps commit on their way, but {task} is atomic. Give it atomic=False")
+        raise StepMisuse(f"steps commit on their way, but {task} is atomic. Give it atomic=False")
     if not call.has_session:
-        raise UnfitTask(
+        raise StepMisuse(
             f"steps need a session, but {task} is sync and its worker is async. Make the task async and await its"
             " steps, or give its queue a worker with a sessionmaker"
         )
     if ((sync := sync_session(session := current_session())) is not session) != is_async:
         advice = "Use steps.run, sleep and wait" if is_async else "Await steps.run_async, sleep_async and wait_async"
-        raise UnfitTask(f"{task} is {'not ' if is_async else ''}async. {advice}")
+        raise StepMisuse(f"{task} is {'not ' if is_async else ''}async. {advice}")
     return call.steps(sync)

@@ -38,8 +38,8 @@ class Admission:
         self, task: Task[..., Any], call: StoredCall, time_left: float, write_with_lease: Callable[[Write], None]
     ) -> Callable[[], None] | None:
         """Let a call run, or raise Park. Returns the function that gives up its places, if it has any."""
-        lines, token = [limit.queue_of(call) for limit in task.task_limits], uuid4().hex
-        with_places = [line for line in lines if line.rule.at_once is not None]
+        limit_queues, token = [limit.queue_of(call) for limit in task.task_limits], uuid4().hex
+        with_slots = [limit_queue for limit_queue in limit_queues if limit_queue.rule.at_once is not None]
         full: LimitQueue | None = None
         resumes = False
 
@@ -48,22 +48,27 @@ class Admission:
             stores = self._stores.joined(join)
             stores.activity.require_calls()
             resumes = bool(self._resuming(stores, [call]))
-            full = admit(stores, lines, CallId(call.queue, call.id), token, resumes=resumes)
+            full = admit(stores, limit_queues, CallId(call.queue, call.id), token, resumes=resumes)
 
-        def after_parking(stores: CallStores, line: LimitQueue) -> None:
-            self._park_backlog(stores, call, line, resumes=resumes)
-            for each in lines:  # a place can have become free since, and the call has given up its turn in the others
+        def after_parking(stores: CallStores, limit_queue: LimitQueue) -> None:
+            self._park_backlog(stores, call, limit_queue, resumes=resumes)
+            for (
+                each
+            ) in limit_queues:  # a place can have become free since, and the call has given up its turn in the others
                 each.wake(stores)
 
-        def leave(stores: CallStores) -> set[str]:
-            woken = (line.wake(stores, freed=Slot(line.key, token, call.queue, call.id)) for line in with_places)
+        def free_slots(stores: CallStores) -> set[str]:
+            woken = (
+                limit_queue.wake(stores, freed=Slot(limit_queue.key, token, call.queue, call.id))
+                for limit_queue in with_slots
+            )
             return set[str]().union(*woken)
 
         write_with_lease(decide)
         if full is not None:
             reason, seconds = full.reason(call.task, resumes=resumes), until_deadline(PARKED_FOR, time_left)
-            raise Park(self._stores, call, reason, seconds, partial(after_parking, line=full))
-        return (lambda: self._on_woken(self._stores.transaction(leave))) if with_places else None
+            raise Park(self._stores, call, reason, seconds, partial(after_parking, limit_queue=full))
+        return (lambda: self._on_woken(self._stores.transaction(free_slots))) if with_slots else None
 
     def park_after_shutdown(self, task: Task[..., Any], call: StoredCall, error: BaseException) -> None:
         """If a shutdown has ended the run of a task with a rate, raise Park for no time, so that the call resumes."""
@@ -75,7 +80,7 @@ class Admission:
         ids = [call.id for call in calls if _has_rate(self._tasks.lookup(call.task))]
         return Starts(stores).resuming(calls[0].queue, ids) if ids else set()
 
-    def _park_backlog(self, stores: CallStores, first: StoredCall, line: LimitQueue, *, resumes: bool) -> None:
+    def _park_backlog(self, stores: CallStores, first: StoredCall, limit_queue: LimitQueue, *, resumes: bool) -> None:
         """Park the next messages of the queue too, as long as half of them belong in the same line.
 
         One by one, thousands of calls would hold up the others for a long time. This takes no lock of the key: on
@@ -93,7 +98,7 @@ class Admission:
                 is_own = (
                     call is not None
                     and not message.previous_lease_expired
-                    and line in self._tasks.limit_queues_of(call)
+                    and limit_queue in self._tasks.limit_queues_of(call)
                 )
                 if call is not None and is_own and (found := readiness(stores, call, now)).state == "ready":
                     own[call] = message.received, until_deadline(PARKED_FOR, found.time_left)
@@ -106,7 +111,7 @@ class Admission:
                 forget_postponements(stores, list(own))
             for task in {call.task for call in own}:
                 ids = [call.id for call in own if call.task == task]
-                Parked(stores).park(first.queue, ids, line.reason(task, resumes=resumes), PARKED_FOR)
+                Parked(stores).park(first.queue, ids, limit_queue.reason(task, resumes=resumes), PARKED_FOR)
             if 2 * len(own) < count:
                 break
             count *= 2

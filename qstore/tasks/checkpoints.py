@@ -17,7 +17,7 @@ from qstore.commit_writes import write_pending
 from qstore.repository import Join, awaiting
 from qstore.tasks.current import CurrentMessage
 from qstore.worker.delivery import Write
-from qstore.worker.sessions.base import follower_of
+from qstore.worker.sessions.base import handler_session_of
 from qstore.worker.sessions.ordinary import OrdinarySession
 
 TICK = 1e-6
@@ -79,12 +79,12 @@ class Checkpoints:
         An error that follows a forgotten one is no progress. Otherwise, a step that always fails could be retried
         for ever.
         """
-        earlier, delivery = self.kept.get(checkpoint.name, BEGUN), self.message._followed()
+        earlier, delivery = self.kept.get(checkpoint.name, BEGUN), self.message._attached_delivery()
         is_progress = checkpoint.kind == "step" or (checkpoint.kind == "error" and earlier.kind != "forgotten error")
         if is_progress and delivery is not None and delivery.counted_attempt > 1:
             self._save([checkpoint, BEGUN._replace(until=self.call.attempts - 1)])
             delivery.ignore_attempts(self.call.attempts - 1)
-            self.message._follow(delivery)
+            self.message._attach(delivery)
         else:
             self._save([checkpoint])
         self.kept[checkpoint.name] = checkpoint
@@ -92,8 +92,8 @@ class Checkpoints:
 
     def commit(self, write: Write | None = None) -> None:
         """Commit the session, together with a write."""
-        if isinstance(followed := follower_of(self.session), OrdinarySession):
-            followed.commit_with(write)
+        if isinstance(tracked := handler_session_of(self.session), OrdinarySession):
+            tracked.commit_with(write)
         elif self._commit_in_test is not None:
             write_pending(self.session)
             self._commit_in_test()  # first, because it restores the test's role

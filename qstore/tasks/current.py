@@ -28,12 +28,12 @@ class _Running:
     def _set_arguments(self, arguments: Mapping[str, Any]) -> None:
         object.__setattr__(self, "_arguments", arguments)
 
-    def _follow(self, delivery: Delivery) -> None:
+    def _attach(self, delivery: Delivery) -> None:
         """Called by the worker, and again when a step has changed how many attempts are left."""
         object.__setattr__(self, "_delivery", delivery)
         object.__setattr__(self, "is_last_attempt", delivery.is_last_attempt)
 
-    def _followed(self) -> Delivery | None:
+    def _attached_delivery(self) -> Delivery | None:
         return getattr(self, "_delivery", None)
 
 
@@ -69,7 +69,7 @@ class CurrentMessage(_Running):
     @property
     def should_stop(self) -> bool:
         """Whether the call was cancelled, its timeout is over, or its worker shuts down."""
-        delivery = self._followed()
+        delivery = self._attached_delivery()
         return delivery is not None and (delivery.is_abandoned or delivery.is_stopping)
 
     def raise_if_stopped(self) -> None:
@@ -84,7 +84,7 @@ class CurrentMessage(_Running):
             _check_number("of", of)
         if note is not None and not isinstance(note, str):
             raise InvalidType.of("note", note, "str or None")
-        if (delivery := self._followed()) is not None:
+        if (delivery := self._attached_delivery()) is not None:
             value = {"attempt": self.attempt, "done": done, "of": of, "note": note and storable(note[:LONGEST_NOTE])}
             delivery.progress = progress_key(self.ref), json.dumps(value).encode()
 

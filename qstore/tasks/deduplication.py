@@ -15,7 +15,7 @@ from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
 from qstore.localkv.repository import LONGEST_KEY
 from qstore.localqueue import LocalQueueRepository
-from qstore.tasks.message import Message
+from qstore.tasks.message import OutgoingMessage
 from qstore.tasks.sent import Sent
 
 KEY_LIFETIME = 90 * 86400
@@ -30,7 +30,7 @@ def key_of(scope: str, task: str, unique: str, *, has_period: bool) -> str:
     return key if len(key.encode()) <= LONGEST_KEY else f"qstore:{kind}:{sha256(rest.encode()).hexdigest()}"
 
 
-def take_key(stores: CallStores, message: Message) -> Sent | None:
+def take_key(stores: CallStores, message: OutgoingMessage) -> Sent | None:
     """Lock the key of a message. Returns the earlier call that makes it superfluous, or None if it must be sent."""
     localkv, period = stores.localkv, message.options.unique_for
     if period is None:
@@ -46,7 +46,7 @@ def take_key(stores: CallStores, message: Message) -> Sent | None:
     return None
 
 
-def save_key(stores: CallStores, message: Message, sent: Sent, delay: float) -> None:
+def save_key(stores: CallStores, message: OutgoingMessage, sent: Sent, delay: float) -> None:
     """Let the key point to the call that was sent."""
     if (period := message.options.unique_for) is None:
         stores.localkv.put(message.key, b"%d" % sent.id, ttl=delay + KEY_LIFETIME)
@@ -54,7 +54,7 @@ def save_key(stores: CallStores, message: Message, sent: Sent, delay: float) -> 
         stores.localkv.put(message.key, sent.ref.encode(), ttl=period)
 
 
-def _holder(stores: CallStores, message: Message, id: int) -> StoredCall | None:
+def _holder(stores: CallStores, message: OutgoingMessage, id: int) -> StoredCall | None:
     """Return the call to which a key points, in any queue, if it waits for its first attempt and can still start."""
     for name in dict.fromkeys((message.options.queue, *stores.names)):
         for call in stores.calls(name, [id]):
@@ -63,14 +63,14 @@ def _holder(stores: CallStores, message: Message, id: int) -> StoredCall | None:
     return None
 
 
-def _replace(stores: CallStores, old: StoredCall, message: Message) -> bool:
+def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> bool:
     """Give a waiting call the contents of a message. Returns False if the message must be sent as a new call."""
     queue, options, fields = stores.queue(old.queue), message.options, message.fields.copy()
     parked = Parked(stores).get(old.queue, old.id) if stores.activity.has_calls() else None
-    lines = message.tasks.limit_queues_of(StoredCall(old.queue, old.id, old.task, dict(fields)))
+    limit_queues = message.tasks.limit_queues_of(StoredCall(old.queue, old.id, old.task, dict(fields)))
     is_moved = old.group != (message.group if options.is_ordered else None)
     # Under the same limit, it stays parked. After each wake-up, a worker would claim it, which frees its key.
-    must_wake = parked is not None and all(line.key != parked.key for line in lines)
+    must_wake = parked is not None and all(each.key != parked.key for each in limit_queues)
     if options.expires is not None or message.debounces:
         due_at = stores.now() if parked else _debounce(stores, old, message)  # a parked call has been due
     if options.expires is not None:
@@ -88,7 +88,7 @@ def _replace(stores: CallStores, old: StoredCall, message: Message) -> bool:
     return True
 
 
-def _debounce(stores: CallStores, old: StoredCall, message: Message) -> float:
+def _debounce(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> float:
     """Move a waiting call if the message has `max_delay`. Returns when the call is due, or now if it is due already."""
     queue = stores.queue(old.queue)
     rows, now = queue._lock([old.id]), stores.now()

@@ -38,9 +38,9 @@ from qstore.worker import MessageOptions, Reject, Retry
 from qstore.worker.delivery import Delivery, Message, Rules, Write
 from qstore.worker.events import log
 from qstore.worker.handler import (
+    Capabilities,
     GetSession,
     Handler,
-    Known,
     PeriodicFunction,
     WriteWithLease,
     loop_of_thread,
@@ -86,25 +86,25 @@ class TaskHandler(Handler):
         self._tasks, self._schedules, self._queue, self._stores = schedules.tasks, schedules, queue, stores
         self.localkv, self.waker, self.shared_periodic = localkv, waker, periodic
         self._is_async, self._has_around = is_async, has_around
-        self._admission = Admission(self._tasks, stores, waker.tell)
+        self._admission = Admission(self._tasks, stores, waker.notify)
 
     @override
-    def known(self) -> Known:
+    def capabilities(self) -> Capabilities:
         """Return the tasks that the worker can run, also those of other queues, and the schedules of its queue."""
         tasks, schedules = self._tasks.registered.copy(), self._schedules.registered.copy()
-        fit = [task for task in tasks.values() if not task.session_mismatch(is_async=self._is_async)]
-        return Known(
-            [name for task in fit for name in (task.name, *task.former_names)],
+        runnable = [task for task in tasks.values() if not task.session_mismatch(is_async=self._is_async)]
+        return Capabilities(
+            [name for task in runnable for name in (task.name, *task.former_names)],
             [name for name, each in schedules.items() if each.task.queue == self._queue],
         )
 
     @override
-    def begin_run(self, look_again: Callable[[], None]) -> None:
-        self.waker.on_woken[self._queue] = look_again
+    def begin_run(self, end_wait: Callable[[], None]) -> None:
+        self.waker.on_woken[self._queue] = end_wait
 
     @override
     def wake_for_drain(self, engine: Engine) -> bool:
-        return self.waker.look(engine)
+        return self.waker.poll(engine)
 
     @override
     def warnings(self) -> list[str]:
@@ -148,7 +148,7 @@ class TaskHandler(Handler):
     def surround(self, delivery: Delivery, write_with_lease: WriteWithLease) -> Iterator[None]:
         if not isinstance(stored := delivery.message.parsed, StoredCall):
             raise Dropped if delivery.message.payload == STUB else Reject(NO_KIND)
-        leave = None
+        free_slots = None
         with used_for(Use.QSTORE):
             time_left = self._check_ready(delivery, stored) if stored.has_conditions else math.inf
             call = self._read(delivery, stored)
@@ -156,7 +156,9 @@ class TaskHandler(Handler):
             if call.task.limits or stored.has_conditions or stored.started_at is not None:
                 with used_for(Use.QSTORE), self._before_task(stored):
                     if call.task.limits:
-                        leave = self._admission.enter(call.task, stored, time_left, partial(write_with_lease, delivery))
+                        free_slots = self._admission.enter(
+                            call.task, stored, time_left, partial(write_with_lease, delivery)
+                        )
                     free_unique_keys(self._stores, [stored])  # so the task sees the changes of each skipped sender
                     call.resume()
             with call.as_current(is_async=self._is_async):
@@ -168,9 +170,9 @@ class TaskHandler(Handler):
             self._admission.park_after_shutdown(call.task, stored, error)
             raise
         finally:
-            if leave is not None:
+            if free_slots is not None:
                 with suppress(*STORE_ERRORS), used_for(Use.QSTORE):  # then the place ends with the lease
-                    leave()
+                    free_slots()
 
     @override
     def call_of(self, message: Message) -> dict[str, str]:
@@ -178,7 +180,7 @@ class TaskHandler(Handler):
 
     @override
     def on_failure(self, delivery: Delivery, error: BaseException, runtime: Runtime, *, is_dead: bool) -> None:
-        def tell() -> None:
+        def call_middleware() -> None:
             session_of_attempt.set(None)  # it has ended, or belongs to a task that hangs
             message = (has_run and current_message()) or self._message_without_run(delivery)
             for each in self._tasks.middleware:
@@ -191,7 +193,7 @@ class TaskHandler(Handler):
         if self._tasks.middleware:
             context, delivery.context = delivery.context, None
             has_run = context is not None
-            runtime.run_in(copy_context() if context is None else context, tell)
+            runtime.run_in(copy_context() if context is None else context, call_middleware)
 
     def _message_without_run(self, delivery: Delivery) -> CurrentMessage:
         """Return the message of a call that has failed before its task, for example after a crash."""
@@ -245,7 +247,7 @@ class TaskHandler(Handler):
         except InvalidInput as error:
             self._postpone(stored, error, was_run=delivery.message.previous_lease_expired)
         call.is_atomic, call.delivery, call.history = rules.atomic, delivery, self.history
-        call.message._follow(delivery)
+        call.message._attach(delivery)
         return call
 
     def _ending(self, call: StoredCall, ending: Ending) -> Write:

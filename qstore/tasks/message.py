@@ -119,7 +119,7 @@ class SendOptions:
 
 
 @dataclass(eq=False, slots=True)
-class Message:
+class OutgoingMessage:
     """The message of a call. `fields`: its JSON object. `key`: in the localkv; empty if it is not unique."""
 
     tasks: TaskQueues

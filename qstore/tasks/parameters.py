@@ -132,11 +132,11 @@ class Parameters:
         except InvalidInput:
             raise
         except TypeError as error:
-            raise self._unfit(f": {error}") from error
+            raise self._mismatch(f": {error}") from error
         if self._rest is not None and self._takes_any_name:
             rest = arguments.pop(self._rest.name, {})
             if twice := rest.keys() & self._named.keys():
-                raise self._unfit(f", found the positional-only {min(twice)} as a keyword")
+                raise self._mismatch(f", found the positional-only {min(twice)} as a keyword")
             arguments |= rest
         return arguments
 
@@ -164,7 +164,7 @@ class Parameters:
     def stored_value(self, name: str, data: Mapping[str, Any]) -> Any:
         """Return the JSON value of an argument in a message, or that of its default."""
         if not isinstance(data, Mapping):
-            raise self._unfit(f" in a dict, found a {type(data).__name__}")
+            raise self._mismatch(f" in a dict, found a {type(data).__name__}")
         if name in data:
             return data[name]
         return to_jsonable_python(self.all[name].default, fallback=str)
@@ -223,13 +223,13 @@ class Parameters:
 
     def _check_names(self, arguments: object) -> None:
         if not isinstance(arguments, Mapping):
-            raise self._unfit(f" in a dict, found a {type(arguments).__name__}")
+            raise self._mismatch(f" in a dict, found a {type(arguments).__name__}")
         for name in arguments:
             if not self.takes(name):
-                raise self._unfit(f", found the unknown argument {short_repr(name)}")
+                raise self._mismatch(f", found the unknown argument {short_repr(name)}")
         for name, each in self._named.items():
             if name not in arguments and each.default is each.empty:
-                raise self._unfit(f", but {name} is missing")
+                raise self._mismatch(f", but {name} is missing")
 
     def takes(self, name: object) -> bool:
         """Whether a call can have an argument of this name. `**kwargs` takes any but that of the session or context."""
@@ -237,7 +237,7 @@ class Parameters:
             return True
         return self._takes_any_name and isinstance(name, str) and self.all.get(name, self._rest) is self._rest
 
-    def _unfit(self, found: str) -> InvalidType:
+    def _mismatch(self, found: str) -> InvalidType:
         names = ", ".join("**" * (each is self._rest) + name for name, each in self._sent.parameters.items())
         return InvalidType("arguments", f"expected the arguments of {self._name}({names}){found}{self._wrapped()}")
 

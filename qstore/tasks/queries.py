@@ -66,7 +66,7 @@ class CallQueries(Catalog):
     def status(self, bind: AsyncBind, call: AnyCall) -> Coroutine[Any, Any, CallStatus | None]: ...
     def status(self, bind: Any, call: AnyCall) -> Any:
         """Return what is known about a call, or None. `call`: a `Sent`, a `CallStatus`, or its `ref`."""
-        return self._ask(bind, lambda calls: calls.status(ref_of(call)))
+        return self._run_on_calls(bind, lambda calls: calls.status(ref_of(call)))
 
     @overload
     def steps(self, bind: Bind, call: AnyCall) -> list[StepStatus]: ...
@@ -77,7 +77,7 @@ class CallQueries(Catalog):
 
         A succeeded or cancelled call keeps its last 100 as long as its history, without their results.
         """
-        return self._ask(bind, lambda calls: calls.steps(ref_of(call)))
+        return self._run_on_calls(bind, lambda calls: calls.steps(ref_of(call)))
 
     @overload
     def find(self, bind: Bind, *, limit: int = 100, **conditions: Unpack[Conditions]) -> list[CallStatus]: ...
@@ -93,7 +93,7 @@ class CallQueries(Catalog):
         - `since`, `until`: the earliest and the latest `sent_at`. An aware datetime, or a duration such as `"12h"`.
         """
         filter = self._filter(conditions)
-        return self._ask(bind, lambda calls: calls.find(filter, limit).calls)
+        return self._run_on_calls(bind, lambda calls: calls.find(filter, limit).calls)
 
     @overload
     def cancel(self, bind: Bind, call: AnyCall) -> bool: ...
@@ -104,7 +104,7 @@ class CallQueries(Catalog):
         if ref_of(call) == self._own_ref() and not isinstance(sync_bind(bind) if is_async(bind) else bind, ENGINES):
             found = "found that of the running task, whose session could then commit nothing"
             raise InvalidInput("call", f"expected another call, {found}. To end the task, return, or raise Reject")
-        return self._ask(bind, lambda calls: calls.cancel([ref_of(call)]) > 0)
+        return self._run_on_calls(bind, lambda calls: calls.cancel([ref_of(call)]) > 0)
 
     @overload
     def cancel_all(self, bind: Bind, **conditions: Unpack[Conditions]) -> int: ...
@@ -117,7 +117,7 @@ class CallQueries(Catalog):
         the task's own call.
         """
         filter, own = self._filter(conditions), self._own_ref()
-        return self._ask(bind, lambda calls: calls.cancel_all(filter, but=own))
+        return self._run_on_calls(bind, lambda calls: calls.cancel_all(filter, but=own))
 
     @overload
     def retry_all(self, bind: Bind, **conditions: Unpack[Conditions]) -> int: ...
@@ -126,7 +126,7 @@ class CallQueries(Catalog):
     def retry_all(self, bind: Any, **conditions: Any) -> Any:
         """Make delayed calls due now, and redrive dead ones. Returns their number. Otherwise as `cancel_all`."""
         filter = self._filter(conditions)
-        return self._ask(bind, lambda calls: calls.retry_all(filter))
+        return self._run_on_calls(bind, lambda calls: calls.retry_all(filter))
 
     @overload
     def signal(self, bind: Bind, name: str, value: Any = None, keep: Seconds = KEEP) -> bool: ...
@@ -169,14 +169,14 @@ class CallQueries(Catalog):
                     found.append(json.loads(each.parameters._dump(name, value, [])))
         return found
 
-    def _ask(self, bind: Any, work: Callable[[Calls], Any]) -> Any:
+    def _run_on_calls(self, bind: Any, work: Callable[[Calls], Any]) -> Any:
         """For an async bind, this returns a coroutine, except in a sync task of an async worker."""
         if isinstance(bind, (Session, Connection, scoped_session, Engine, sessionmaker)):
             return work(self.calls_on(bind))
         if not is_async(bind):
             raise InvalidType.of("bind", bind, "a session, connection or engine first")
         inner = sync_bind(bind, write_for(self.stores.naming))
-        asking = greenlet_spawn(work, self.calls_on(inner))
+        coroutine = greenlet_spawn(work, self.calls_on(inner))
         if (loop := loop_to_send_on()) is not None and isinstance(inner, Engine):
-            return asyncio.run_coroutine_threadsafe(asking, loop).result()
-        return asking
+            return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
+        return coroutine

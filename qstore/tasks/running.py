@@ -206,10 +206,10 @@ class RunningCall:
         if (delivery := self.delivery) is None:
             return
 
-        def keep_runs(run_time: float) -> Write:
+        def save_run_time(run_time: float) -> Write:
             return lambda join: Runs(self.stores.joined(join)).save(self.stored, delivery.duration, run_time)
 
-        delivery.keep_runs = keep_runs
+        delivery.save_run_time = save_run_time
         self._end_with_ack()
 
     def _end_with_ack(self) -> None:

@@ -209,7 +209,7 @@ class Ticker:
         began = time.monotonic()
         for schedule in schedules:
             try:
-                self._look(engine, schedule, stored, now)
+                self._check(engine, schedule, stored, now)
             except StoreBusy as error:  # the other schedules would wait just as long
                 log(logging.INFO, "schedule %s: trying again soon: %s", schedule.name, in_one_line(error))
                 return min(pause, PAUSE_AFTER_CONFLICT)
@@ -257,7 +257,7 @@ class Ticker:
         stored = localkv.get_many([key for each in schedules for key in (each.key, each.message_key)])
         return datetime.fromtimestamp(localkv.now(), UTC), schedules, stored
 
-    def _look(self, engine: Engine, schedule: Schedule, stored: dict[str, bytes], now: datetime) -> None:
+    def _check(self, engine: Engine, schedule: Schedule, stored: dict[str, bytes], now: datetime) -> None:
         """Write only if there is a reason. Old and new workers must not take turns in storing their definitions."""
         state, is_announced = schedule.state(stored.get(schedule.key)), schedule.name in self._announced
         if is_announced:

@@ -23,7 +23,7 @@ from qstore.calls.stored import Fields
 from qstore.errors import InvalidInput, InvalidType
 from qstore.naming import Naming
 from qstore.tasks import deduplication
-from qstore.tasks.message import Message, SendOptions, check_headers
+from qstore.tasks.message import OutgoingMessage, SendOptions, check_headers
 from qstore.tasks.middleware import Sending, entered
 from qstore.tasks.parameters import Parameters
 from qstore.tasks.queues import TaskQueues
@@ -244,12 +244,12 @@ class Outgoing:
             check_headers(sending.headers)
             yield sending
 
-    def _messages(self, headers: Mapping[str, Any]) -> list[Message]:
+    def _messages(self, headers: Mapping[str, Any]) -> list[OutgoingMessage]:
         options, key = self.options, ""
         if options.unique is not None:
             scope = self.tasks.all_queues[0]  # not the queue of the task, which a deployment can change within a period
             key = deduplication.key_of(scope, self.name, options.unique, has_period=options.unique_for is not None)
-        messages = [Message(self.tasks, options, group, fields.copy(), key) for group, fields in self.calls]
+        messages = [OutgoingMessage(self.tasks, options, group, fields.copy(), key) for group, fields in self.calls]
         for message in messages:
             if headers:
                 message.fields["headers"] = dict(headers)

@@ -53,11 +53,11 @@ class ListedCallFailed(CallFailed, Reject):
     """The `CallFailed` of `steps.wait_for`. Each retry would raise it again, so it makes a dead letter at once."""
 
 
-class UnfitTask(Reject, QstoreError):
+class StepMisuse(Reject, QstoreError):
     """A task uses its steps wrongly. No retry cures this, so its call becomes a dead letter."""
 
 
-class NotKept(UnfitTask, AttributeError):
+class NotKept(StepMisuse, AttributeError):
     """A task has used a part of a kept error that was not stored."""
 
 
@@ -202,7 +202,7 @@ class StepLog:
             self._raise_if_interrupted()
         if error is None or self._interruption is not None:
             return
-        delivery = self._checkpoints.message._followed()
+        delivery = self._checkpoints.message._attached_delivery()
         for each in _with_contexts(error):
             is_of_step = self._unkept is not None and self._unkept.is_seen_as(each)
             is_interruption = self._interrupts(each) and not isinstance(each, Retry)
@@ -229,7 +229,7 @@ class StepLog:
         if self._interruption is None and self._current is not None:
             found = f"{short_repr(name)} begins inside or beside {short_repr(self._current)}"
             advice = "Send a task for work that runs beside it"
-            self._interruption = UnfitTask(f"steps run one after the other, but {found}. {advice}")
+            self._interruption = StepMisuse(f"steps run one after the other, but {found}. {advice}")
         self._raise_if_interrupted()
         self._current = name
         try:
@@ -255,17 +255,19 @@ class StepLog:
     def _begin(self, name: str) -> Checkpoint | None:
         checkpoints = self._checkpoints
         if check_text("name", name, at_most=LONGEST_NAME) in self._seen:
-            raise UnfitTask(f"the step {short_repr(name)} comes twice in one run. In a loop, put a number in its name")
+            raise StepMisuse(f"the step {short_repr(name)} comes twice in one run. In a loop, put a number in its name")
         if has_uncommitted_changes(checkpoints.session):
             found = f"the step {short_repr(name)} begins with uncommitted changes, which each run would repeat"
-            raise UnfitTask(f"{found}. Make them inside a step, or after the last one")
+            raise StepMisuse(f"{found}. Make them inside a step, or after the last one")
         kept = checkpoints.kept
         if self._unkept is not None:
             checkpoints.keep(self._unkept.checkpoint)
             self._kept_errors.append(self._unkept)
             self._unkept = None
         if name not in kept and len(kept) - (BEGUN.name in kept) >= MOST_STEPS:
-            raise UnfitTask(f"a call can have {MOST_STEPS:,} steps. Do more in each, or send another call for the rest")
+            raise StepMisuse(
+                f"a call can have {MOST_STEPS:,} steps. Do more in each, or send another call for the rest"
+            )
         self._seen.add(name)
         return kept.get(name)
 
@@ -284,7 +286,7 @@ class StepLog:
             )
         except BaseException as error:
             checkpoints.roll_back()
-            is_cancelled, delivery = isinstance(error, asyncio.CancelledError), checkpoints.message._followed()
+            is_cancelled, delivery = isinstance(error, asyncio.CancelledError), checkpoints.message._attached_delivery()
             # If the commit was cancelled, nobody knows whether it has happened.
             if has_returned and (is_cancelled or (delivery is not None and delivery.has_store_failed)):
                 raise
@@ -300,8 +302,8 @@ class StepLog:
         if isinstance(error, BaseExceptionGroup):
             return any(map(self._interrupts, error.exceptions))
         if isinstance(error, asyncio.CancelledError):
-            return (delivery := self._checkpoints.message._followed()) is not None and delivery.is_abandoned
-        interruptions = Interrupted, Retry, LeaseLost, UnfitTask, KeyboardInterrupt, GeneratorExit
+            return (delivery := self._checkpoints.message._attached_delivery()) is not None and delivery.is_abandoned
+        interruptions = Interrupted, Retry, LeaseLost, StepMisuse, KeyboardInterrupt, GeneratorExit
         if isinstance(error, interruptions):
             return True
         return is_database_unavailable(error) and not is_of_other_database(
@@ -320,7 +322,7 @@ class StepLog:
         groups = {each.group for batch in batches for each in self._stores.calls(call.queue, batch)}
         if call.id in listed or call.group in groups:
             found = "its own call" if call.id in listed else "a call of its own group, which comes after it"
-            raise UnfitTask(f"{short_repr(name)} would never end, because it waits for {found}")
+            raise StepMisuse(f"{short_repr(name)} would never end, because it waits for {found}")
 
     def _park(self, reason: ParkedCall, seconds: float) -> Park:
         then = partial(deliver_kept, name=reason.key) if reason.reason == "signal" else None
@@ -360,7 +362,7 @@ def _encode(name: str, result: Parameters, value: object) -> str:
         if len(encoded := result.encode_result(value)) > LARGEST_PAYLOAD:
             raise PayloadTooLarge("return", size=len(encoded), limit=LARGEST_PAYLOAD)
     except InvalidInput as error:
-        raise UnfitTask(f"the result of the step {short_repr(name)} cannot be stored: {error}") from error
+        raise StepMisuse(f"the result of the step {short_repr(name)} cannot be stored: {error}") from error
     return encoded.decode()
 
 

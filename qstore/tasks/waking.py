@@ -41,12 +41,12 @@ class Waker:
     def __call__(self, engine: Engine) -> float:
         """Look once. Returns the seconds until the next look."""
         try:
-            self.look(engine)
+            self.poll(engine)
         except StoreBusy:
             return PAUSE
         return self._due_at - time.monotonic()
 
-    def look(self, engine: Engine) -> bool:
+    def poll(self, engine: Engine) -> bool:
         """Returns whether it has found anything that lets a call go on."""
         if self._stores is None or self._stores[0] is not engine:
             self._stores = engine, self._tasks.call_stores(engine)
@@ -59,13 +59,13 @@ class Waker:
         if found.has_rows:
             self._due_at = now + (SHORTEST_PAUSE if has_more else PAUSE)
         woken = wake_due(stores, found) | (self._wake_limits(stores) if found.has_limits else set())
-        self.tell(woken)
+        self.notify(woken)
         if now >= self._swept_at + SWEEP_INTERVAL:
             self._swept_at = now
             has_more |= bool(self.sweep(stores, has_rows=found.has_rows))
         return bool(woken) or has_more
 
-    def tell(self, queues: set[str]) -> None:
+    def notify(self, queues: set[str]) -> None:
         """Let this worker claim the calls that were woken. Other workers notice them a little later."""
         for queue in queues & self.on_woken.keys():
             self.on_woken[queue]()
@@ -82,7 +82,7 @@ class Waker:
                 stores.transaction(partial(_free_lost, key=key))
             starts.delete_old()
             Signals(stores).delete_old()
-        self.tell(woken := wake_lost(stores))
+        self.notify(woken := wake_lost(stores))
         return woken
 
     def _wake_limits(self, stores: CallStores) -> set[str]:
@@ -102,11 +102,11 @@ class Waker:
             if backlog.can_wake(limit.rule):
                 due[backlog.key] = LimitQueue(backlog.key, limit.rule)
             if limit.rule.rate is not None:
-                self._look_when_rate_frees(backlog, limit.rule.period)
+                self._poll_when_rate_frees(backlog, limit.rule.period)
         woken = {queue for key in sorted(due, key=lock_order) for queue in stores.transaction(due[key].wake)}
         return woken | _wake(stores, [call for line in outdated for call in Parked(stores).asleep("limit", line)])
 
-    def _look_when_rate_frees(self, backlog: Backlog, period: float) -> None:
+    def _poll_when_rate_frees(self, backlog: Backlog, period: float) -> None:
         """While the woken calls do not start, for example in a paused queue, the pause doubles with each look."""
         seconds = max(period, backlog.woken_ago or 0) if backlog.rate_frees_in is None else backlog.rate_frees_in
         self._due_at = min(self._due_at, time.monotonic() + max(seconds, SHORTEST_PAUSE))

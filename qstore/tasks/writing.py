@@ -14,15 +14,15 @@ from qstore.calls.stored import CallId
 from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput
 from qstore.tasks import deduplication
-from qstore.tasks.message import Message
+from qstore.tasks.message import OutgoingMessage
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sent import Sent
 from qstore.transport import TransportRepository
 
 
-def write(transaction: CallerTransaction, messages: list[Message]) -> list[Sent]:
+def write(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> list[Sent]:
     """Write in a sync session or connection. Each queue gets its messages in order. A repeated key counts once."""
-    messages, sent, taken = _without_repeated_keys(messages), dict[Message, Sent](), list[Message]()
+    messages, sent, taken = _without_repeated_keys(messages), dict[OutgoingMessage, Sent](), list[OutgoingMessage]()
     stores = {tasks: tasks.call_stores(transaction) for tasks in {message.tasks for message in messages}}
     _add_times(stores, messages)
     try:
@@ -31,7 +31,7 @@ def write(transaction: CallerTransaction, messages: list[Message]) -> list[Sent]
                 taken.append(message)
             else:
                 sent[message] = earlier
-        queues: dict[tuple[TaskQueues, str], list[Message]] = {}
+        queues: dict[tuple[TaskQueues, str], list[OutgoingMessage]] = {}
         for message in messages:
             if message not in sent:
                 queues.setdefault((message.tasks, message.options.queue), []).append(message)
@@ -44,7 +44,7 @@ def write(transaction: CallerTransaction, messages: list[Message]) -> list[Sent]
     return [sent[message] for message in messages]
 
 
-def _add_times(all_stores: dict[TaskQueues, CallStores], messages: list[Message]) -> None:
+def _add_times(all_stores: dict[TaskQueues, CallStores], messages: list[OutgoingMessage]) -> None:
     """Compute the delay and the deadline of each message, and the time of sending, which a transport does not store."""
     now_of: dict[TaskQueues, float] = {}
     for message in messages:
@@ -69,17 +69,17 @@ def _add_times(all_stores: dict[TaskQueues, CallStores], messages: list[Message]
         all_stores[tasks].activity.require_calls()
 
 
-def _without_repeated_keys(messages: list[Message]) -> list[Message]:
+def _without_repeated_keys(messages: list[OutgoingMessage]) -> list[OutgoingMessage]:
     """Keep the first message of each key. A later one with `replace` gives it its contents."""
-    kept: dict[object, Message] = {}
+    kept: dict[object, OutgoingMessage] = {}
     for number, message in enumerate(messages):
-        place = (message.tasks, message.key) if message.key else number
-        first = kept.setdefault(place, message)
+        key = (message.tasks, message.key) if message.key else number
+        first = kept.setdefault(key, message)
         if first is not message and message.options.replace:
-            kept[place] = message
+            kept[key] = message
             if first.options.is_ordered == message.options.is_ordered:
                 options = replace(first.options, replace=True, expires=message.options.expires)
-                kept[place] = replace(message, options=options, repeats=(*first.repeats, message.options))
+                kept[key] = replace(message, options=options, repeats=(*first.repeats, message.options))
     return list(kept.values())
 
 
@@ -89,7 +89,7 @@ def _rank(tasks: TaskQueues, name: str) -> tuple[str, str, str]:
     return naming.schema or "", naming.prefix or "", name
 
 
-def _write_to_queue(stores: CallStores, name: str, messages: Sequence[Message]) -> dict[Message, Sent]:
+def _write_to_queue(stores: CallStores, name: str, messages: Sequence[OutgoingMessage]) -> dict[OutgoingMessage, Sent]:
     queue, sent = stores.queue(name), {}
     for delay, run in groupby(messages, lambda message: message.delay):
         batch = list(run)

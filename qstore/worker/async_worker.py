@@ -20,7 +20,7 @@ from qstore.validation import Seconds
 from qstore.worker.background.renewal import INTERVAL
 from qstore.worker.base import BaseWorker, async_lifespans
 from qstore.worker.events import log
-from qstore.worker.run import Mode, Run, ThreadGroup
+from qstore.worker.run import Dispatcher, Mode, Run
 from qstore.worker.runtime import Greenlets
 from qstore.worker.settings import Settings, WorkerOptions
 
@@ -183,12 +183,12 @@ class AsyncWorker(BaseWorker):
 
     async def _supervise(self, run: Run) -> None:
         services: set[asyncio.Task[None]] = set()
-        handlers: dict[ThreadGroup, set[asyncio.Task[None]]] = {group: set() for group in run.groups}
+        handlers: dict[Dispatcher, set[asyncio.Task[None]]] = {dispatcher: set() for dispatcher in run.dispatchers}
         for service in run.services.values():
             self._start_task(service.run, services)
-        for group in run.groups:
-            for _ in range(group.concurrency):
-                self._start_task(partial(run.handle_messages, group), handlers[group])
+        for dispatcher in run.dispatchers:
+            for _ in range(dispatcher.concurrency):
+                self._start_task(partial(run.handle_messages, dispatcher), handlers[dispatcher])
         try:
             await self._wait_for_handlers(run, handlers)
         except Exception:  # no handler may go on without a renewal of its lease
@@ -209,15 +209,15 @@ class AsyncWorker(BaseWorker):
         task.add_done_callback(running.discard)
         task.add_done_callback(lambda _: self._change.set())
 
-    async def _wait_for_handlers(self, run: Run, handlers: dict[ThreadGroup, set[asyncio.Task[None]]]) -> None:
+    async def _wait_for_handlers(self, run: Run, handlers: dict[Dispatcher, set[asyncio.Task[None]]]) -> None:
         """Wait until all tasks have ended, except those whose handlers do not end."""
         while any(handlers.values()) and not run.is_overdue:
-            for group, tasks in handlers.items():
-                if not run.is_stopped and (text := group.hanging(len(tasks), LONGEST_CLEANUP)):
+            for dispatcher, tasks in handlers.items():
+                if not run.is_stopped and (text := dispatcher.hanging(len(tasks), LONGEST_CLEANUP)):
                     advice = "Do not suppress asyncio.CancelledError, for example with `except:`"
                     run.give_up(QstoreError(f"{text}, and ignore their cancellation. {advice}"))
                     self._wake()
-            if run.is_stopped and all(group.is_stuck(len(tasks)) for group, tasks in handlers.items()):
+            if run.is_stopped and all(dispatcher.is_stuck(len(tasks)) for dispatcher, tasks in handlers.items()):
                 await asyncio.wait([task for tasks in handlers.values() for task in tasks], timeout=CANCELLATION_TIME)
                 return
             await self._wait(run)

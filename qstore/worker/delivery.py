@@ -258,7 +258,7 @@ class Delivery:
     """Seconds for which the handler has run in earlier deliveries of this attempt."""
     start_shift = 0.0
     """Seconds by which the recorded start of this attempt is later than the first start. They are no waiting time."""
-    keep_runs: Callable[[float], Write] | None = None
+    save_run_time: Callable[[float], Write] | None = None
     """Returns the write that stores `earlier_runs` for the next delivery. None if the handler has no steps."""
     longest_delay = math.inf
     """Seconds. A later retry could not start any more."""

@@ -25,7 +25,7 @@ GetSession = Callable[[], Any]
 """Returns the session of an attempt. The first call creates it."""
 
 
-class Known(NamedTuple):
+class Capabilities(NamedTuple):
     """What a worker can do in one queue."""
 
     kinds: list[str]
@@ -50,12 +50,12 @@ class Handler:
     localkv: LocalKvRepository | AsyncLocalKvRepository | None = None
     """The repository for the `progress` of its deliveries."""
 
-    def known(self) -> Known | None:
+    def capabilities(self) -> Capabilities | None:
         """Return the kinds and the schedules that the handler has. None if it takes any message."""
         return None
 
-    def begin_run(self, look_again: Callable[[], None]) -> None:
-        """Called before the first claim. `look_again` ends the wait of a claim."""
+    def begin_run(self, end_wait: Callable[[], None]) -> None:
+        """Called before the first claim. `end_wait` ends the wait of a claim."""
 
     def wake_for_drain(self, engine: Engine) -> bool:  # noqa: ARG002  for subclasses
         """When a worker has drained its queues: make more messages due. Returns whether there can be some."""

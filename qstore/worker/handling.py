@@ -51,22 +51,22 @@ class Handling:
         settings: Settings,
         runtime: Runtime,
         consumer: Consumer,
-        turns: WriteLock,
+        write_lock: WriteLock,
         report: Reporter,
         history: History,
         on_error: Callable[[Exception], None],
     ) -> None:
         self._on_error = on_error
         self._settings, self._runtime, self._consumer, self._report = settings, runtime, consumer, report
-        self.turns, self.history = turns, history
-        self.cancellations = Cancellations(runtime, consumer, history.activity, turns)
+        self.write_lock, self.history = write_lock, history
+        self.cancellations = Cancellations(runtime, consumer, history.activity, write_lock)
         report.is_cancelled = consumer.check_cancelled = self.cancellations.check
         self._retries = Retries(consumer, report, history)
-        self.leases = Leases(settings, consumer, turns, self._retries, report)
-        self.acks = Acks(runtime, consumer, turns, history, report)
+        self.leases = Leases(settings, consumer, write_lock, self._retries, report)
+        self.acks = Acks(runtime, consumer, write_lock, history, report)
         self._sessions = None
         if settings.session is not None:
-            self._sessions = Sessions(settings, runtime, turns, SessionLease(consumer, self.leases, history))
+            self._sessions = Sessions(settings, runtime, write_lock, SessionLease(consumer, self.leases, history))
         self._acks_each = report.has_listener and not settings.handler.can_report_later
         self.usual_duration = 1.0
         """How long handlers have taken recently. It rises at once, and falls slowly."""

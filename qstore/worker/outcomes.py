@@ -87,8 +87,8 @@ def decision(error: BaseException) -> Reject | Retry | Interrupted | None:
 
 def is_postponement(error: BaseException) -> bool:
     """Whether an error ends a run without an attempt, as a sleep, a shutdown or `Retry(count=False)` does."""
-    wish = decision(error)
-    return not (wish is None or isinstance(wish, Reject) or wish.count)
+    requested = decision(error)
+    return not (requested is None or isinstance(requested, Reject) or requested.count)
 
 
 def is_conflict(error: BaseException) -> bool:

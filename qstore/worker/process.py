@@ -66,7 +66,7 @@ class _Listener:
 
 
 @dataclass
-class _Process:
+class _SignalState:
     """What one process does with signals. Async workers share it."""
 
     listeners: list[_Listener] = field(default_factory=list)
@@ -76,7 +76,7 @@ class _Process:
     ignores_further_signals: bool = False
 
 
-_processes: dict[int, _Process] = {}
+_processes: dict[int, _SignalState] = {}
 """By process id, because a process that a handler has forked also sees the entry of its parent."""
 
 
@@ -91,7 +91,7 @@ def stop_on_signals(stop: Callable[[], object], *, repeat: bool = False) -> Iter
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    process, listener = _processes.setdefault(os.getpid(), _Process()), _Listener(stop)
+    process, listener = _processes.setdefault(os.getpid(), _SignalState()), _Listener(stop)
     process.listeners.append(listener)
     if process.listeners == [listener]:
         _take_over(process)
@@ -114,10 +114,10 @@ def ignore_further_signals() -> None:
 
     For a process whose parent passes signals on. A terminal or systemd sends the same signal to both of them.
     """
-    _processes.setdefault(os.getpid(), _Process()).ignores_further_signals = True
+    _processes.setdefault(os.getpid(), _SignalState()).ignores_further_signals = True
 
 
-def _take_over(process: _Process) -> None:
+def _take_over(process: _SignalState) -> None:
     process.has_signal = False
     for number in SIGNALS:
         process.previous.setdefault(number, signal.SIG_DFL)
@@ -125,7 +125,7 @@ def _take_over(process: _Process) -> None:
             process.previous[number] = signal.SIG_DFL if handler is None else handler
 
 
-def _give_back(process: _Process) -> None:
+def _give_back(process: _SignalState) -> None:
     """Restore the signal handlers, except those that the application has replaced in the meantime."""
     for number, handler in process.previous.items():
         current = signal.getsignal(number)

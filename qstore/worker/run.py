@@ -28,7 +28,7 @@ from qstore.worker.settings import Settings
 Mode = Literal["run", "drain", "background"]
 """`drain` raises each error. `run` raises those before the first claim. In the background, the worker only logs."""
 
-ThreadGroup = Lane | SharedThreads
+Dispatcher = Lane | SharedThreads
 """What has threads or tasks of its own: one queue, or the queues with one `total_concurrency`."""
 
 HEALTHY_FOR = 30.0
@@ -46,14 +46,14 @@ class Run:
     def __init__(self, all_settings: Sequence[Settings], runtime: Runtime, mode: Mode) -> None:
         self._runtime, self._mode = runtime, mode
         self.lanes: list[Lane] = []
-        self._watch = Failover(runtime, all_settings)
+        self._failover = Failover(runtime, all_settings)
         claims = Claims(is_draining=mode == "drain")
         for settings in all_settings:
             self.lanes.append(Lane(settings, runtime, claims, self.lanes, self._on_error))
-        self.groups: list[ThreadGroup] = [lane for lane in self.lanes if lane.settings.total is None]
+        self.dispatchers: list[Dispatcher] = [lane for lane in self.lanes if lane.settings.total is None]
         for total in dict.fromkeys(each.total for each in all_settings if each.total is not None):
             sharing = [lane for lane in self.lanes if lane.settings.total is total]
-            self.groups.append(SharedThreads(sharing, total.concurrency, runtime, claims))
+            self.dispatchers.append(SharedThreads(sharing, total.concurrency, runtime, claims))
         for text in dict.fromkeys(text for each in all_settings for text in each.handler.warnings()):
             log(logging.WARNING, "%s", text)
         self.services: dict[str, Renewal | Periodic | Heartbeat | Failover] = {
@@ -63,8 +63,8 @@ class Run:
         """What runs beside the handlers, each in a thread or task of its own."""
         if mode != "drain":
             self.services |= periodic_services(runtime, self.lanes)
-        if self._watch.servers:
-            self.services["silence"] = self._watch
+        if self._failover.servers:
+            self.services["silence"] = self._failover
         self._error: BaseException | None = None
         self._supervised_at = time.monotonic()
         self._longest_stall = max(min(each.visibility for each in all_settings) * 2 / 3, SHORTEST_STALL)
@@ -76,7 +76,7 @@ class Run:
     @property
     def is_healthy(self) -> bool:
         """Whether the claims, the acks, the schedules and the activity store have all made progress recently."""
-        times = [group.progress_at for group in self.groups]
+        times = [dispatcher.progress_at for dispatcher in self.dispatchers]
         times += [lane.history.activity.progress_at for lane in self.lanes]
         times += [each.progress_at for each in self.services.values() if isinstance(each, Periodic)]
         return time.monotonic() - min(times) <= HEALTHY_FOR
@@ -124,18 +124,18 @@ class Run:
             raise self._error
         return sum(lane.report.count_finished() for lane in self.lanes)
 
-    def handle_messages(self, group: ThreadGroup) -> None:
+    def handle_messages(self, dispatcher: Dispatcher) -> None:
         """In one thread or task of a group, handle messages until the run is stopped."""
         while True:
             try:
-                if not (deliveries := group.handle_next()):
+                if not (deliveries := dispatcher.handle_next()):
                     return
                 self._quota.left += sum(each.started is None for each in deliveries)
                 self._retire_after_timeout()
                 if self._quota.is_used:
                     self._retire("quota")
             except Exception as error:  # noqa: BLE001  it is logged, or raised by the thread that started the run
-                group.on_error(error)
+                dispatcher.on_error(error)
                 if not self.is_stopped:
                     self._runtime.pause(1)
             except BaseException as error:  # noqa: BLE001  the same
@@ -152,7 +152,7 @@ class Run:
             log(logging.WARNING, text, self._runtime.stalled, stalled)
         # Before a stop, one queue at a time is often enough. So idle queues cost nothing here.
         for lane in self.lanes if self.is_stopped else (next(self._in_turn),):
-            self._watch.end_silent_calls(lane)
+            self._failover.end_silent_calls(lane)
             # A handler that has lost its lease has a timeout too.
             if any(now >= each.ends_at for each in tuple(lane.consumer.abandoned)):
                 self._process.has_timed_out = True

@@ -18,7 +18,7 @@ from qstore.validation import Seconds
 from qstore.worker.background.renewal import INTERVAL
 from qstore.worker.base import BaseWorker, Variables, lifespans
 from qstore.worker.events import log
-from qstore.worker.run import Mode, Run, ThreadGroup
+from qstore.worker.run import Dispatcher, Mode, Run
 from qstore.worker.runtime import Threads
 from qstore.worker.settings import Settings, WorkerOptions
 
@@ -154,13 +154,15 @@ class Worker(BaseWorker):
         if self._is_stopped:
             run.stop()
         services: set[threading.Thread] = set()
-        handlers: dict[ThreadGroup, set[threading.Thread]] = {group: set() for group in run.groups}
+        handlers: dict[Dispatcher, set[threading.Thread]] = {dispatcher: set() for dispatcher in run.dispatchers}
         try:
             for name, service in run.services.items():
                 self._start_thread(service.run, f"qstore-{name}", services)
-            places = [group for group in run.groups for _ in range(group.concurrency)]
-            for number, group in enumerate(places, 1):
-                self._start_thread(partial(run.handle_messages, group), f"qstore-worker-{number}", handlers[group])
+            one_per_thread = [dispatcher for dispatcher in run.dispatchers for _ in range(dispatcher.concurrency)]
+            for number, dispatcher in enumerate(one_per_thread, 1):
+                self._start_thread(
+                    partial(run.handle_messages, dispatcher), f"qstore-worker-{number}", handlers[dispatcher]
+                )
             self._supervise(run, handlers)
         except BaseException:  # perhaps of a signal handler. No handler may go on without a renewal of its lease
             run.stop(grace=0)
@@ -191,14 +193,14 @@ class Worker(BaseWorker):
             running.discard(thread)
             raise
 
-    def _supervise(self, run: Run, handlers: dict[ThreadGroup, set[threading.Thread]]) -> None:
+    def _supervise(self, run: Run, handlers: dict[Dispatcher, set[threading.Thread]]) -> None:
         """Wait until all threads have ended, except those whose handlers do not end."""
         while any(handlers.values()) and not run.is_overdue:
-            for group, threads in handlers.items():
-                if not run.is_stopped and (text := group.hanging(len(threads), TIME_TO_STOP)):
+            for dispatcher, threads in handlers.items():
+                if not run.is_stopped and (text := dispatcher.hanging(len(threads), TIME_TO_STOP)):
                     advice = "Python cannot stop threads: exit this process, and start a new one"
                     run.give_up(QstoreError(f"{text}. {advice}"))
-            if run.is_stopped and all(group.is_stuck(len(threads)) for group, threads in handlers.items()):
+            if run.is_stopped and all(dispatcher.is_stuck(len(threads)) for dispatcher, threads in handlers.items()):
                 return
             self._wait(run)
 

@@ -178,7 +178,7 @@ def test_the_listener_does_not_wait_for_a_silent_server_when_it_closes_its_conne
         asyncio.run(wait_once(proxy))
 
 
-@pytest.mark.parametrize(("owner", "method"), [(Queue, "ack"), (Ticker, "__call__"), (ActivityStatus, "look")])
+@pytest.mark.parametrize(("owner", "method"), [(Queue, "ack"), (Ticker, "__call__"), (ActivityStatus, "poll")])
 def test_a_worker_is_not_healthy_while_a_part_of_it_is_stuck(app, monkeypatch, owner, method):
     is_stuck, goes_on, original = threading.Event(), threading.Event(), getattr(owner, method)
 

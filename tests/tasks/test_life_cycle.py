@@ -66,9 +66,9 @@ def test_a_look_takes_as_many_statements_for_many_keys_as_for_one(each_database)
     def statements_with(keys):
         record.send_many(app.engine, [{"value": each} for each in keys] * 2)
         app.drain()
-        waker.look(app.engine)
+        waker.poll(app.engine)
         statements.clear()
-        assert not waker.look(app.engine)
+        assert not waker.poll(app.engine)
         return len(statements)
 
     assert statements_with([0]) == statements_with(range(1, 20)) == 2

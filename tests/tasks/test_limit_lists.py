@@ -59,7 +59,7 @@ def test_a_call_starts_when_all_limits_let_it_and_takes_from_none_before(each_ap
 
 def test_a_call_that_moves_to_another_line_passes_its_turn_on_at_once(each_app, monkeypatch):
     app = each_app
-    monkeypatch.setattr(Waker, "look", lambda *_: False)
+    monkeypatch.setattr(Waker, "poll", lambda *_: False)
     export = blocking(app, [Limit(at_once=1, name="all"), EACH])
     first = export.send(app.engine, 0, account=1)
     with app.running(concurrency=2):

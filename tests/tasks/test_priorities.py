@@ -327,7 +327,7 @@ def test_a_call_that_is_handled_alone_holds_up_no_other_queue(app: Application, 
         gate.wait_for(1)
         app.clock.advance(101)
         gate.send("default")
-        wait_until(lambda: worker._run.lanes[0].claiming._is_careful)
+        wait_until(lambda: worker._run.lanes[0].claiming._claims_only_one)
         send("reports")
         wait_until(lambda: app.calls)
         assert gate.started == ["default"]
@@ -394,7 +394,7 @@ def test_a_worker_is_not_healthy_while_the_claims_of_one_queue_keep_failing(
     broken = break_claims(monkeypatch, "reports", StoreBusy("it is locked"))
     with running(app, **ONE_THREAD) as worker:
         wait_until(lambda: worker.is_healthy)
-        [shared], others = worker._run.groups, worker._run.lanes[0].consumer
+        [shared], others = worker._run.dispatchers, worker._run.lanes[0].consumer
         wait_until(lambda: others.answered_at > shared.progress_at + 0.1)
         broken.clear()
         now = time.monotonic()

@@ -61,8 +61,8 @@ def test_ten_idle_queues_need_one_statement_for_each_look_and_one_for_their_paus
         until(lambda: all(lane.consumer.is_idle for lane in worker._run.lanes))
         activity = worker._run.lanes[0].history.activity
         for _ in range(2):  # the first round writes the backlog of each queue
-            looked_at = activity.looked_at
-            until(lambda: activity.looked_at > looked_at)  # noqa: B023  it is called at once
+            polled_at = activity.polled_at
+            until(lambda: activity.polled_at > polled_at)  # noqa: B023  it is called at once
         until(lambda: len(looks) > 1)
         began = time.monotonic()
         first, answered_at = len(looks) - 1, worker._run.lanes[-1].consumer.answered_at

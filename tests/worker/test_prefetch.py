@@ -120,14 +120,14 @@ def test_claim_takes_its_turn_among_the_sessions(sqlite_shop: Shop, monkeypatch:
     session, steps = Mock(is_abandoned=False), list[str]()
     create, take, claim = WriteLock.__init__, WriteLock.take, Queue.claim
 
-    def create_taken(turns: WriteLock, runtime: Any) -> None:
-        create(turns, runtime)
-        turns.writers.add(session)
+    def create_taken(write_lock: WriteLock, runtime: Any) -> None:
+        create(write_lock, runtime)
+        write_lock.contenders.add(session)
 
-    def take_after_session(turns: WriteLock, writer: Any) -> bool:
-        turns.release(session)
+    def take_after_session(write_lock: WriteLock, writer: Any) -> bool:
+        write_lock.release(session)
         steps.append("turn")
-        return take(turns, writer)
+        return take(write_lock, writer)
 
     def note_claim(*arguments: Any) -> Any:
         steps.append("claim")

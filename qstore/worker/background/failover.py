@@ -41,7 +41,7 @@ class Failover:
         for engine in self.servers:
             check_driver(engine.dialect)
             limit_connecting(engine)
-        self._looked_at = dict.fromkeys(self.servers, -math.inf)
+        self._checked_at = dict.fromkeys(self.servers, -math.inf)
         self._suspects: set[Engine] = set()
         self._ended, self._has_ended = runtime.new_event(), False
 
@@ -52,9 +52,10 @@ class Failover:
         if (checkouts := self.servers.get(lane.engine)) is None:
             return
         limit = LONGEST_SILENCE_AFTER_GRACE if self._has_ended or now >= consumer.stops_at else LONGEST_SILENCE
-        queues = consumer.queue.repository, consumer.own.repository, lane.side.repository
+        queues = consumer.queue.repository, consumer.own.repository, lane.heartbeat_queue.repository
         ended = sum(
-            end_silent_calls(it, limit) for it in (*queues, lane.history.activity.side, lane.history.repository)
+            end_silent_calls(it, limit)
+            for it in (*queues, lane.history.activity.heartbeat_repository, lane.history.repository)
         )
         if ended + checkouts.end_silent(now - limit):
             self._suspects.add(lane.engine)
@@ -65,15 +66,15 @@ class Failover:
         while not self._ended.wait(INTERVAL):
             for engine, checkouts in self.servers.items():
                 since = time.monotonic() - min(PATIENCE, LONGEST_SILENCE)
-                if self._looked_at[engine] <= since and (engine in self._suspects or checkouts.has_use_since(since)):
-                    self._look(engine, checkouts)
+                if self._checked_at[engine] <= since and (engine in self._suspects or checkouts.has_use_since(since)):
+                    self._check_server(engine, checkouts)
 
     def end(self) -> None:
         """Begin no other look."""
         self._has_ended = True
         self._ended.set()
 
-    def _look(self, engine: Engine, checkouts: Checkouts) -> None:
+    def _check_server(self, engine: Engine, checkouts: Checkouts) -> None:
         fresh = with_new_pool(engine)
         try:
             if count := checkouts.end_orphans(fresh):
@@ -87,4 +88,4 @@ class Failover:
             log(logging.INFO, "cannot look for sessions that the server has lost: %s", in_one_line(error))
         finally:
             fresh.pool.dispose()
-            self._looked_at[engine] = time.monotonic()
+            self._checked_at[engine] = time.monotonic()

@@ -77,7 +77,7 @@ class Heartbeat:
             wait = FIRST_ROUND
             while not self._ended.wait(wait):
                 self._unavailable.clear()
-                self._look()
+                self._poll()
                 self._write_what_is_due()
                 wait = self._until_next_round()
             self._write_progress()
@@ -88,7 +88,7 @@ class Heartbeat:
                 self._runtime.pause(REST)
         finally:
             for state in self._states:
-                state.lane.side.close()
+                state.lane.heartbeat_queue.close()
 
     def end(self) -> None:
         """Begin the last round."""
@@ -98,17 +98,17 @@ class Heartbeat:
     def _until_next_round(self) -> float:
         if any(state.has_old_rows and self._is_usable(state.lane) for state in self._states):
             return REST
-        due = [activity.next_look for activity in self._stores]
+        due = [activity.next_poll for activity in self._stores]
         if any(activity.exists for activity in self._stores):
             due += self._totals_at, self._presence_at
             if any(state.progress.has_work for state in self._states):
                 due.append(self._progress_at)
         return max(REST, min(due) - time.monotonic())
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         for activity, lanes in self._stores.items():
-            if time.monotonic() >= activity.next_look:
-                if activity.look(activity.side):
+            if time.monotonic() >= activity.next_poll:
+                if activity.poll(activity.heartbeat_repository):
                     activity.progress_at = time.monotonic()
                 else:
                     self._unavailable.add(activity)
@@ -154,15 +154,15 @@ class Heartbeat:
     def _add_totals(self, state: _QueueState) -> None:
         totals, state.totals = state.totals, []
         try:
-            self._write(state.lane, state.lane.history.activity.side.add_totals, totals)
+            self._write(state.lane, state.lane.history.activity.heartbeat_repository.add_totals, totals)
         except StoreBusy:  # after other errors, they can have been added
             state.totals = totals
             raise
 
     def _note_backlog(self, state: _QueueState) -> None:
         lane = state.lane
-        count = lane.side.count_ready()
-        self._write(lane, lane.history.activity.side.note_backlog, lane.history.queue, count)
+        count = lane.heartbeat_queue.count_ready()
+        self._write(lane, lane.history.activity.heartbeat_repository.note_backlog, lane.history.queue, count)
         state.backlog = count
 
     def _write_presence(self, *, is_last: bool = False) -> None:
@@ -171,7 +171,7 @@ class Heartbeat:
 
     def _note_worker(self, lanes: list[Lane], *, is_last: bool) -> None:
         first = lanes[0]
-        repository = first.history.activity.side
+        repository = first.history.activity.heartbeat_repository
         self._write(first, lambda: repository.note_worker(presence_of(lanes, self._started)))
         if is_last:
             self._write(first, repository.note_stopped, first.settings.worker_id)
@@ -185,7 +185,11 @@ class Heartbeat:
 
     def _prune_one(self, state: _QueueState) -> None:
         lane, state.has_old_rows = state.lane, False
-        prune = partial(lane.history.activity.side.prune, lane.side.repository, history=lane.settings.history)
+        prune = partial(
+            lane.history.activity.heartbeat_repository.prune,
+            lane.heartbeat_queue.repository,
+            history=lane.settings.history,
+        )
         state.has_old_rows = self._write(lane, prune) >= BATCH // 2  # a busy queue always has a few more
 
     def _is_usable(self, lane: Lane) -> bool:
@@ -203,18 +207,18 @@ class Heartbeat:
 
     def _write(self, lane: Lane, method: Callable[..., Any], *args: object) -> Any:
         """Write between two sessions of the handlers. On SQLite, busy handlers would never leave the lock free."""
-        turns = lane.handling.turns
+        write_lock = lane.handling.write_lock
         try:
-            while not (turns.wait_until_free(self) or self._has_ended):
-                self._look()
+            while not (write_lock.wait_until_free(self) or self._has_ended):
+                self._poll()
             return self._runtime.call(method, *args)
         finally:
-            turns.wanted_by.discard(self)
+            write_lock.urgent_waiters.discard(self)
 
 
 def presence_of(lanes: Sequence[Lane], started: float) -> Presence:
     """Describe the lanes that have the same worker id and activity store. `started`: a monotonic time."""
-    known = [each for lane in lanes if (each := lane.settings.handler.known()) is not None]
+    known = [each for lane in lanes if (each := lane.settings.handler.capabilities()) is not None]
     return Presence(
         worker_id=lanes[0].settings.worker_id,
         queues=list(dict.fromkeys(lane.history.queue for lane in lanes)),
@@ -254,7 +258,7 @@ class ProgressWriter:
         """Write the values that have changed. `call`: calls a method of a repository."""
         lane, reported = self._lane, self._reported()
         if self._localkv is None and (localkv := lane.settings.handler.localkv) is not None:
-            self._localkv = with_own_pool(localkv, shared_with=lane.side.repository)
+            self._localkv = with_own_pool(localkv, shared_with=lane.heartbeat_queue.repository)
         for delivery in self._written.keys() - reported.keys():
             key, value = self._written.pop(delivery)
             call(lambda: self._localkv.delete(key, if_value=value))  # noqa: B023  it is called at once

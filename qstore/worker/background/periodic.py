@@ -31,7 +31,7 @@ LONGEST_WAIT = 3600.0
 
 
 @dataclass
-class _Call:
+class _Job:
     function: PeriodicFunction
     lane: Lane
     due_at: float = -math.inf
@@ -49,26 +49,26 @@ class _Call:
 class Periodic:
     """Calls one function at a time, each when it is due."""
 
-    def __init__(self, runtime: Runtime, calls: Sequence[_Call]) -> None:
-        self._runtime, self._calls = runtime, calls
-        self._engines = {each: with_new_pool(each) for each in {it.lane.engine for it in self._calls}}
+    def __init__(self, runtime: Runtime, jobs: Sequence[_Job]) -> None:
+        self._runtime, self._jobs = runtime, jobs
+        self._engines = {each: with_new_pool(each) for each in {it.lane.engine for it in self._jobs}}
         self._ended = runtime.new_event()
 
     @property
     def progress_at(self) -> float:
         """Since when qstore's own functions have not reached the store."""
-        return min((each.stuck_since for each in self._calls if each.is_own), default=math.inf)
+        return min((each.stuck_since for each in self._jobs if each.is_own), default=math.inf)
 
     def run(self) -> None:
         """Call the functions until the worker is stopped."""
         try:
             while True:
-                call = min(self._calls, key=lambda each: each.due_at)
-                wait = min(max(0, call.due_at - time.monotonic()), LONGEST_WAIT)
-                if self._ended.wait(wait) or call.lane.consumer.is_stopped:
+                job = min(self._jobs, key=lambda each: each.due_at)
+                wait = min(max(0, job.due_at - time.monotonic()), LONGEST_WAIT)
+                if self._ended.wait(wait) or job.lane.consumer.is_stopped:
                     return
-                if time.monotonic() >= call.due_at:
-                    call.due_at = self._call(call) + time.monotonic()
+                if time.monotonic() >= job.due_at:
+                    job.due_at = self._call(job) + time.monotonic()
         finally:
             for engine in self._engines.values():
                 engine.pool.dispose()  # `engine.dispose` would call the listeners of the application's engine
@@ -77,24 +77,24 @@ class Periodic:
         """Begin no other call."""
         self._ended.set()
 
-    def _call(self, call: _Call) -> float:
+    def _call(self, job: _Job) -> float:
         """Returns the seconds until the next call."""
-        engine = self._engines[call.lane.engine]
-        call.stuck_since = min(call.stuck_since, time.monotonic())
+        engine = self._engines[job.lane.engine]
+        job.stuck_since = min(job.stuck_since, time.monotonic())
         try:
-            with used_for(Use.QSTORE if call.is_own else Use.APPLICATION):
-                result = self._runtime.call_with_engine(call.function, engine)
+            with used_for(Use.QSTORE if job.is_own else Use.APPLICATION):
+                result = self._runtime.call_with_engine(job.function, engine)
             wait = _seconds_until(result)
         except (Exception, SystemExit) as error:  # noqa: BLE001  it is logged
-            wait = call.pause = min(2 * call.pause or SHORTEST_PAUSE, LONGEST_PAUSE)
-            name = getattr(call.function, "__qualname__", None) or repr(call.function)
+            wait = job.pause = min(2 * job.pause or SHORTEST_PAUSE, LONGEST_PAUSE)
+            name = getattr(job.function, "__qualname__", None) or repr(job.function)
             text = "the periodic function %s failed, next call in %g s: %s"
-            if call.is_own and isinstance(error, DBAPIError):  # its statements would tell the reader nothing
+            if job.is_own and isinstance(error, DBAPIError):  # its statements would tell the reader nothing
                 log(logging.ERROR, text, name, wait, in_one_line(error))
             else:
                 log(logging.ERROR, text, name, wait, repr(error), error=error)
         else:
-            call.pause, call.stuck_since = 0, math.inf
+            job.pause, job.stuck_since = 0, math.inf
         if engine.name == "sqlite":  # a process that a handler forks must not inherit an open connection
             engine.pool.dispose()
         return wait
@@ -102,14 +102,14 @@ class Periodic:
 
 def periodic_services(runtime: Runtime, lanes: Sequence[Lane]) -> dict[str, Periodic]:
     """Return the services that have anything to call, by name."""
-    calls = [_Call(function, lane) for lane in lanes for function in lane.settings.periodic]
+    jobs = [_Job(function, lane) for lane in lanes for function in lane.settings.periodic]
     for lane in {id(lane.settings.handler.shared_periodic): lane for lane in lanes}.values():
-        calls += [_Call(function, lane) for function in lane.settings.handler.shared_periodic]
+        jobs += [_Job(function, lane) for function in lane.settings.handler.shared_periodic]
     wakers = {lane.settings.handler.waker: lane for lane in lanes}
     groups = {
-        "periodic": [each for each in calls if not each.is_own],
-        "schedules": [each for each in calls if each.is_own],
-        "waking": [_Call(waker, lane) for waker, lane in wakers.items() if waker is not None],
+        "periodic": [each for each in jobs if not each.is_own],
+        "schedules": [each for each in jobs if each.is_own],
+        "waking": [_Job(waker, lane) for waker, lane in wakers.items() if waker is not None],
     }
     return {name: Periodic(runtime, group) for name, group in groups.items() if group}
 

@@ -67,7 +67,7 @@ class Renewal:
         if now - max(consumer.reached_at, self._checked_at[lane]) < CHECK_INTERVAL or not consumer.held:
             return
         self._checked_at[lane] = now
-        if lane.handling.turns.is_taken:  # a session has the write lock, for which a call would wait
+        if lane.handling.write_lock.is_taken:  # a session has the write lock, for which a call would wait
             consumer.reached_at = now
             return
         with suppress(*TRANSIENT):

@@ -88,7 +88,7 @@ class Claiming:
         """Claimed messages for the idle threads."""
         self._idle_threads: deque[None] = deque()
         """An item for each thread that waits for messages. Unlike an integer, a deque needs no lock."""
-        self._is_careful = False
+        self._claims_only_one = False
         """Whether to claim only one message, because the last one was handled alone."""
         self._expects_last_attempts = settings.max_attempts == 1
         """Whether to claim only for free threads. After a crash, each message at its last attempt is a dead letter."""
@@ -122,8 +122,8 @@ class Claiming:
 
     def claim_for(self, threads: int) -> tuple[list[list[Delivery]], Delivery | None]:
         """For shared threads: claim without waiting. Returns a batch for each thread, or a message to handle alone."""
-        if self._handling.turns.writers:
-            messages = self._claim_in_turn(lambda: threads)
+        if self._handling.write_lock.contenders:
+            messages = self._claim_under_write_lock(lambda: threads)
         else:
             messages = self._consumer.claim(self._claim_size(threads), 0)
         self.has_claimed = True
@@ -133,8 +133,8 @@ class Claiming:
 
     def tolerates(self, error: Exception) -> bool:
         """Whether a claim that has failed is simply tried again. If so, log a warning."""
-        is_unfit = isinstance(error, BackendUnsupported) and not self.has_claimed
-        if not isinstance(error, StoreBusy if self._is_draining else TRANSIENT) or is_unfit:
+        is_unsupported = isinstance(error, BackendUnsupported) and not self.has_claimed
+        if not isinstance(error, StoreBusy if self._is_draining else TRANSIENT) or is_unsupported:
             return False
         log(logging.WARNING, "cannot claim messages, trying again: %s", in_one_line(error))
         return True
@@ -164,13 +164,13 @@ class Claiming:
         if self.empty_after is latest:  # the other queues have yet to look
             self._runtime.pause(POLL_INTERVAL)
             return
-        is_last_look = not claims.count_held()
+        is_last_poll = not claims.count_held()
         if (messages := self._claim()) is None:
             return
         self._was_empty = not messages
         if messages:
             self._receive(messages)
-        elif is_last_look:
+        elif is_last_poll:
             self.end_drain(latest)
         else:
             ends = time.monotonic() + CLAIM_INTERVAL
@@ -194,17 +194,17 @@ class Claiming:
         """Return how many messages to claim: a batch for each idle thread, as far as the prefetch limit allows."""
         prefetched = sum(each.state is State.WAITING for each in tuple(self._consumer.held))
         count = max(idle, min(idle * self._batch_size(), MAX_BATCH, MAX_PREFETCH - prefetched))
-        return self._settings.quota.limit(1 if self._is_careful else count)
+        return self._settings.quota.limit(1 if self._claims_only_one else count)
 
     def _claim(self) -> list[Message] | None:
         """Claim messages for the idle threads. Returns None if the store is not available."""
         if self._handling.history.is_paused():
-            self._consumer.reached_at = max(self._consumer.reached_at, self._handling.history.activity.looked_at)
+            self._consumer.reached_at = max(self._consumer.reached_at, self._handling.history.activity.polled_at)
             if not self._is_draining:
                 self._runtime.pause(PAUSED_INTERVAL)
             return []
         try:
-            messages = self._claim_in_turn(self._idle) if self._handling.turns.writers else []
+            messages = self._claim_under_write_lock(self._idle) if self._handling.write_lock.contenders else []
             if not (messages or self._consumer.is_stopped):
                 messages = self._consumer.claim(self._claim_size(self._idle()), 0 if self._is_draining else IDLE_WAIT)
         except TRANSIENT as error:
@@ -216,16 +216,16 @@ class Claiming:
         self.has_claimed = True
         return messages
 
-    def _claim_in_turn(self, count_idle: Callable[[], int]) -> list[Message]:
+    def _claim_under_write_lock(self, count_idle: Callable[[], int]) -> list[Message]:
         """Claim between two sessions on SQLite, without waiting for messages.
 
         In SQLite's own wait for the write lock, the claim would sleep until the sessions have run out of work.
         """
-        turns = self._handling.turns
+        write_lock = self._handling.write_lock
         try:
-            return self._consumer.claim(self._claim_size(count_idle()), 0) if turns.take(self) else []
+            return self._consumer.claim(self._claim_size(count_idle()), 0) if write_lock.take(self) else []
         finally:
-            turns.release(self)
+            write_lock.release(self)
 
     def _receive(self, messages: list[Message]) -> None:
         kept, suspect = self._hold(messages, self._idle())
@@ -239,7 +239,7 @@ class Claiming:
         name = consumer.queue.name if len(self._claims.members) > 1 else None
         claimed = [Delivery(each, self._rules_for(each), new_lock(), visibility, name) for each in messages]
         suspect = next(filter(_may_crash, claimed), None)
-        self._is_careful = suspect is not None
+        self._claims_only_one = suspect is not None
         self._expects_last_attempts = any(each.is_last_attempt for each in claimed)
         kept = [suspect] if suspect else claimed[:idle] if self._expects_last_attempts else claimed
         if len(kept) < len(claimed):

@@ -39,19 +39,21 @@ class Lane:
         queue = Queue(settings.queue, runtime)
         self.engine: Engine = queue.engine
         beside = next((each for each in earlier if each.engine is self.engine), None)
-        turns = next((each.handling.turns for each in earlier if same_database(each.engine, self.engine)), None)
+        write_lock = next(
+            (each.handling.write_lock for each in earlier if same_database(each.engine, self.engine)), None
+        )
         self.consumer: Consumer = Consumer(
             settings, runtime, queue, queue.with_own_pool(None if beside is None else beside.consumer.own)
         )
         self.report = Reporter(settings.worker_id, queue.name, settings.on_event, runtime, settings.handler)
-        self.side: Queue = queue.with_own_pool(None if beside is None else beside.side)
+        self.heartbeat_queue: Queue = queue.with_own_pool(None if beside is None else beside.heartbeat_queue)
         """The queue for the heartbeat, which must not take a connection that a renewal needs."""
         self.place: object = place_of(settings.queue.activity)
         activity = next((each.history.activity for each in earlier if each.place == self.place), None)
-        activity = activity or ActivityStatus(runtime, self.side.repository.activity)
+        activity = activity or ActivityStatus(runtime, self.heartbeat_queue.repository.activity)
         self.history: History = History(settings, runtime, activity)
         self.handling: Handling = Handling(
-            settings, runtime, self.consumer, turns or WriteLock(runtime), self.report, self.history, self.on_error
+            settings, runtime, self.consumer, write_lock or WriteLock(runtime), self.report, self.history, self.on_error
         )
         settings.handler.begin_run(self.consumer.end_wait)
         self.claiming = Claiming(settings, runtime, self.consumer, self.handling, claims)

@@ -54,7 +54,7 @@ class _Member:
     def answered_at(self) -> float:
         """When the database has last answered. A paused queue only reads its pause."""
         activity, answered_at = self.lane.history.activity, self.lane.consumer.answered_at
-        return max(answered_at, activity.looked_at) if self.lane.history.queue in activity.paused else answered_at
+        return max(answered_at, activity.polled_at) if self.lane.history.queue in activity.paused else answered_at
 
     def claim(self, threads: int, *, watches: bool) -> list[list[Delivery]]:
         """Return the messages for up to so many threads. `watches`: whether to watch the queue if it is empty."""
@@ -171,7 +171,7 @@ class SharedThreads:
         """Claim messages of the highest queue that has some. Equal queues take turns, and divide the free threads."""
         # Count first: the look must see the calls that the handlers of these threads have sent.
         free = self.concurrency - sum(len(each.batches) for each in self._members)
-        self._look([each for each in self._members if time.monotonic() >= each.failed_at + CLAIM_INTERVAL])
+        self._poll([each for each in self._members if time.monotonic() >= each.failed_at + CLAIM_INTERVAL])
         due = sorted((it for it in self._members if it.can_claim), key=lambda it: (-it.priority, it.served_at))
         for position, member in enumerate(due):
             if self._is_stopped:
@@ -183,7 +183,7 @@ class SharedThreads:
             if self._assigned or member.suspect:
                 return
 
-    def _look(self, members: Sequence[_Member]) -> None:
+    def _poll(self, members: Sequence[_Member]) -> None:
         """Find out which queues have messages. The watcher would be too late for a call that was sent just now."""
         if not members or self._is_stopped:
             return
@@ -196,7 +196,7 @@ class SharedThreads:
                 return
         for position, member in enumerate(members):
             if seconds is None:  # find the queue that fails, such as one without its table
-                self._look([member])
+                self._poll([member])
             elif seconds[position] <= 0:
                 member.due_at = -math.inf
 
@@ -212,13 +212,13 @@ class SharedThreads:
         if all(lane.claiming.empty_after is latest for lane in self._lanes):  # other queues have yet to look
             self._runtime.pause(POLL_INTERVAL)
             return
-        if is_last_look := not any(load):
+        if is_last_poll := not any(load):
             for member in self._members:
                 member.due_at = -math.inf
         self._claim()
         ends = time.monotonic() + CLAIM_INTERVAL
         while claims.latest is latest and self._load() == load and not self._is_stopped and time.monotonic() < ends:
-            if is_last_look:
+            if is_last_poll:
                 for lane in self._lanes:
                     lane.claiming.end_drain(latest)
                 return

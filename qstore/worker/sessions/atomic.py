@@ -53,7 +53,7 @@ REGISTERED_LATE = (
 )
 
 
-class _Held(NamedTuple):
+class _HeldConnection(NamedTuple):
     """A connection whose transaction the worker has taken over."""
 
     connection: Connection
@@ -65,14 +65,14 @@ class AtomicSession(HandlerSession):
     """Holds the transaction of a session until the ack."""
 
     def __init__(
-        self, session: Any, engine: Engine, delivery: Delivery, lease: LeaseOfSession, turns: WriteLock
+        self, session: Any, engine: Engine, delivery: Delivery, lease: LeaseOfSession, write_lock: WriteLock
     ) -> None:
         check_private_api()
         super().__init__(session, engine, delivery, lease)
-        self._turns = turns
+        self._write_lock = write_lock
         self._zope = transaction_manager(self._session)
         """The transaction manager, if zope.sqlalchemy manages the session. Only it may commit the session."""
-        self._held: dict[Engine, _Held] = {}
+        self._held: dict[Engine, _HeldConnection] = {}
         """One connection. On PostgreSQL, each engine for the schema of a tenant adds another."""
         self._handing_over = threading.Lock()
         """Held while the connection is given up, which the thread that abandons the handler can do too."""
@@ -143,9 +143,9 @@ class AtomicSession(HandlerSession):
             if not self.holds_write_lock:
                 return  # a handler that waits for the lock notices by itself that it was abandoned
             disable_writes(self._held[self._engine].connection)
-        self._turns.release(self._delivery)
+        self._write_lock.release(self._delivery)
 
-    def _flush(self) -> _Held:
+    def _flush(self) -> _HeldConnection:
         """Write the changes of a handler that has returned. Returns the connection for the ack."""
         self.has_returned, session = True, self._session
         if self._zope is None and transaction_manager(session) is not None:
@@ -178,10 +178,10 @@ class AtomicSession(HandlerSession):
         if root is None or not self._reaches_queue(connection):  # another database of `binds=`
             lock_new_transaction(session, transaction, connection)
             return
-        self._held[connection.engine] = _Held(connection, root, Writes(connection))
+        self._held[connection.engine] = _HeldConnection(connection, root, Writes(connection))
         join(transaction, connection, root, commits=False)
         if connection.dialect.name == "sqlite":
-            if self._turns.take(self._delivery):
+            if self._write_lock.take(self._delivery):
                 with translating_errors(connection.engine):
                     take_write_lock(connection)
             self.holds_write_lock, self._locked_at = True, time.monotonic()
@@ -211,9 +211,9 @@ class AtomicSession(HandlerSession):
     def _after_create(self, _session: Session, transaction: SessionTransaction) -> None:
         if transaction.parent is None and not self._is_closed:
             # No statement can run here: an AsyncSession also begins a transaction in `add`, which is not awaited.
-            join_at_first_use(transaction, partial(self._go_on, transaction))
+            join_at_first_use(transaction, partial(self._rejoin, transaction))
 
-    def _go_on(self, transaction: SessionTransaction, engine: Engine) -> None:
+    def _rejoin(self, transaction: SessionTransaction, engine: Engine) -> None:
         """Let a transaction after the handler's first commit use the connection."""
         if (held := self._held.get(engine)) is not None:
             inner = held.root if self.has_returned else _Savepoint(held)
@@ -231,7 +231,7 @@ class AtomicSession(HandlerSession):
             for connection in connections:
                 connection.close()
         finally:
-            self._turns.release(self._delivery)
+            self._write_lock.release(self._delivery)
 
     def _close_by_handler(self, session: Any) -> Any:
         """In place of `session.close()`, which would drop changes. It keeps them, except during an exception."""
@@ -262,7 +262,7 @@ class _Savepoint:
     SQLAlchemy's own savepoint stays after a rollback. The next one would be nested, and keep a lock of the server.
     """
 
-    def __init__(self, held: _Held) -> None:
+    def __init__(self, held: _HeldConnection) -> None:
         self._held, self.is_active = held, True
         held.connection.exec_driver_sql("SAVEPOINT qstore_handler")
 
@@ -284,7 +284,7 @@ class _Savepoint:
 class _Commit:
     """The worker's transaction. It notes its commit, because a listener can raise an exception afterwards."""
 
-    def __init__(self, acking: _Held, held: dict[Engine, _Held], delivery: Delivery) -> None:
+    def __init__(self, acking: _HeldConnection, held: dict[Engine, _HeldConnection], delivery: Delivery) -> None:
         self._acking, self._held, self._delivery = acking, held, delivery
 
     def commit(self) -> None:

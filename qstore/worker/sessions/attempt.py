@@ -46,10 +46,10 @@ BLOCKED_BY_ITSELF = (
 class Sessions:
     """What the sessions of one queue's handlers share."""
 
-    def __init__(self, settings: Settings, runtime: Runtime, turns: WriteLock, lease: SessionLease) -> None:
+    def __init__(self, settings: Settings, runtime: Runtime, write_lock: WriteLock, lease: SessionLease) -> None:
         if settings.handler.can_be_atomic(by_default=settings.atomic or settings.options_for is not None):
             check_private_api()
-        self.runtime, self._turns, self._lease = runtime, turns, lease
+        self.runtime, self._write_lock, self._lease = runtime, write_lock, lease
         self._queue, self.name_of, self.factory = settings.queue, settings.handler.name_of, settings.session
         self.is_scoped = hasattr(self.factory, "remove")
         self._sample = None if self.is_scoped else sync_session(self.factory())
@@ -61,11 +61,11 @@ class Sessions:
         """Whether an attempt needs a session although its handler has not asked for one."""
         return self._sample is None or _watches_commits(self._sample)
 
-    def follow(self, session: Any, delivery: Delivery, *, atomic: bool) -> HandlerSession:
+    def track(self, session: Any, delivery: Delivery, *, atomic: bool) -> HandlerSession:
         """Make a session that of a handler. InvalidInput if it is on another database than the queue."""
         engine = engine_behind(self._queue.within(session))
         if atomic:
-            return AtomicSession(session, engine, delivery, self._lease, self._turns)
+            return AtomicSession(session, engine, delivery, self._lease, self._write_lock)
         locks_first = delivery.had_conflict or delivery.rules.atomic
         return OrdinarySession(session, engine, delivery, self._lease, locks_first=locks_first)
 
@@ -83,7 +83,7 @@ class AttemptSession:
     def __init__(self, sessions: Sessions, delivery: Delivery) -> None:
         self._sessions, self._delivery = sessions, delivery
         self._session: Any = None
-        self._followed: HandlerSession | None = None
+        self._tracked: HandlerSession | None = None
         self._cancel = delivery.interrupt
         self._reopened: Any = None
         self._has_begun = self._is_closed = self._has_ended = False
@@ -95,7 +95,7 @@ class AttemptSession:
         if self._session is None:
             self._session = self._sessions.factory()
             if not self._is_closed:
-                self._follow(atomic=self._delivery.rules.atomic)
+                self._track(atomic=self._delivery.rules.atomic)
         return self._session
 
     def begin(self) -> None:
@@ -106,9 +106,9 @@ class AttemptSession:
     def for_handler(self) -> Any:
         """Return the session for a parameter of the handler."""
         session = self.get()
-        if not self._has_begun and self._followed is not None:
+        if not self._has_begun and self._tracked is not None:
             self._has_begun = True
-            self._followed.begin()
+            self._tracked.begin()
         return session
 
     def commit(self) -> None:
@@ -117,30 +117,30 @@ class AttemptSession:
             if not self._sessions.is_always_needed:
                 return
             self._session = self._sessions.factory()
-        followed, session = self._followed, sync_session(self._session)
-        is_used = followed.is_used if isinstance(followed, AtomicSession) else session.in_transaction()
+        tracked, session = self._tracked, sync_session(self._session)
+        is_used = tracked.is_used if isinstance(tracked, AtomicSession) else session.in_transaction()
         if not is_used and not _watches_commits(session):
             return
-        if followed is None or (isinstance(followed, AtomicSession) and not is_used):
-            if followed is not None:
-                followed.detach()
-            followed = self._follow(atomic=False)  # only listeners are left to write
-        followed.commit()
+        if tracked is None or (isinstance(tracked, AtomicSession) and not is_used):
+            if tracked is not None:
+                tracked.detach()
+            tracked = self._track(atomic=False)  # only listeners are left to write
+        tracked.commit()
 
     def explain(self, error: BaseException) -> None:
         """Raise another exception in place of that of the handler or its commit, or add advice to it."""
-        followed, delivery = self._followed, self._delivery
-        if isinstance(followed, AtomicSession):
-            if followed.holds_write_lock and is_conflict(error) and not followed.has_returned:
+        tracked, delivery = self._tracked, self._delivery
+        if isinstance(tracked, AtomicSession):
+            if tracked.holds_write_lock and is_conflict(error) and not tracked.has_returned:
                 raise QstoreError(BLOCKED_BY_ITSELF) from error
-            if followed.has_lost_server:
+            if tracked.has_lost_server:
                 delivery.has_store_failed = True
                 error.add_note(
                     "If PostgreSQL has ended the transaction because it was idle (idle_in_transaction_session_timeout):"
                     f" give {self._sessions.name_of(delivery.message)} atomic=False, and commit before slow work"
                 )
         # A handler that needs more connections than the pool has would wait for ever.
-        is_blameless = not (followed is not None and followed.is_connected) and not delivery.has_committed
+        is_blameless = not (tracked is not None and tracked.is_connected) and not delivery.has_committed
         is_pool_empty = isinstance(error, PoolTimeout) or isinstance(error.__cause__, PoolTimeout)
         if is_pool_empty and is_blameless and delivery.rules.max_attempts != 1:
             self._sessions.advise(delivery, "has got no connection, and waits. Raise pool_size, or lower concurrency")
@@ -150,7 +150,7 @@ class AttemptSession:
         """Roll back what is not committed, and return the connection."""
         self._is_closed = True
         try:
-            self._close_followed()
+            self._close_tracked()
         finally:
             if self._session is not None and self._sessions.is_scoped:
                 self._sessions.runtime.finish(self._sessions.factory.remove())
@@ -160,28 +160,28 @@ class AttemptSession:
         self._has_ended = True
         if self._session is None:
             return
-        self._close_followed()
+        self._close_tracked()
         if self._reopened is not None and current_transaction(self._reopened) is not None:
             self._reopened.abort()
         if (session := sync_session(self._session)).in_transaction():
             session.close()
 
-    def _follow(self, *, atomic: bool) -> HandlerSession:
-        self._followed = None
-        followed = self._followed = self._sessions.follow(self._session, self._delivery, atomic=atomic)
-        self._delivery.interrupt = self._cancel or followed.abort  # Python cannot stop a thread
-        return followed
+    def _track(self, *, atomic: bool) -> HandlerSession:
+        self._tracked = None
+        tracked = self._tracked = self._sessions.track(self._session, self._delivery, atomic=atomic)
+        self._delivery.interrupt = self._cancel or tracked.abort  # Python cannot stop a thread
+        return tracked
 
-    def _close_followed(self) -> None:
-        followed, self._followed = self._followed, None
-        if followed is None:
+    def _close_tracked(self) -> None:
+        tracked, self._tracked = self._tracked, None
+        if tracked is None:
             return
         self._delivery.interrupt = self._cancel
         try:
-            followed.close()
+            tracked.close()
         finally:
-            self._reopened = followed.reopened
-        self._advise(followed)
+            self._reopened = tracked.reopened
+        self._advise(tracked)
 
     def _advise(self, ended: HandlerSession) -> None:
         advise, delivery = self._sessions.advise, self._delivery

@@ -123,7 +123,7 @@ def sync_session(session: Any) -> Session:
     return found
 
 
-def follower_of(session: Session) -> HandlerSession | None:
+def handler_session_of(session: Session) -> HandlerSession | None:
     """Return what follows the session of a running handler. None for other sessions."""
     return _open.get(session)
 

@@ -40,10 +40,10 @@ def join(transaction: SessionTransaction, connection: Connection, inner: Any, *,
 
 def join_at_first_use(transaction: SessionTransaction, before_connect: Callable[[Engine], None]) -> None:
     """Call a function before a new transaction connects to an engine. It can `join` a connection instead."""
-    transaction._connections = _AskingFirst(before_connect)
+    transaction._connections = _ConnectionsWithHook(before_connect)
 
 
-class _AskingFirst(dict[Any, Any]):
+class _ConnectionsWithHook(dict[Any, Any]):
     """The connections of a session's transaction. Before it connects to an engine, the session looks it up here."""
 
     def __init__(self, before_connect: Callable[[Any], None]) -> None:

@@ -28,9 +28,9 @@ class Acks:
     """Any thread sends the acks of all threads. The thread of a handler reports its own, unless it is busy for long."""
 
     def __init__(
-        self, runtime: Runtime, consumer: Consumer, turns: WriteLock, history: History, report: Reporter
+        self, runtime: Runtime, consumer: Consumer, write_lock: WriteLock, history: History, report: Reporter
     ) -> None:
-        self._runtime, self._consumer, self._turns = runtime, consumer, turns
+        self._runtime, self._consumer, self._write_lock = runtime, consumer, write_lock
         self._history, self._report = history, report
         self._waiting: deque[Delivery] = deque()
         self._locked: deque[Delivery] = deque()
@@ -98,7 +98,7 @@ class Acks:
     def _send_batch(self) -> bool:
         """Returns False if the acks have to be repeated."""
         consumer = self._consumer
-        if not self._turns.wait_until_free(self) and time.monotonic() < consumer.stops_at:
+        if not self._write_lock.wait_until_free(self) and time.monotonic() < consumer.stops_at:
             return False  # no other worker can claim the messages while a session holds the write lock
         batch = [self._waiting.popleft() for _ in range(len(self._waiting))]
         try:
@@ -114,7 +114,7 @@ class Acks:
             for each in left:
                 log(logging.WARNING, "%s: the store is not available: %s", each, in_one_line(error))
         finally:
-            self._turns.wanted_by.discard(self)
+            self._write_lock.urgent_waiters.discard(self)
             for each in batch:
                 if each.state is State.FINISHED:
                     each.lose()

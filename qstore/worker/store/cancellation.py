@@ -19,8 +19,8 @@ from qstore.worker.store.write_lock import WriteLock
 class Cancellations:
     """Those of one queue. `qstore.calls.cancelling` has removed the message, or has left a stub in its place."""
 
-    def __init__(self, runtime: Runtime, consumer: Consumer, activity: ActivityStatus, turns: WriteLock) -> None:
-        self._runtime, self._consumer, self._activity, self._turns = runtime, consumer, activity, turns
+    def __init__(self, runtime: Runtime, consumer: Consumer, activity: ActivityStatus, write_lock: WriteLock) -> None:
+        self._runtime, self._consumer, self._activity, self._write_lock = runtime, consumer, activity, write_lock
         self.stubs: dict[Delivery, Delivery] = {}
         """For each cancelled message of the transport. A stub has a lease of its own, which the handler cannot use."""
         activity.held.append(consumer.held)
@@ -58,10 +58,10 @@ class Cancellations:
             for delivery, stub in tuple(self.stubs.items()):
                 has_ended = delivery not in consumer.abandoned and delivery not in consumer.held
                 is_over = has_ended or time.monotonic() >= delivery.ends_at
-                if (is_over or stub.is_due) and self._turns.wait_until_free(self):
+                if (is_over or stub.is_due) and self._write_lock.wait_until_free(self):
                     self._keep(delivery, stub, is_over=is_over)
         finally:
-            self._turns.wanted_by.discard(self)
+            self._write_lock.urgent_waiters.discard(self)
 
     def _keep(self, delivery: Delivery, stub: Delivery, *, is_over: bool) -> None:
         consumer = self._consumer

@@ -68,7 +68,7 @@ class History:
     def is_paused(self) -> bool:
         """Whether no handler of the queue may start."""
         if time.monotonic() >= self.activity.outdated_at:
-            self.activity.look_if_outdated(self.repository)
+            self.activity.poll_if_outdated(self.repository)
         return self.queue in self.activity.paused
 
     def succeeding(
@@ -94,14 +94,18 @@ class History:
         if not self.activity.exists:
             return partial(method, queue)
         attempt = self._attempt(delivery, outcome, error_line(reason), traceback_of(error))
-        writes = [] if delivery.keep_runs is None else [delivery.keep_runs(0)]
+        writes = [] if delivery.save_run_time is None else [delivery.save_run_time(0)]
         if outcome == "dead-lettered":
             writes += self._settings.handler.dead_letter_writes(delivery.message)
         return partial(self._call_and_record, queue, method, [attempt], writes, needs_writes=False)
 
     def postponing(self, delivery: Delivery) -> list[Write]:
         """Return the writes that let the attempt count a run which ends in a sleep, a wait or another postponement."""
-        return [] if delivery.keep_runs is None else [delivery.keep_runs(delivery.earlier_runs + delivery.duration)]
+        return (
+            []
+            if delivery.save_run_time is None
+            else [delivery.save_run_time(delivery.earlier_runs + delivery.duration)]
+        )
 
     def ack_in_session(self, consumer: Consumer, delivery: Delivery, connection: Connection) -> None:
         """Ack and record a success in the handler's transaction. NotRecorded if the row has ended this transaction."""
@@ -123,18 +127,18 @@ class History:
 
     def _ack_on_server(self, consumer: Consumer, queue: Queue, delivery: Delivery, connection: Connection) -> None:
         # A savepoint takes a round trip. So it is only for a store that may be broken, or a handler that must run once.
-        is_careful = not (self._has_worked and delivery.can_be_repeated)
-        if is_careful:
+        uses_savepoint = not (self._has_worked and delivery.can_be_repeated)
+        if uses_savepoint:
             connection.exec_driver_sql("SAVEPOINT qstore_optional")  # the commit releases it
         try:
             consumer.call_with_lease(queue.ack_and_record, delivery, self._attempt(delivery, "succeeded"))
         except STALE:
             raise
         except Exception as error:
-            if connection.invalidated or (is_conflict(error) and not is_careful):
+            if connection.invalidated or (is_conflict(error) and not uses_savepoint):
                 raise  # as if there was only the ack
             self._has_worked = False
-            if not is_careful:
+            if not uses_savepoint:
                 self.activity.failed(RECORD, error)
                 raise NotRecorded from error
             connection.exec_driver_sql("ROLLBACK TO qstore_optional")

@@ -24,12 +24,12 @@ class Leases:
     """The leases of one queue."""
 
     def __init__(
-        self, settings: Settings, consumer: Consumer, turns: WriteLock, retries: Retries, report: Reporter
+        self, settings: Settings, consumer: Consumer, write_lock: WriteLock, retries: Retries, report: Reporter
     ) -> None:
-        self._settings, self._consumer, self._turns, self._retries, self._report = (
+        self._settings, self._consumer, self._write_lock, self._retries, self._report = (
             settings,
             consumer,
-            turns,
+            write_lock,
             retries,
             report,
         )
@@ -42,7 +42,7 @@ class Leases:
     @property
     def has_work(self) -> bool:
         """Whether the other methods can have anything to do."""
-        return bool(self._consumer.held) or self in self._turns.wanted_by
+        return bool(self._consumer.held) or self in self._write_lock.urgent_waiters
 
     def take_from_late_handlers(self) -> None:
         """Take the messages from handlers that run beyond `timeout`, or beyond the grace period."""
@@ -71,7 +71,7 @@ class Leases:
         held = sorted(consumer.held.copy(), key=lambda each: each.renew_at)
         late = [each for each in held if each.state is State.WAITING and now >= min(each.ends_at, consumer.stops_at)]
         due = [each for each in held if each.is_due]
-        if (late or due or self._surplus) and not self._turns.wait_until_free(self):
+        if (late or due or self._surplus) and not self._write_lock.wait_until_free(self):
             return  # no other worker can claim while a session holds the write lock
         try:
             self._surplus += [each for each in late if each.abandon(State.WAITING)]
@@ -81,7 +81,7 @@ class Leases:
                     if not self._renew(delivery):
                         break
         finally:
-            self._turns.wanted_by.discard(self)
+            self._write_lock.urgent_waiters.discard(self)
 
     def hold_until_timeout(self, delivery: Delivery) -> None:
         """Renew a lease once for as long as its handler may run.

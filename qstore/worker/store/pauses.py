@@ -32,33 +32,36 @@ def is_unavailable(error: Exception) -> bool:
 
 
 class ActivityStatus:
-    """The queues of one mount or file share it. `side` has connections that no handler and no renewal uses."""
+    """The last known state of one activity store. The queues of one mount or file share this object.
 
-    def __init__(self, runtime: Runtime, side: Any) -> None:
-        self._runtime, self.side = runtime, side
+    `heartbeat_repository` has connections that no handler and no lease renewal uses.
+    """
+
+    def __init__(self, runtime: Runtime, heartbeat_repository: Any) -> None:
+        self._runtime, self.heartbeat_repository = runtime, heartbeat_repository
         self.exists = False
         self.paused: Collection[str] = ()
         self.held: list[set[Delivery]] = []
         """The messages that the run holds, for each queue."""
         self.cancelled: Collection[tuple[str, int]] = ()
         """The queue and the id of those that were cancelled."""
-        self.looked_at = -math.inf
+        self.polled_at = -math.inf
         """When the store has last answered a look."""
-        self.next_look = self.outdated_at = -math.inf
+        self.next_poll = self.outdated_at = -math.inf
         self.progress_at = time.monotonic()
         """When the database has last answered the heartbeat, also with an error."""
         self._is_confirmed = False
         """Whether the store has existed at the last look, and no call has failed since."""
-        self._looking = runtime.new_lock()
+        self._polling = runtime.new_lock()
         self._warned_at: dict[str, float] = {}
 
-    def look_if_outdated(self, repository: Any) -> None:
+    def poll_if_outdated(self, repository: Any) -> None:
         """Look in the thread of a handler: at the start, and while the heartbeat waits for the store."""
-        with self._looking:
+        with self._polling:
             if time.monotonic() >= self.outdated_at:
-                self.look(repository)
+                self.poll(repository)
 
-    def look(self, repository: Any) -> bool:
+    def poll(self, repository: Any) -> bool:
         """Read the pauses of all queues. After an error, the known ones stay. Returns whether the store answers."""
         call, answers = self._runtime.call, True
         try:
@@ -68,13 +71,13 @@ class ActivityStatus:
                 self.paused, self.cancelled = call(repository.paused_and_cancelled, min(ids), max(ids))
             else:
                 self.paused, self.cancelled = call(repository.paused) if self.exists else (), ()
-            self.looked_at = time.monotonic()
+            self.polled_at = time.monotonic()
         except Exception as error:  # noqa: BLE001  it is logged. Without the store, the claims report their own errors
             answers = not is_unavailable(error)
             if self.exists:
                 self.failed("read the pauses", error)
-        self.next_look = time.monotonic() + (PAUSES_INTERVAL if self.exists else MISSING_INTERVAL)
-        self.outdated_at = self.next_look + OUTDATED_AFTER - PAUSES_INTERVAL
+        self.next_poll = time.monotonic() + (PAUSES_INTERVAL if self.exists else MISSING_INTERVAL)
+        self.outdated_at = self.next_poll + OUTDATED_AFTER - PAUSES_INTERVAL
         return answers
 
     def failed(self, what: str, error: BaseException) -> None:

@@ -31,19 +31,19 @@ class Retries:
             if error.event is not None:
                 self._report(error.event if is_dropped else "lost", delivery, reason=str(error))
             return
-        wish, reason = decision(error), describe(error)
+        requested, reason = decision(error), describe(error)
         is_postponed = is_postponement(error)
         is_final = delivery.is_last_attempt or not (delivery.has_store_failed or _allows_retry(delivery, error))
         name: Name
-        if isinstance(wish, Reject) or (is_final and not is_postponed):
+        if isinstance(requested, Reject) or (is_final and not is_postponed):
             name, delay = "dead-lettered", None
             set_aside = self._history.failing(queue, Queue.dead_letter, delivery, name, reason, error)
             is_settled = self._settle(set_aside, delivery, reason)
         else:
             name = "postponed" if is_postponed else "failed"
-            delay = self._delay(delivery) if wish is None or wish.delay is None else wish.delay
+            delay = self._delay(delivery) if requested is None or requested.delay is None else requested.delay
             delay = min(delay, delivery.longest_delay)
-            writes = [wish.write] if isinstance(wish, Interrupted) else []
+            writes = [requested.write] if isinstance(requested, Interrupted) else []
             call: Callable[[Message, float], None]
             call = queue.with_writes([*writes, *self._history.postponing(delivery)]).give_back
             if not is_postponed:

@@ -21,7 +21,7 @@ LONGEST_WAIT = 0.1
 POLL_INTERVAL = 0.002
 
 
-class Writer(Protocol):
+class Contender(Protocol):
     """What takes a turn: the delivery of a session, or the claims of a queue."""
 
     @property
@@ -35,39 +35,39 @@ class WriteLock:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime, self._lock = runtime, runtime.new_lock()
         self._releasing = threading.Lock()
-        self._owner: Writer | None = None
-        self.writers: set[Writer] = set()
+        self._owner: Contender | None = None
+        self.contenders: set[Contender] = set()
         """The writers that have the turn, or wait for it."""
         self.is_taken = False
         """Whether a writer has the write lock, or waits for it in SQLite."""
-        self.wanted_by: set[object] = set()
+        self.urgent_waiters: set[object] = set()
         """Those that must renew a lease before the next session takes the lock."""
 
-    def take(self, writer: Writer) -> bool:
+    def take(self, contender: Contender) -> bool:
         """Wait for the turn of a writer. Returns False if the writer was abandoned."""
-        self.writers.add(writer)
+        self.contenders.add(contender)
         while not self._lock.acquire(timeout=LONGEST_WAIT):
-            if writer.is_abandoned:
+            if contender.is_abandoned:
                 return False
-        self._owner, self.is_taken = writer, True
-        if self.wanted_by:
+        self._owner, self.is_taken = contender, True
+        if self.urgent_waiters:
             self.is_taken, ends = False, time.monotonic() + LONGEST_YIELD
-            while self.wanted_by and time.monotonic() < ends:
+            while self.urgent_waiters and time.monotonic() < ends:
                 self._runtime.pause(POLL_INTERVAL)
-            self.is_taken = self._owner is writer
-        return not writer.is_abandoned
+            self.is_taken = self._owner is contender
+        return not contender.is_abandoned
 
-    def release(self, writer: Writer) -> None:
+    def release(self, contender: Contender) -> None:
         """End the turn of a writer, if it has one."""
-        self.writers.discard(writer)
+        self.contenders.discard(contender)
         with self._releasing:
-            if self._owner is writer:
+            if self._owner is contender:
                 self._owner, self.is_taken = None, False
                 self._lock.release()
 
     def wait_until_free(self, waiter: object) -> bool:
-        """Hold the next sessions back while `waiter` is in `wanted_by`. Returns False if one still has the lock."""
-        self.wanted_by.add(waiter)
+        """Add `waiter` to `urgent_waiters`, and wait briefly for the lock. Returns False if a session still has it."""
+        self.urgent_waiters.add(waiter)
         ends = time.monotonic() + LONGEST_WAIT
         while self.is_taken:
             if time.monotonic() >= ends:
