@@ -56,7 +56,7 @@ class _Writes:
     """The writes for which no rollback or exception has given a reason to drop them."""
 
 
-surroundings: dict[Session, Callable[[], AbstractContextManager[object]]] = {}
+write_contexts: dict[Session, Callable[[], AbstractContextManager[object]]] = {}
 """For the session of a running task: lets the writes reach their tables, whatever role the task has set."""
 
 _begun_commits: WeakKeyDictionary[Session, int] = WeakKeyDictionary()
@@ -164,7 +164,7 @@ def _write(session: Session) -> None:
         if not session.in_transaction():
             session.begin()
         own = [write for write in pending if write.writer == writer]
-        with surroundings.get(session, nullcontext)():
+        with write_contexts.get(session, nullcontext)():
             writer(session, [write.value for write in own])
         for write in own:
             write.written_in = _innermost(session)

@@ -3,7 +3,7 @@
 from qstore.activity.models import ActivityAttempt, ActivityPause, ActivityTotal, ActivityWorker
 from qstore.localkv.models import KvEntry, KvEntryV2, KvMeta, KvMetaV2
 from qstore.localqueue.models import QueueDeadLetter, QueueMessage, QueueMeta
-from qstore.migrate.create_all import follow_metadata
+from qstore.migrate.create_all import extend_create_all
 from qstore.naming import NATIVE
 from qstore.stores import ALL_STORES
 from qstore.transport.models import TransportDeadLetter, TransportGroup, TransportMessage
@@ -28,7 +28,7 @@ __all__ = [
 for _store in ALL_STORES.values():
     for _marker in (_store.format.marker, *_store.later_mapped):
         _metadata = _store.mapped_in(_marker)[-1].metadata
-        follow_metadata(_metadata, NATIVE, _store.name)
+        extend_create_all(_metadata, NATIVE, _store.name)
         for _table in _metadata.tables.values():
             _table.info["qstore"] = NATIVE, _store.name  # for Alembic
             if _marker in _store.later_mapped:  # `mount` copies the other tables, and can ask for any format

@@ -290,9 +290,10 @@ def on_connection(repository: Repository[Any] | AsyncRepository, connection: Con
 
 
 def followed_by(repository: AnyRepository, then: Callable[[Transaction], object]) -> AnyRepository:
-    """Return a store on an engine whose writes call a function before their commit. It can use `as_guest`.
+    """Return a copy of a repository on an engine that calls `then` with the transaction after each write.
 
-    On SQLite, the function may run in another thread.
+    `then` runs before the commit, and can write to other stores with `in_transaction_of`. On SQLite, it may run in
+    another thread.
     """
     sync = copy(_sync_of(repository))
     sync._database = FollowedDatabase(sync._database, then)
@@ -312,7 +313,7 @@ def awaiting(repository: Repository[Any] | AsyncRepository) -> Any:
     return sync
 
 
-def as_guest(
+def in_transaction_of(
     repository: Repository[Any] | AsyncRepository, transaction: Transaction, *, is_optional: bool = False
 ) -> Any:
     """Return the sync repository of a store in the transaction of another one. `is_optional` as in `for_guest`."""
@@ -324,17 +325,17 @@ def as_guest(
 def in_one_transaction(repository: Repository[Any] | AsyncRepository, work: Callable[[Join], Any]) -> Any:
     """Call a function in a transaction of a store on an engine. For an async store, await the result.
 
-    The function gets `as_guest` for this transaction. On SQLite, it may run in another thread.
+    The function gets `in_transaction_of` for this transaction. On SQLite, it may run in another thread.
     """
 
     def run(tx: Transaction) -> Any:
         with tx.atomic():
-            return work(lambda other: as_guest(other, tx))
+            return work(lambda other: in_transaction_of(other, tx))
 
     return _sync_of(repository)._database.write(run)
 
 
-def place_of(repository: Repository[Any] | AsyncRepository) -> object:
+def store_identity(repository: Repository[Any] | AsyncRepository) -> object:
     """Return a value that is equal for the repositories of one store on one engine."""
     database = _sync_of(repository)._database
     return database.engine, database.context.names

@@ -18,7 +18,7 @@ from qstore.migrate.lock import atomic, unless_forbidden
 from qstore.naming import Naming
 
 
-def follow_metadata(metadata: MetaData, naming: Naming, store: str) -> None:
+def extend_create_all(metadata: MetaData, naming: Naming, store: str) -> None:
     """Let `create_all` create or upgrade the whole store, and `drop_all` drop it."""
     for name, listener in (("before_create", _refuse), ("after_create", _complete), ("after_drop", _drop)):
         event.listen(metadata, name, partial(_on_event, listener, naming, store))

@@ -23,7 +23,7 @@ from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.formats import ALL_FORMATS
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localqueue import AsyncLocalQueueRepository, LocalQueueRepository
-from qstore.migrate.create_all import follow_metadata
+from qstore.migrate.create_all import extend_create_all
 from qstore.mounting.arguments import check_names, check_prefixes, check_tables, wanted_formats, wanted_stores
 from qstore.mounting.classes import map_classes, use_format
 from qstore.naming import Naming
@@ -210,7 +210,7 @@ class MountedStores:
         if name is None:
             for native, each in zip(kind.mapped, mapped, strict=True):
                 setattr(self, native.__name__, each)
-        follow_metadata(metadata, naming, store)
+        extend_create_all(metadata, naming, store)
         context = self._contexts[store, name] = StoreContext(naming, store, None)
         context.write_to_store = delete(mapped[-1])
         writes = metadata.info.setdefault("qstore_writes", {})

@@ -52,7 +52,7 @@ class Savepoints:
         earlier = {name: own[name] for name in replaced if name in own}
         own.update(replaced)
         if self._identity is not None:
-            commit_writes.surroundings[self._session] = partial(
+            commit_writes.write_contexts[self._session] = partial(
                 acting_as, self._connection, self._identity, keeps_path=True
             )
         is_kept = not self._atomic
@@ -63,7 +63,7 @@ class Savepoints:
             for name in replaced:
                 del own[name]
             own.update(earlier)
-            commit_writes.surroundings.pop(self._session, None)
+            commit_writes.write_contexts.pop(self._session, None)
             last = self._call if is_kept else self._call.parent
             while (nested := self._session.get_nested_transaction()) is not None and nested is not last:
                 nested.rollback()

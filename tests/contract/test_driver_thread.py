@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import FormatError, StaleReceipt, StoreBusy, mount
 from qstore.activity.records import Attempt
-from qstore.repository import as_guest, followed_by, with_own_pool
+from qstore.repository import followed_by, in_transaction_of, with_own_pool
 
 SETTINGS = [{}, {"isolation_level": None}, *([{"autocommit": False}] if sys.version_info >= (3, 12) else [])]
 
@@ -50,7 +50,7 @@ def test_each_operation_is_one_trip(tmp_path, monkeypatch, connect_args):
     async def run():
         async with own_queue(tmp_path, **connect_args) as (queue, other):
             attempt, activity = Attempt("q", 1, None, None, 1, "succeeded", "w", 0), queue.activity
-            recording = followed_by(queue, lambda tx: as_guest(activity, tx).record_many([attempt]))
+            recording = followed_by(queue, lambda tx: in_transaction_of(activity, tx).record_many([attempt]))
             monkeypatch.setattr(aiosqlite.Connection, "_execute", counted)
             await queue.send_many(["second", "third"])
             messages = await queue.receive(10, wait=5)

@@ -9,7 +9,7 @@ from functools import partial
 from sqlalchemy import Engine
 
 from qstore.backends.binds import same_database
-from qstore.repository import place_of
+from qstore.repository import store_identity
 from qstore.worker.delivery import Delivery
 from qstore.worker.events import Reporter
 from qstore.worker.handling import Handling
@@ -48,7 +48,7 @@ class Lane:
         self.report = Reporter(settings.worker_id, queue.name, settings.on_event, runtime, settings.handler)
         self.heartbeat_queue: Queue = queue.with_own_pool(None if beside is None else beside.heartbeat_queue)
         """The queue for the heartbeat, which must not take a connection that a renewal needs."""
-        self.place: object = place_of(settings.queue.activity)
+        self.place: object = store_identity(settings.queue.activity)
         activity = next((each.history.activity for each in earlier if each.place == self.place), None)
         activity = activity or ActivityStatus(runtime, self.heartbeat_queue.repository.activity)
         self.history: History = History(settings, runtime, activity)

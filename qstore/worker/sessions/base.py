@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from qstore.backends.database.errors import ERRORS
 from qstore.backends.postgresql.isolation import has_snapshot
 from qstore.backends.zope import current_transaction
-from qstore.commit_writes import has_pending, surroundings
+from qstore.commit_writes import has_pending, write_contexts
 from qstore.worker.delivery import Delivery, Write
 
 NO_TRANSACTIONS = (
@@ -55,7 +55,7 @@ class HandlerSession(ABC):
         """An explicit transaction manager of zope, for which the worker has begun another transaction."""
         _open[self._session] = self
         if engine.name == "postgresql":
-            surroundings[self._session] = lambda: lease.as_worker(
+            write_contexts[self._session] = lambda: lease.as_worker(
                 self._session.connection(bind_arguments={"bind": engine})
             )
 
@@ -89,7 +89,7 @@ class HandlerSession(ABC):
     def detach(self) -> None:
         """Follow the session no longer."""
         del _open[self._session]
-        surroundings.pop(self._session, None)
+        write_contexts.pop(self._session, None)
 
     @abstractmethod
     def _after_begin(self, transaction: SessionTransaction, connection: Connection) -> None: ...

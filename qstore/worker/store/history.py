@@ -17,7 +17,7 @@ from sqlalchemy import Connection
 from qstore.activity.records import Attempt
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sqlite.host_transaction import is_in_transaction
-from qstore.repository import as_guest, on_connection
+from qstore.repository import in_transaction_of, on_connection
 from qstore.worker.delivery import Delivery, Message, Write
 from qstore.worker.outcomes import is_conflict, storable
 from qstore.worker.runtime import Runtime
@@ -225,7 +225,7 @@ class History:
         def record(tx: Transaction) -> None:
             nonlocal is_to_blame
             try:
-                as_guest(self.repository, tx, is_optional=True).record_many(attempts)
+                in_transaction_of(self.repository, tx, is_optional=True).record_many(attempts)
             except Exception:
                 is_to_blame = not tx.is_lost
                 raise

@@ -12,7 +12,7 @@ from qstore.activity.records import Attempt
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.database.watcher import EndableWait
 from qstore.queues.watching import watch
-from qstore.repository import as_guest, engine_behind, followed_by, on_connection, with_own_pool
+from qstore.repository import engine_behind, followed_by, in_transaction_of, on_connection, with_own_pool
 from qstore.transport import AsyncTransportRepository, TransportRepository
 from qstore.worker.delivery import AnyRepository, Message, Write
 from qstore.worker.runtime import Runtime
@@ -58,7 +58,7 @@ class Queue:
 
         def write_all(tx: Transaction) -> None:
             for write in writes:
-                write(lambda repository: as_guest(repository, tx))
+                write(lambda repository: in_transaction_of(repository, tx))
 
         return self.followed_by(write_all) if writes else self
 
