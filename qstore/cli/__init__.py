@@ -82,13 +82,36 @@ def commands(
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
-    """Inspect, use and copy durable queues and key-value stores.
+    """Inspect and operate the tasks, queues and keys of qstore.
 
-    PLACE is a file, a data directory (with transport.sqlite, localkv.sqlite and localqueue.sqlite) or a URL
-    (postgresql://…). For the database of an application, also pass --prefix if the command has this option.
+    PLACE is a SQLite file, a data directory (with a file for each store, such as localqueue.sqlite), or a URL such as
+    postgresql+psycopg://host/shop. It can be the database of your application.
 
-    Exit codes: 0 success; 1 the answer is no, or a check found a problem; 2 an error.
-    """
+    Commands cover all queues of PLACE. `qstore stats` shows their names for --queue:
+
+    \b
+      mails            a named queue
+      localqueue       a queue without a name (or: transport)
+      shop_mails       if several prefixes have this name: the prefix
+                       comes first, unless it is qstore_
+      mails_transport  if both kinds of queue have this name
+
+    --prefix limits a command to the stores and named queues of one prefix. Without --queue, a change then applies to
+    the queues without a name, if there are any. A prefix other than qstore_ that has only named queues, and no other
+    store, needs --prefix for their names to be recognized.
+
+    A DURATION is in seconds (90), or has units (90s, 5m, 1h30m, 7d, 2w). Times are in UTC.
+
+    Control characters in stored text are printed as escapes. For the exact text, use --json. If PLACE has named queues
+    or several prefixes, JSON about a queue has its name in the key `queue`. The key `store` is the kind of store.
+
+    \b
+    Exit codes:
+      0  success
+      1  the answer is no, a check has found a problem, or the reader
+         of a pipe has ended early
+      2  an error, with the reason in one line on stderr
+    """  # noqa: D301  click does not wrap the paragraph after \b
 
 
 _LOOKING = (inspect, calls, history, workers, web)

@@ -13,7 +13,7 @@ from rich.progress import MofNCompleteColumn, Progress
 
 from qstore import View
 from qstore.calls.filter import CallFilter
-from qstore.calls.operations import Calls
+from qstore.calls.operations import BATCH, Calls
 from qstore.cli.call_filter import OPTIONS, check_refs, with_filter
 from qstore.cli.calls import unknown
 from qstore.cli.input import confirm
@@ -24,15 +24,22 @@ from qstore.cli.repositories import writable
 from qstore.discovery import display_target
 from qstore.errors import InvalidInput
 
-_CANCEL = """Cancel queued, running and dead calls, by refs or by a filter. Exit code 1 if a REF was not cancelled.
+_CHOOSING = f"""
+Pass either refs or at least one filter. A call must match all filters. With a filter, the command counts the calls,
+and asks unless you pass --yes. Then it searches again, so it also changes calls that have begun to match meanwhile. It
+works in transactions of {BATCH:,} calls, so your application can go on writing. If it is interrupted, run it again.
 
-A running task learns of it within 2 s, and its session commits nothing more. Its group waits until it has ended.
-With a filter, the command counts the calls first, and asks.
+With refs, it does not ask. Exit code 1 if one of these calls was not changed, or if you do not confirm.
 """
-_RETRY = """Make delayed calls due now, and redrive dead ones. Exit code 1 if a REF was not changed.
+_CANCEL = f"""Cancel queued, running and dead calls.
 
-It never touches a running call. With a filter, the command counts the calls first, and asks.
-"""
+A running task learns of the cancellation within 2 s, and its session commits nothing more. Its group waits until the
+task has ended.
+{_CHOOSING}"""
+_RETRY = f"""Run delayed and dead calls again now.
+
+A delayed call becomes due, and a dead call returns to its queue. A running call is never changed.
+{_CHOOSING}"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,17 +22,20 @@ _WHEN = "a duration such as 12h, or a time such as '2030-01-31 22:00' (UTC)"
 
 Task = Annotated[str | None, typer.Option(help="Only calls of this task.", metavar="NAME")]
 State = Annotated[
-    list[str] | None, typer.Option("--state", help=f"One of {', '.join(STATES)}. You can repeat it.", metavar="STATE")
+    list[str] | None,
+    typer.Option("--state", help=f"Only calls in this state: {', '.join(STATES)}. You can repeat it.", metavar="STATE"),
 ]
 Group = Annotated[str | None, typer.Option(help="Only calls of this group, in an ordered queue.", metavar="NAME")]
 Arg = Annotated[
     list[str] | None,
     typer.Option(
-        help="Only calls with this argument. 17 finds the number and the text. You can repeat it.", metavar="NAME=VALUE"
+        help="Only calls with this argument. order_id=17 finds the number and the text. A default value that the sender"
+        " has not passed is not found. You can repeat it.",
+        metavar="NAME=VALUE",
     ),
 ]
 Since = Annotated[str | None, typer.Option(help=f"Only calls sent since then: {_WHEN}.", metavar="WHEN")]
-Until = Annotated[str | None, typer.Option(help="Only calls sent until then.", metavar="WHEN")]
+Until = Annotated[str | None, typer.Option(help="Only calls sent until then, written as for --since.", metavar="WHEN")]
 
 
 def with_filter(command: Callable[..., None]) -> Callable[..., None]:

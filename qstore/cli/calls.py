@@ -64,16 +64,30 @@ def calls(
     filter: CallFilter,
     most: Annotated[
         int | None,
-        typer.Option("-n", help="The maximum number. By default, 20, and all in JSON and CSV.", min=1, max=MOST_ROWS),
+        typer.Option(
+            "-n", help="The maximum number of calls. By default, 20, and all in JSON and CSV.", min=1, max=MOST_ROWS
+        ),
     ] = None,
     json: Json = False,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV.")] = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Find calls of tasks, the newest first, or show one with its steps. Exit code 1 if REF is unknown.
+    """Find calls of tasks, or show one.
 
-    A call that has succeeded is known while its result or its history is kept, a cancelled or expired one for a day.
+    Without REF, list the calls that match all filters, the newest first. For a parked call, the list says what it waits
+    for. A search that takes long says on stderr how far it has looked.
+
+    With REF, show this call with its progress, its result, its steps and the tracebacks of its attempts. In JSON,
+    `steps` has the attributes of each StepStatus, with duration in seconds.
+
+    --json and --csv print one call in each line. They have the attribute names of CallStatus, with wait and duration in
+    seconds. CSV is in UTF-8, and a text that a spreadsheet would take for a formula gets a ' before it.
+
+    A call that has succeeded is known while its result or its history is kept. A cancelled or expired call is known for
+    a day.
+
+    Exit code 1 if REF is unknown.
     """
     if json and as_csv:
         raise InvalidInput("--csv", "expected --json or --csv, found both")

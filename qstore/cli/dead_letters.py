@@ -49,23 +49,35 @@ def dead_letters(
     place: Place,
     ids: Annotated[
         list[int] | None,
-        typer.Argument(help="Only these. Without --redrive and --delete, show them completely.", metavar="[ID…]"),
+        typer.Argument(
+            help="Only the dead letters with these ids. Add --queue if there are several queues.", metavar="[ID…]"
+        ),
     ] = None,
     reason: Annotated[
-        str | None, typer.Option(help="Only those whose reason contains this text. Case matters.", metavar="TEXT")
+        str | None,
+        typer.Option(help="Only dead letters whose reason contains this text. Case matters.", metavar="TEXT"),
     ] = None,
     kind: Kind = None,
     older_than: Annotated[
-        str | None, typer.Option(help="Only those that have been dead this long, such as 7d.", metavar="DURATION")
+        str | None,
+        typer.Option(
+            help="Only messages that have been dead this long, such as 7d. A plain number is seconds.",
+            metavar="DURATION",
+        ),
     ] = None,
-    count: Annotated[bool, typer.Option("--count", help="Only count them for each reason.")] = False,
-    redrive: Annotated[bool, typer.Option("--redrive", help="Return them to their old places in the queue.")] = False,
-    remove: Annotated[bool, typer.Option("--delete", help="Delete them.")] = False,
+    count: Annotated[
+        bool,
+        typer.Option("--count", help="Only count the dead letters, for all reasons. JSON counts each exact reason."),
+    ] = False,
+    redrive: Annotated[
+        bool, typer.Option("--redrive", help="Return them to their old positions in the queue. To try one, add -n 1.")
+    ] = False,
+    remove: Annotated[bool, typer.Option("--delete", help="Delete them. Without ids or --yes, ask first.")] = False,
     most: Annotated[
         int | None,
         typer.Option(
             "-n",
-            help="Only the first ones of each queue. By default, 20 are shown, and all returned or deleted.",
+            help="The maximum number for each queue. By default, 20 are shown, and all are redriven or deleted.",
             min=1,
             max=MOST_ROWS,
         ),
@@ -77,10 +89,20 @@ def dead_letters(
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Show the messages that workers could not handle. With --redrive, return them to the queue.
+    """Show, redrive or delete dead letters.
 
-    Correct the cause first. A filter that matches nothing changes nothing. Exit code 1 if an ID is not in the dead
-    letters.
+    A dead letter is a message that workers could not handle. Correct the cause before you redrive it. For the calls of
+    tasks, use `qstore calls` and `qstore retry`.
+
+    By default, the command counts the dead letters by their ten most frequent reasons, and lists the first 20. Reasons
+    that differ only in ids, numbers or addresses count as one. With ids, it shows these dead letters with the
+    tracebacks of their attempts. JSON then has the last traceback in the key `traceback`.
+
+    Pass either ids or filters. A dead letter must match all filters. Without ids, filters and --queue, --redrive and
+    --delete change all dead letters of all queues. Both work in transactions of 1,000 dead letters, so your application
+    can go on writing.
+
+    Exit code 1 if an ID is not a dead letter, or if you do not confirm.
     """
     if redrive and remove:
         raise InvalidInput("--delete", "expected --redrive or --delete, found both")

@@ -58,7 +58,15 @@ def demo(
         typer.Option(help=f"The port for --web, by default {PORT}. With 0, the system chooses one.", min=0, max=65535),
     ] = None,
 ) -> None:
-    """Show two tasks, kill their workers while they work, and check that nothing is lost or done twice."""
+    """Kill workers in a demo, or show a shop in the dashboard.
+
+    Without --web, the command kills a worker in a task, and another one in a task with steps. Then it checks that
+    nothing was lost, done twice or out of order. Exit code 1 if a check fails.
+
+    With --web, it runs a small shop with failing tasks and a workflow, and serves its dashboard with changes allowed.
+
+    Both remove their files at the end, unless you pass --dir.
+    """
     if web:
         _show_dashboard(directory, PORT if port is None else port)
     elif port is not None:

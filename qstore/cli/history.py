@@ -60,10 +60,13 @@ def history(
     ] = None,
     since: Annotated[
         str | None,
-        typer.Option(help="A duration such as 12h, or a time such as '2030-01-31 22:00' (UTC).", metavar="WHEN"),
+        typer.Option(
+            help="Only since then: a duration such as 12h, or a time such as '2030-01-31 22:00' (UTC).", metavar="WHEN"
+        ),
     ] = None,
     totals: Annotated[
-        bool, typer.Option("--totals", help="Show counts, durations and backlog for each hour, by default of a day.")
+        bool,
+        typer.Option("--totals", help="Show counts, durations and backlog for each hour, by default of the last day."),
     ] = False,
     most: Annotated[int, typer.Option("-n", help="The maximum number of attempts.", min=1, max=MOST_ROWS)] = 20,
     store: Store = None,
@@ -72,10 +75,19 @@ def history(
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Show the last attempts of workers, with their durations and errors. Exit code 1 if an ID has none.
+    """Show the last attempts of workers, or totals for each hour.
 
-    Failures are kept for 14 days, and successes for as long as the worker's option `history` says. --totals counts all
-    attempts of the last 14 days, also without this option.
+    Without ID, list the attempts with their durations and errors, the newest first. With ID, show the attempts of this
+    message with their tracebacks, also while it waits for a retry.
+
+    Failures are kept for 14 days. Successes are kept for as long as the worker's option `history` says. Workers of
+    tasks keep them by default, and other workers do not.
+
+    --totals counts all attempts of the last 14 days, also without `history`. It begins at the full hour, and takes no
+    ID, --failed, --group or --error. The backlog is the last one that a worker has recorded in that hour, and includes
+    all kinds. If messages wait and no worker is alive, a last line has their number.
+
+    The command reads the activity store, and never writes. Exit code 1 if ID has no attempts.
     """
     start = None if since is None else parse_when("--since", since)
     filters: Record = {"message_id": id, "failed": failed or None, "group_id": group, "error": error}

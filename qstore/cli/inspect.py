@@ -79,16 +79,36 @@ def viewing(place: str, queue: str | None, prefix: str | None, schema: str | Non
 
 
 def stats(place: Place, queue: Queue = None, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
-    """Show the number of rows of each store by state, the age of the oldest one, and the file sizes.
+    """Count the messages and keys of each store by state.
 
-    ready: can be claimed or received now. waiting: another message of the group comes first, or `qstore doctor` reports
-    that no worker can claim it. in flight: a worker has a lease. delayed: until a later time. expired: keys that no
-    longer exist for readers.
+    \b
+      ready      a worker can take the message now. If this number
+                 keeps growing, there are too few workers
+      waiting    another message of the group comes first, or no
+                 worker can claim it (see `qstore doctor`)
+      in flight  a worker has a lease
+      delayed    due at a later time
+      dead       dead letters
+      expired    keys that no longer exist for readers
+      oldest     the age of a localqueue's oldest message, even if it
+                 is delayed. Other stores do not record this (n/a)
+      log        the size of SQLite's write-ahead log. If it keeps
+                 growing, a transaction stays open
 
-    oldest: the age of the localqueue's oldest message. The other stores do not store this time (n/a).
+    The columns format, file and log need a terminal with 110 columns. Paused queues are listed below the table. The
+    command never writes.
 
-    Paused queues are listed below the table.
-    """
+    \b
+    --json prints a list with an object for each store. It also has:
+      states        the counts, without states that have no messages
+      oldest_ready  for how many seconds a message of a localqueue has
+                    been ready without a worker taking it
+      pause         null, or the reason and paused_at of a queue
+      name          if PLACE has named queues or several prefixes
+      error         why the store cannot be read
+
+    If a file of a directory cannot be read, the other stores are shown, and the exit code is 2.
+    """  # noqa: D301  click does not wrap the paragraph after \b
     with viewing(place, queue, prefix, schema) as view:
         found = view.summary()
         if json:
@@ -131,14 +151,18 @@ def _raise_errors(found: list[Summary], place: str, prefix: str | None, schema: 
 
 def watch(
     place: Place,
-    every: Annotated[float, duration("The time between two updates")] = 1.0,
+    every: Annotated[float, duration("The time between two updates, at least 0.05 s")] = 1.0,
     count: Annotated[int | None, typer.Option(help="Stop after this number of updates.", min=1)] = None,
     queue: Queue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Show the output of `stats` and update it. Press Ctrl-C to stop."""
+    """Show the output of `stats`, and update it until Ctrl-C.
+
+    The column rows/s shows how fast each store grows or shrinks. With --json, each update is one line with the keys at
+    and stores.
+    """
     pause = parse_seconds("--every", str(every))
     if not 0.05 <= pause <= LONGEST_PAUSE:  # also NaN
         raise InvalidInput("--every", f"expected at least 0.05 and at most {LONGEST_PAUSE:,} seconds, found {pause}")
@@ -193,7 +217,8 @@ def peek(
     what: Annotated[
         RowKind | None,
         typer.Argument(
-            help="The kind of rows. By default, the first kind that exists, or the messages of all named queues."
+            help="The kind of rows. By default, the first kind that exists, or the messages of all named queues.",
+            metavar="[KIND]",
         ),
     ] = None,
     most: Annotated[
@@ -205,7 +230,18 @@ def peek(
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Show the first rows of a store. This does not claim, receive or delete them."""
+    """Show the first messages, groups or keys of a store.
+
+    The command does not claim, receive or delete them. The kinds of rows are:
+
+    \b
+      messages       the messages of a transport
+      groups         its groups, with the time of their last claim
+      dead_messages  its dead letters
+      queue          the messages of a localqueue
+      dead_queue     its dead letters
+      keys           the keys of a localkv
+    """  # noqa: D301  click does not wrap the paragraph after \b
     with viewing(place, queue, prefix, schema) as view:
         kinds = [what.value] if what else _default_kinds(view.places)
         found = [view.peek(kind, most, prefix=prefix_of_keys) for kind in kinds]
@@ -238,10 +274,15 @@ def explain(
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Explain why no worker gets a message, and print the command that would help. Exit code 1 if it does not exist.
+    """Explain why no worker gets a message, and what would help.
 
-    Without a message, group or key, explain the group that has been blocked longest, or the first message, of each
-    queue.
+    For a call, the command also shows its deadline, or that it has succeeded, was cancelled or has expired. For a
+    parked call, it says what the call waits for. It never writes.
+
+    Without a message, group or key, it explains the group that has been blocked longest, or the first message, of each
+    queue, and counts the dead letters.
+
+    Exit code 1 if the message, group or key does not exist.
     """
     with viewing(place, queue, prefix, schema) as view:
         asked = {"group_id": group, "seq": seq, "id": id, "key": key}
@@ -306,9 +347,11 @@ def _explain_dead_letters(
 
 
 def doctor(place: Place, queue: Queue = None, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
-    """List problems of the stores and their database, and how to fix them. Exit code 1 if there are any.
+    """List problems of the stores, and how to fix them.
 
-    Hints come last, and do not change the exit code.
+    The command also checks their database. It never writes.
+
+    Exit code 1 if there is a problem. Hints come last, and do not change the exit code.
     """
     findings = examine(place, naming=naming_of(prefix, schema), queue=queue)
     has_problems = any(each.severity == "problem" for each in findings)

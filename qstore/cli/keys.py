@@ -20,7 +20,7 @@ from qstore.localkv.repository import LARGEST_VALUE
 from qstore.stores import LOCALKV
 from qstore.validation import parse_seconds
 
-Key = Annotated[str, typer.Argument(metavar="KEY")]
+Key = Annotated[str, typer.Argument(help="The key.", metavar="KEY")]
 IfVersion = Annotated[
     str | None,
     typer.Option(metavar="TOKEN", help="Only if the key still has this version, from `kv get --json` (localkv.v2)."),
@@ -28,7 +28,13 @@ IfVersion = Annotated[
 
 _OTHER_VERSION = "has another version, or no longer exists"
 
-kv = typer.Typer(help="Read and write keys.", no_args_is_help=True, rich_markup_mode=None)
+_HELP = """Read and write the keys of a localkv.
+
+The commands work on both formats, localkv.v1 and localkv.v2. If PLACE has several localkvs, choose one with --prefix.
+To delete the expired keys, run `qstore purge PLACE --expired`.
+"""
+
+kv = typer.Typer(help=_HELP, no_args_is_help=True, rich_markup_mode=None)
 
 
 def add_to(app: typer.Typer) -> None:
@@ -38,10 +44,14 @@ def add_to(app: typer.Typer) -> None:
 
 @kv.command()
 def get(place: Place, key: Key, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
-    """Print the value of a key. Exit code 1 if the key does not exist or has expired.
+    """Print the value of a key.
 
-    A file or pipe gets the exact bytes. In a terminal, control characters are escaped. In the format localkv.v2,
-    --json also prints the token for --if-version, as `version`.
+    A file or pipe gets the exact bytes. In a terminal, control characters are escaped. The command never writes.
+
+    JSON has the keys key, present and value, or base64 if the value is not UTF-8. In the format localkv.v2, it also has
+    version: the token for --if-version. The version that `qstore peek` and `qstore explain` show is not a token.
+
+    Exit code 1 if the key does not exist or has expired.
     """
     with _reading(place, prefix, schema) as store:
         entry = store.get_entry(key)
@@ -66,7 +76,9 @@ def get(place: Place, key: Key, json: Json = False, prefix: Prefix = None, schem
 def put(
     place: Place,
     key: Key,
-    value: Annotated[str, typer.Argument(help="The value as text. Pass - to read bytes from stdin.")],
+    value: Annotated[
+        str, typer.Argument(help="The value as text. Pass - to store up to 16 MiB from stdin, unchanged.")
+    ],
     ttl: Annotated[str | None, duration("Let the key expire after this time")] = None,
     if_not_exists: Annotated[
         bool, typer.Option("--if-not-exists", help="Write only if the key does not exist.")
@@ -77,7 +89,10 @@ def put(
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Write a key. Exit code 1 if the condition of --if-not-exists or --if-version is not met."""
+    """Write a key.
+
+    Exit code 1, and nothing changes, if the condition of --if-not-exists or --if-version is not met.
+    """
     seconds = None if ttl is None else parse_seconds("--ttl", ttl)
     data = read_bytes("VALUE", LARGEST_VALUE) if value == "-" else value.encode(errors="surrogateescape")
     with open_repository(LocalKvRepository, place, prefix, schema, create=create) as store:
@@ -98,7 +113,10 @@ def scan(
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Print the keys that start with a prefix, in order. Expired keys are left out."""
+    """Print the keys that start with a prefix, in order.
+
+    Each key has one line. Expired keys are left out. The command never writes.
+    """
     with _reading(place, prefix, schema) as store:
         for key, value in store.iter_prefix(starting_with):
             if json:
@@ -116,7 +134,11 @@ def delete(
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Delete a key. This is not an error if the key does not exist. Exit code 1 if --if-version does not match."""
+    """Delete a key.
+
+    A key that does not exist is no error. With --if-version, the exit code is 1, and nothing changes, if the key has
+    another version or no longer exists.
+    """
     with open_repository(LocalKvRepository, place, prefix, schema) as store:
         deleted = store.delete(key, **_condition(if_version))
     is_refused = if_version is not None and not deleted

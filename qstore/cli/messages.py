@@ -8,7 +8,7 @@ import typer
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository
 from qstore.cli.input import confirm, duration, parse_json, read_text
-from qstore.cli.output import Json, Place, Prefix, Queue, Schema, echo, json_line, print_json, stdout
+from qstore.cli.output import Json, OneQueue, Place, Prefix, Schema, echo, json_line, print_json, stdout
 from qstore.cli.repositories import open_repository
 from qstore.discovery import display_target
 from qstore.errors import InvalidInput, UndecodablePayload
@@ -22,7 +22,9 @@ LARGEST_SENT = 4 * 1024 * 1024
 LARGEST_PUBLISHED = 64 * 1024 * 1024
 """Bytes that `publish` reads."""
 
-Create = Annotated[bool, typer.Option("--create", help="Create the store or queue if it does not exist.")]
+Create = Annotated[
+    bool, typer.Option("--create", help="Create the store if it is missing, also in a database with other tables.")
+]
 
 
 def add_to(app: typer.Typer) -> None:
@@ -39,12 +41,18 @@ def send(
     ] = False,
     delay: Annotated[float, duration("The time after which the message can be received")] = 0.0,
     create: Create = False,
-    queue: Queue = None,
+    queue: OneQueue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Send a message to the queue, and print its id."""
+    """Send a message to a localqueue, and print its id.
+
+    The stored payload can have 64 KiB. Stdin can have 4 MiB, in UTF-8, or in UTF-16 with a byte order mark. The mark is
+    not stored.
+
+    With --create and --queue NAME, a missing queue is created with this name.
+    """
     seconds = parse_seconds("--delay", str(delay))
     if payload == "-":
         payload = read_text("PAYLOAD", LARGEST_PAYLOAD, most=LARGEST_SENT, is_json=as_json)
@@ -58,14 +66,21 @@ def publish(
     place: Place,
     group: Annotated[str, typer.Argument(help="The group. Only one message of a group is in flight at a time.")],
     event: Annotated[str, typer.Argument(help='A JSON object with a "kind". Pass - to read it from stdin.')],
-    priority: Annotated[int, typer.Option(help="0 to 4. Only used if this call creates the group.")] = 0,
+    priority: Annotated[
+        int, typer.Option(help="The priority of the group, 0 to 4. Only used if the group has no messages.")
+    ] = 0,
     create: Create = False,
-    queue: Queue = None,
+    queue: OneQueue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Publish a message to a group of the transport, and print its seq."""
+    """Publish a message to a transport, and print its seq.
+
+    Stdin can have 64 MiB, in UTF-8 or UTF-16. A byte order mark is not stored.
+
+    With --create and --queue NAME, a missing queue is created with this name.
+    """
     given = read_text("EVENT", LARGEST_PUBLISHED, is_json=True) if event == "-" else event
     with open_repository(TransportRepository[Event], place, prefix, schema, queue=queue, create=create) as transport:
         fields = parse_json("EVENT", given)
@@ -81,16 +96,22 @@ def publish(
 
 def receive(
     place: Place,
-    most: Annotated[int, typer.Option("-n", help="The maximum number of messages.")] = 1,
+    most: Annotated[int, typer.Option("-n", help="The maximum number of messages, 1 to 1,000.")] = 1,
     visibility: Annotated[float, duration("The time until a message that was not acked is delivered again")] = 30.0,
     wait: Annotated[float, duration("How long to wait for a message if there is none")] = 0.0,
     and_ack: Annotated[bool, typer.Option("--ack", help="Ack each message after it is printed.")] = False,
-    queue: Queue = None,
+    queue: OneQueue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Receive messages from the queue, and print their receipt handles and payloads. Exit code 1 if there are none."""
+    """Receive messages from a localqueue, and print them.
+
+    Each line has a receipt handle, a tab and the payload. Pass the handle to `qstore ack`, or use --ack. JSON has the
+    keys id, receipt_handle, attempt and payload. The command ignores `qstore pause`.
+
+    Exit code 1 if there is no message.
+    """
     output = stdout()
     timeout, seconds = parse_seconds("--visibility", str(visibility)), parse_seconds("--wait", str(wait))
     with open_repository(LocalQueueRepository, place, prefix, schema, queue=queue) as repository:
@@ -115,12 +136,15 @@ def receive(
 def ack(
     place: Place,
     receipts: Annotated[list[str], typer.Argument(help="Receipt handles, as receive prints them.", metavar="RECEIPT…")],
-    queue: Queue = None,
+    queue: OneQueue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Acknowledge messages of the queue, which deletes them. Messages that no longer exist are ignored."""
+    """Acknowledge received messages, which deletes them.
+
+    Messages that no longer exist are ignored.
+    """
     with open_repository(LocalQueueRepository, place, prefix, schema, queue=queue) as repository:
         for receipt in receipts:
             repository.ack(receipt.lstrip("\ufeff").strip())  # a list in a file can have a byte order mark, and CRLF
@@ -130,14 +154,22 @@ def ack(
 
 def purge(
     place: Place,
-    expired: Annotated[bool, typer.Option("--expired", help="Delete expired keys instead, without asking.")] = False,
+    expired: Annotated[
+        bool, typer.Option("--expired", help="Delete the expired keys instead, without asking.")
+    ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
-    queue: Queue = None,
+    queue: OneQueue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Delete all messages of the queue, or all expired keys."""
+    """Delete all messages of a localqueue, or all expired keys.
+
+    Dead letters stay. Before it deletes messages, the command asks, unless you pass --yes. It prints how many it has
+    deleted.
+
+    Exit code 1 if you do not confirm.
+    """
     if expired and queue is not None:
         raise InvalidInput("--queue", "expected --queue or --expired, which deletes keys, found both")
     kind: Any = LocalKvRepository if expired else LocalQueueRepository

@@ -62,13 +62,22 @@ def upgrade(
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
-    to: Annotated[str | None, typer.Option(help="The revision to go to. Only localkv.v2 changes a format.")] = None,
+    to: Annotated[
+        str | None,
+        typer.Option(
+            help="Upgrade only this revision's kind of store, and only up to it. Only localkv.v2 changes a format.",
+            metavar="REVISION",
+        ),
+    ] = None,
 ) -> None:
-    """Upgrade the stores of a place to the newest revision.
+    """Create stores, or upgrade them to the newest revision.
 
-    In a directory without named queues, and in a database without stores, this creates all three stores. To add a
-    store to others, name it with --store. The file of a queue also gets the activity store; other databases get it
-    with --store activity. A store keeps its format, unless --to names a later one.
+    In a directory without named queues, and in a database without stores, this creates a transport, a localkv and a
+    localqueue. Elsewhere, it only upgrades the stores that exist. To add a store there, name it with --store. The file
+    of a queue also gets the activity store. Other databases get it with --store activity.
+
+    A store keeps its format, unless --to names a later one: --to localkv.v2. The command prints the revisions that are
+    recorded afterwards.
     """
     options = Options(place, _stores_for(to, store), queue, prefix, schema)
     if to is not None and not store and queue is None:
@@ -85,14 +94,26 @@ def upgrade(
 @migrate.command()
 def downgrade(
     place: Place,
-    to: Annotated[str, typer.Option(help="The revision to return to, such as transport.v1 or localkv.v1.")],
-    drop_data: Annotated[bool, typer.Option("--drop-data", help="Also drop tables that have rows.")] = False,
+    to: Annotated[
+        str, typer.Option(help="The revision to return to, such as activity.v1 or localkv.v1.", metavar="REVISION")
+    ],
+    drop_data: Annotated[
+        bool, typer.Option("--drop-data", help="Also drop tables that have rows, even if unfinished calls need them.")
+    ] = False,
     queue: Queue = None,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Undo the later revisions of a store, before you return to an earlier release. Its messages and keys stay."""
+    """Undo the later revisions of one kind of store.
+
+    Run this with the new release, before you install an earlier one. Messages and keys stay. If your own Alembic
+    revisions have created the store, use `alembic downgrade` instead. If create_all has, first run `qstore migrate
+    upgrade`.
+
+    Without --drop-data, --to activity.v1 is refused while calls have steps or are parked, or while ended calls or
+    signals are kept. Stop the workers and senders first. --to localkv.v1 deletes the versions of the keys.
+    """
     options = Options(place, _stores_for(to, None), queue, prefix, schema)
     for engine, naming, *_ in open_databases(options, write=True):
         with _reporting_format(engine, naming, to, json):
@@ -117,15 +138,21 @@ def _with_usual_options(run: Callable[[Options, bool], None]) -> None:
 
 @_with_usual_options
 def current(options: Options, json: bool) -> None:
-    """Print the revisions that the version tables contain."""
+    """Print the revisions that qstore has recorded.
+
+    It has none for stores that your own Alembic revisions or create_all have created.
+    """
     _print_revisions(options, json)
 
 
 @_with_usual_options
 def check(options: Options, json: bool) -> None:
-    """List problems, such as missing triggers, or side tables that differ from the messages. Exit code 1 if any exist.
+    """List what is missing or inconsistent in the stores.
 
-    This reads all messages.
+    The command looks for missing tables, indexes and triggers. It also reads all messages, and compares them with the
+    side tables, with which a store finds its next message. `qstore repair` corrects both.
+
+    Exit code 1 if there is a problem.
     """
     wrong = [
         fault.with_name(names)
@@ -141,7 +168,11 @@ def check(options: Options, json: bool) -> None:
 
 @_with_usual_options
 def stamp(options: Options, json: bool) -> None:
-    """Adopt stores that another program created: add what qstore needs, and record their revision."""
+    """Adopt stores that another program has created.
+
+    The command adds the tables that qstore needs, and records the newest revision. It refuses a store that lacks a
+    table of its format.
+    """
     for engine, naming, stores, _ in open_databases(options, write=True):
         migrations.stamp(engine, naming=naming, stores=stores)
     _print_revisions(options, json)

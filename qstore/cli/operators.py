@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from qstore import View, open_view
-from qstore.cli.output import Json, Place, Prefix, Queue, Schema, echo_lines, naming_of, print_json, shell_commands
+from qstore.cli.output import Json, OneQueue, Place, Prefix, Schema, echo_lines, naming_of, print_json, shell_commands
 from qstore.cli.repositories import ask_for_queue, meant_by_prefix, open_repository
 from qstore.discovery import StoreLocation, choose_queue
 from qstore.errors import InvalidInput
@@ -22,18 +22,23 @@ class QueueKind(StrEnum):
     localqueue = auto()
 
 
-Store = Annotated[QueueKind | None, typer.Option(help="The store, if PLACE has both a transport and a localqueue.")]
+Store = Annotated[QueueKind | None, typer.Option(help="The kind of queue, if PLACE has both kinds.")]
 Id = Annotated[int, typer.Argument(help="The id of a message, or its seq in the transport.", metavar="ID")]
 
 
-_RELEASE = """Make a message available at once, whichever worker has it. Exit code 1 if it does not exist.
+_RELEASE = """Take a message from its worker, or end its delay.
 
-Use this if the worker no longer runs, or wait until its lease ends. If the worker still runs, the message may be
-handled twice.
+The message is available at once. Use this if the worker no longer runs, and you do not want to wait until its lease
+ends. If the worker still runs, the message may be handled twice.
+
+Exit code 1 if the message does not exist.
 """
-_DELETE = """Delete a message, whichever worker has it. Exit code 1 if it does not exist.
+_DELETE = """Delete a message, even if a worker has it.
 
-A handler that runs goes on, and the next message of its group does not wait for it. `qstore cancel` stops a task.
+A running handler goes on, and the next message of its group can run beside it. The command then says so, in JSON with
+the key in_flight. For the call of a task, use `qstore cancel`, which stops the task.
+
+Exit code 1 if the message does not exist.
 """
 
 
@@ -50,7 +55,7 @@ def _command(done: Literal["released", "deleted"]) -> Callable[..., None]:
         place: Place,
         id: Id,
         store: Store = None,
-        queue: Queue = None,
+        queue: OneQueue = None,
         json: Json = False,
         prefix: Prefix = None,
         schema: Schema = None,

@@ -26,10 +26,17 @@ from qstore.naming import Naming
 
 Place = Annotated[str, typer.Argument(help="A file, a data directory or a database URL.", metavar="PLACE")]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
-Prefix = Annotated[str | None, typer.Option(help="The prefix of qstore's tables in an application's database.")]
-Schema = Annotated[str | None, typer.Option(help="The schema of qstore's tables on PostgreSQL.")]
+Prefix = Annotated[str | None, typer.Option(help="Only the stores whose tables have this prefix.", metavar="TEXT")]
+Schema = Annotated[
+    str | None,
+    typer.Option(help="The schema of the tables on PostgreSQL. By default, those of the search_path.", metavar="NAME"),
+]
 Queue = Annotated[
     str | None, typer.Option(help="Only the queue with this name, as `qstore stats` shows it.", metavar="NAME")
+]
+OneQueue = Annotated[
+    str | None,
+    typer.Option(help="The queue, as `qstore stats` names it. Needed if several are possible.", metavar="NAME"),
 ]
 Kind = Annotated[
     str | None, typer.Option(help="Only messages of this kind, such as the name of a task.", metavar="NAME")

@@ -9,7 +9,7 @@ import typer
 
 from qstore import View, open_view
 from qstore.cli.operators import QueueKind, Store, chosen_queues
-from qstore.cli.output import Json, Place, Prefix, Queue, Schema, echo, naming_of, print_json, shell_commands
+from qstore.cli.output import Json, OneQueue, Place, Prefix, Schema, echo, naming_of, print_json, shell_commands
 from qstore.cli.repositories import ask_for_queue, meant_by_prefix, open_repository
 from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput
@@ -26,18 +26,22 @@ def add_to(app: typer.Typer) -> None:
 
 def pause(
     place: Place,
-    reason: Annotated[str, typer.Option(help="Why. `stats` and `explain` show it.", metavar="TEXT")] = "",
+    reason: Annotated[
+        str, typer.Option(help="Why the queue is paused. `stats` and `explain` show it.", metavar="TEXT")
+    ] = "",
     store: Store = None,
-    queue: Queue = None,
+    queue: OneQueue = None,
     every: All = False,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Let workers take no more messages from a queue, until `qstore resume`.
+    """Stop workers from taking the messages of a queue.
 
-    Workers obey within 2 s, and finish their running handlers. Senders go on. A pause survives restarts. Loops of your
-    own that call claim or receive ignore it.
+    Workers obey within 2 s, and finish their running handlers. Senders go on. The pause survives restarts, and lasts
+    until `qstore resume`. It needs the activity store.
+
+    `qstore receive`, and loops of your own that call claim or receive, ignore a pause.
     """
     with open_view(place, naming=naming_of(prefix, schema)) as view:
         for each in _meant(view, store, queue, prefix, schema, every=every):
@@ -53,13 +57,16 @@ def pause(
 def resume(
     place: Place,
     store: Store = None,
-    queue: Queue = None,
+    queue: OneQueue = None,
     every: All = False,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Let workers take messages from a paused queue again. If it is not paused, nothing changes."""
+    """Let workers take messages from a paused queue again.
+
+    If the queue is not paused, nothing changes.
+    """
     with open_view(place, naming=naming_of(prefix, schema)) as view:
         for each in _meant(view, store, queue, prefix, schema, every=every):
             with open_repository(each.kind.repository, place, prefix, schema, queue=each.name) as repository:

@@ -32,14 +32,19 @@ def schedules(
     target: Annotated[
         str, typer.Argument(help="The worker, as for `qstore work`.", metavar="MODULE:WORKER", show_default=False)
     ],
-    run: Annotated[
-        str | None, typer.Option(help="Send the call of this schedule now. This moves no tick.", metavar="NAME")
-    ] = None,
+    run: Annotated[str | None, typer.Option(help="Send the call of this schedule now.", metavar="NAME")] = None,
     json: Json = False,
 ) -> None:
-    """List the schedules of a worker, with their last and next tick. Or run one now.
+    """List the schedules of a worker, or run one now.
 
-    If the next tick is in the past, no worker has run since then.
+    The list has the last and the next tick of each schedule. If the next tick is in the past, no worker has run since
+    then.
+
+    --json prints one object for each schedule, with the keys name, task, queue, definition, last_tick, last_sent and
+    next_tick. last_sent is earlier than last_tick if that tick was skipped.
+
+    --run sends one call with the arguments of the schedule, and prints its ref. Its scheduled_for is the present time.
+    It neither moves a tick nor holds one back.
     """
     with closing(asyncio.Runner()) as runner:
         worker = find_worker(target, runner)

@@ -38,7 +38,14 @@ def signal(
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Send a signal, and wake the calls that wait for it. Exit code 1 if a signal of this name is still kept."""
+    """Send a signal, and wake the calls that wait for it.
+
+    The command prints how many calls it has woken. JSON has the keys sent and woken.
+
+    The stored value can have 64 KiB, and stdin 4 MiB. If several prefixes have tasks, choose one with --prefix.
+
+    Exit code 1, and nothing changes, if a signal of this name is still kept.
+    """
     check_text("NAME", name, at_most=LONGEST_NAME)
     kept_for = seconds("--keep", parse_seconds("--keep", keep), above_zero=True)
     if value == "-":

@@ -30,35 +30,73 @@ def _not_a_pipe(target: str) -> str:
 
 
 Target = Annotated[str, typer.Argument(help=_EMPTY, metavar="TARGET", callback=_not_a_pipe)]
+SourcePrefix = Annotated[str | None, typer.Option(help="Only the source's stores with this prefix.", metavar="TEXT")]
+SourceSchema = Annotated[str | None, typer.Option(help="The schema of the source on PostgreSQL.", metavar="NAME")]
+TargetPrefix = Annotated[
+    str | None,
+    typer.Option(
+        help="The prefix of the tables in the target. If the file has several prefixes, import only this one.",
+        metavar="TEXT",
+    ),
+]
+TargetSchema = Annotated[str | None, typer.Option(help="The schema of the target on PostgreSQL.", metavar="NAME")]
+
+_IN_THE_TARGET = """\
+Ids, order, leases, attempts and expiries stay the same. Each queue takes along its history, its totals, its calls and
+its pause, so a paused queue is still paused. The target gets an activity store if they need one, and keeps the
+activity that it has. The printed numbers do not include these rows. The list of workers stays behind.
+
+With --queue, signals stay behind too, and calls no longer wait for calls of other queues. The command warns of both.
+
+Named queues keep their names. Stores of several prefixes keep their prefixes, and a data directory refuses them if two
+need the same file. Otherwise, the names depend on the target:
+
+\b
+  a database with stores  the prefix of these stores
+  an empty server         the prefix qstore_
+  a new SQLite file       no prefix for one store, and qstore_ for
+                          several stores with a named queue
+  a data directory        one file for each store
+
+A new localkv gets the format of the source, and an empty one keeps its own. From localkv.v2 to localkv.v2, version
+tokens stay valid. A target in localkv.v1 loses the versions, with a warning. Keys from localkv.v1 get new versions.
+
+If the command is interrupted, run it again.
+"""
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the commands."""
-    app.command()(copy)
+    app.command(epilog=_IN_THE_TARGET)(copy)
     app.command()(repair)
     app.command()(export)
-    app.command("import")(import_)
+    app.command("import", epilog=_IN_THE_TARGET)(import_)
 
 
 def copy(
     source: Annotated[str, typer.Argument(help="A file, a data directory or a database URL.", metavar="SOURCE")],
     target: Target,
     json: Json = False,
-    prefix: Prefix = None,
-    schema: Schema = None,
+    prefix: SourcePrefix = None,
+    schema: SourceSchema = None,
     queue: Queue = None,
 ) -> None:
-    """Copy stores between SQLite and PostgreSQL, and compare them.
+    """Copy stores to another database, and compare them.
 
-    Stop the processes that write to the source first. Ids, order, leases, attempts and expiries do not change. If the
-    copy is interrupted, run the same command again. --prefix and --schema choose tables of the source.
+    Source and target can each be SQLite files or PostgreSQL. Stop the processes that write to the source first. The
+    command prints the number of rows of each store.
     """
     rows = transfer.copy(source, target, naming=naming_of(prefix, schema), queue=queue, track=_progress_bar, warn=_warn)
     _print(rows, json, "copied and compared")
 
 
 def repair(place: Place, queue: Queue = None, json: Json = False, prefix: Prefix = None, schema: Schema = None) -> None:
-    """Rebuild the side tables with which the stores find the next message. Print what was repaired."""
+    """Rebuild side tables, and create what a store lacks.
+
+    Side tables are the tables with which a store finds its next message. The command rebuilds them from the messages,
+    creates missing tables, indexes and triggers, and prints what it has repaired. To only look, run `qstore migrate
+    check`.
+    """
     naming = naming_of(prefix, schema)
     with ExitStack() as closing:
         stores = open_stores(place, closing, read_only=False, field="target", naming=naming)
@@ -76,16 +114,25 @@ def repair(place: Place, queue: Queue = None, json: Json = False, prefix: Prefix
 def export(
     place: Place,
     file: Annotated[str, typer.Argument(help="The file to write. Pass - to write to stdout.", metavar="FILE")],
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace an earlier export.")] = False,
+    overwrite: Annotated[
+        bool,
+        typer.Option("--overwrite", help="Replace an earlier export, but no other file. Without it, FILE must be new."),
+    ] = False,
     json: Json = False,
     prefix: Prefix = None,
     schema: Schema = None,
     queue: Queue = None,
 ) -> None:
-    """Write all rows of the stores to a new file of JSON lines.
+    """Write all rows of the stores to a file of JSON lines.
 
-    Other processes can go on using the stores. The file appears when it is complete. If its name ends with .gz, it
-    is compressed.
+    Other processes can go on using the stores. The file appears when it is complete. If its name ends with .gz, it is
+    compressed. With - as FILE, the rows go to stdout and the summary to stderr.
+
+    The summary counts the rows of each store, including the groups of a transport. The file also has the history, the
+    totals, the calls and the pause of each queue. With --queue, signals and the calls of other queues stay behind.
+
+    If the command is interrupted, run it again. A killed export can leave a file *.partial: delete it. Exit code 2 if
+    the reader of a pipe ends early.
     """
     naming, is_stdout = naming_of(prefix, schema), file in ("-", "/dev/stdout", "/dev/fd/1")
     with ExitStack() as closing:
@@ -116,11 +163,19 @@ def import_(
     ],
     target: Target,
     json: Json = False,
-    prefix: Prefix = None,
-    schema: Schema = None,
+    prefix: TargetPrefix = None,
+    schema: TargetSchema = None,
     queue: Queue = None,
 ) -> None:
-    """Create stores from an exported file. If the import is interrupted, run the same command again."""
+    """Create stores from an exported file, and compare them.
+
+    FILE can be compressed with gzip, or saved by an editor: with a byte order mark, as UTF-16, with other line ends or
+    with empty lines. Unpack other archives first. The input is read twice, so a copy of a pipe or of stdin is kept in
+    TMPDIR while the command runs.
+
+    The command reads the exports of all earlier releases. It refuses a newer layout than it knows, and a version of a
+    key that is not 32 hex digits. If the target has several prefixes, choose one with --prefix.
+    """
     given = stdin("FILE") if file == "-" else file
     rows = transfer.import_(
         given, target, naming=naming_of(prefix, schema), queue=queue, track=_progress_bar, warn=_warn

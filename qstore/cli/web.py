@@ -52,7 +52,11 @@ def web(
         bool, typer.Option("--allow-changes", help="Allow actions such as cancel, retry, delete and pause.")
     ] = False,
     hide_payloads: Annotated[
-        bool, typer.Option("--hide-payloads", help="Hide payloads, values and tracebacks.")
+        bool,
+        typer.Option(
+            "--hide-payloads",
+            help="Hide payloads, arguments, results, values and tracebacks. The text of an error can still quote them.",
+        ),
     ] = False,
     password: Annotated[
         str | None,
@@ -66,13 +70,17 @@ def web(
     allowed_host: Annotated[
         list[str] | None,
         typer.Option(
-            help="Another name under which browsers reach the dashboard. You can repeat this.", metavar="NAME"
+            help="Another name under which browsers reach the dashboard, such as that of a proxy. You can repeat it.",
+            metavar="NAME",
         ),
     ] = None,
     prefix: Prefix = None,
     schema: Schema = None,
 ) -> None:
-    """Show the dashboard in a browser, until Ctrl-C. It is read-only unless you pass --allow-changes.
+    """Serve the dashboard, until SIGTERM or Ctrl-C.
+
+    The command prints its URL, by default http://127.0.0.1:8765/. It needs the extra `web`, and does not import your
+    application. The dashboard is read-only unless you pass --allow-changes.
 
     It speaks plain HTTP. In a network that you do not trust, use an SSH tunnel or a proxy with HTTPS.
     """

@@ -52,32 +52,96 @@ def work(
     ],
     concurrency: Annotated[
         int | None,
-        typer.Option(help="How many messages of each queue to handle at a time, instead of the worker's own setting."),
+        typer.Option(
+            help="How many messages of each queue a process handles at a time, 1 to 1,000. It replaces the worker's own"
+            " setting. If the queues share threads, it cannot be above their total.",
+            metavar="N",
+        ),
     ] = None,
     total_concurrency: Annotated[
-        int | None, typer.Option(help="How many threads the queues share, instead of the worker's total_concurrency.")
+        int | None,
+        typer.Option(
+            help="How many threads the queues of a process share, 1 to 1,000. It replaces the worker's"
+            " total_concurrency, and is refused for a worker without one.",
+            metavar="N",
+        ),
     ] = None,
     queues: Annotated[
         str | None, typer.Option(help="Run only these queues of the worker, such as mails,reports.", metavar="NAMES")
     ] = None,
     processes: Annotated[
         int | None,
-        typer.Option(help="Run the worker in so many processes. Replace one that dies, or whose handler hangs."),
+        typer.Option(
+            help="Run the worker in N processes, 1 to 1,000. Replace a process that dies, or whose handler hangs.",
+            metavar="N",
+        ),
     ] = None,
     max_messages: Annotated[
-        int | None, typer.Option(help="Replace a process after about so many messages, for example if it leaks memory.")
+        int | None,
+        typer.Option(
+            help="Replace a process after about N messages of all its queues, for example if it leaks memory. Failed"
+            " attempts count too.",
+            metavar="N",
+        ),
     ] = None,
     reload: Annotated[
-        bool, typer.Option("--reload", help="For development: start the worker again when a Python file changes.")
+        bool,
+        typer.Option(
+            "--reload",
+            help="For development: when a Python file in or below the current directory changes, stop the workers as"
+            " after SIGTERM, and start them again.",
+        ),
     ] = False,
     child: Annotated[str | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Run a worker of your application until SIGTERM or Ctrl-C.
 
-    The first signal lets the handlers finish. A second one ends the command at once.
+    MODULE is imported as from the current directory. WORKER is a worker, or a function without arguments that returns
+    one. The function may be async.
 
-    Exit codes: 0 after the first signal; 1 or 2 after an error.
-    """
+    The command logs to stderr from the level INFO, unless your application has a log handler that gets the records of
+    qstore.worker. On Windows, if psycopg is installed, an async worker runs in a SelectorEventLoop, because psycopg
+    refuses the default loop.
+
+    After the first signal, running handlers have the worker's `grace` to finish, and the exit code is 0. A second
+    signal ends the command at once. After an unexpected exception, the command logs the traceback and exits with 1.
+    Other errors exit with 2.
+
+    --processes, --max-messages and --reload need a Unix, such as Linux or macOS. The last two imply --processes 1. Each
+    process imports the application itself, and adds its number to the worker_id, such as -1. The command supervises the
+    processes:
+
+    \b
+      A process ends or dies
+          A new one starts after 0.5 s. While processes end within 10 s,
+          this backoff doubles, up to 10 s. The programs that the process
+          has started are killed, unless they have left its process group.
+      A handler runs beyond its timeout
+          A new process starts at once, also with --processes 1. The old one
+          claims no more messages, and ends when its other handlers have
+          finished. The late handler ends with it.
+      A handler blocks the event loop, or keeps Python's interpreter lock
+          The process is killed and replaced 5 s after the longest timeout
+          of its messages.
+      A process reaches --max-messages
+          A new one starts at once. The old one claims no more messages, and
+          its handlers finish, also beyond grace. This costs no attempt.
+      The application cannot be loaded, or tables are missing
+          The command ends with this error. A replacement gets three tries.
+          With --reload, the command waits for the next change instead.
+      A lifespan fails to start
+          At the first start, the command ends with this error. A
+          replacement is tried again and again.
+      SIGTERM or Ctrl-C, for the command or for all its processes
+          All workers stop in an orderly way, also with handle_signals=False.
+          A process that still runs 20 s after grace is killed.
+      The command is killed
+          Its processes stop as after SIGTERM.
+
+    A replacement that starts beside an old process gets a higher number in its worker_id. Each of the --processes can
+    have three old processes beside it. A further replacement waits until one of them has ended. Signals of the terminal
+    reach only the command, so Ctrl-Z does not suspend the workers.
+    """  # noqa: D301  click does not wrap the paragraph after \b
     if concurrency is not None:
         check_int("--concurrency", concurrency, at_least=1, at_most=HIGHEST_CONCURRENCY)
     if total_concurrency is not None:

@@ -28,9 +28,15 @@ def workers(
 ) -> None:
     """Show the workers, and the messages that they are handling.
 
-    A worker reports about every 10 s. alive: it has reported within 60 s. lost: it has neither reported nor stopped in
-    order, so it was killed or cannot reach the database. Loops of your own that call claim or receive are not listed.
-    """
+    A worker writes a heartbeat about every 10 s. Its state is:
+
+    \b
+      alive    its last heartbeat is at most 60 s old
+      stopped  it has stopped in an orderly way
+      lost     neither: it was killed, or cannot reach the database
+
+    Loops of your own that call claim or receive are not listed. The command reads the activity store, and never writes.
+    """  # noqa: D301  click does not wrap the paragraph after \b
     with viewing(place, queue, prefix, schema) as view:
         sources, found = view.activity.sources(None), view.activity.workers()
         if not sources:
