@@ -41,7 +41,12 @@ _CONTENTS = {"messages": "message", DEAD_LETTERS: "dead letter", "kv": "key"}
 @Operations.register_operation("upgrade_qstore")
 @Operations.register_operation("downgrade_qstore")
 class StoresOperation(MigrateOperation):
-    """Create, drop, upgrade or downgrade stores in a revision of an application. `name`: the name of the operation."""
+    """The Alembic operation that creates, drops, upgrades or downgrades stores in a revision of an application.
+
+    Autogenerate proposes these operations. They are the same for SQLite and PostgreSQL, and also work with `--sql`. A
+    revision that you write yourself must import `qstore.alembic_operations`. The attribute `name` says which operation
+    this is, such as `create_qstore`.
+    """
 
     def __init__(
         self, name: str, revisions: Sequence[str], naming: Naming, *, strict: bool = False, drop_data: bool = False
@@ -52,7 +57,17 @@ class StoresOperation(MigrateOperation):
     def create_qstore(
         cls, operations: Operations, *revisions: str, prefix: str = "qstore_", schema: str | None = None
     ) -> None:
-        """Create stores at these revisions, such as `transport.v1.2`. What exists already is kept."""
+        """Create the stores of one prefix. Tables that exist already are kept.
+
+        Args:
+            operations: Alembic passes this. Leave it out in `op.create_qstore(…)`.
+            *revisions: The revision that each store gets, such as `"localqueue.v1.2"`.
+            prefix: The prefix of the tables. A named queue has its own: `qstore_mails_` for the queue `mails`.
+            schema: The schema on PostgreSQL.
+
+        Raises:
+            InvalidInput: A revision is unknown.
+        """
         operations.invoke(cls("create_qstore", revisions, Naming(prefix, schema)))
 
     @classmethod
@@ -65,12 +80,27 @@ class StoresOperation(MigrateOperation):
         strict: bool = False,
         drop_data: bool = False,
     ) -> None:
-        """Drop the stores of these revisions, with all rows, and with their rows in the activity store.
+        """Drop stores with all their rows.
 
-        It logs a warning if a store does not exist, or has messages, dead letters or keys. `strict`: InvalidInput
-        instead, and nothing is dropped. A script from `--sql` checks nothing.
+        For a queue, this also deletes its attempts, totals, calls and pause from the activity store. To remove the
+        queue `mails`, call `op.drop_qstore("localqueue.v1", prefix="qstore_mails_", strict=True)`.
 
-        For the activity store, it refuses as `downgrade_qstore` does, unless `drop_data` is True.
+        A script from `--sql` cannot look at the database. It drops the store without any check, and leaves the rows of
+        the queue in the activity store.
+
+        Args:
+            operations: Alembic passes this. Leave it out in `op.drop_qstore(…)`.
+            *revisions: Any revision of each store. The tables of all its revisions are dropped.
+            prefix: The prefix of the tables, as in `create_qstore`.
+            schema: The schema on PostgreSQL.
+            strict: Refuse if a store does not exist, or has messages (also delayed ones), dead letters or keys. Without
+                it, the logger `qstore.alembic` only gets a warning. On PostgreSQL, it needs the isolation level READ
+                COMMITTED.
+            drop_data: Drop the activity store although unfinished calls need it, as in `downgrade_qstore`.
+
+        Raises:
+            InvalidInput: A revision is unknown, `strict` refuses, or unfinished calls need the activity store. Nothing
+                is dropped then.
         """
         operations.invoke(cls("drop_qstore", revisions, Naming(prefix, schema), strict=strict, drop_data=drop_data))
 
@@ -78,7 +108,18 @@ class StoresOperation(MigrateOperation):
     def upgrade_qstore(
         cls, operations: Operations, *revisions: str, prefix: str = "qstore_", schema: str | None = None
     ) -> None:
-        """Run these revisions of existing stores. What exists already is kept. `localkv.v2` converts the localkv."""
+        """Run later revisions of existing stores. Tables that exist already are kept.
+
+        Args:
+            operations: Alembic passes this. Leave it out in `op.upgrade_qstore(…)`.
+            *revisions: The revisions to run, in this order. `"localkv.v2"` converts the localkv to this format. A first
+                revision, such as `"transport.v1"`, restores missing tables, indexes and triggers.
+            prefix: The prefix of the tables, as in `create_qstore`.
+            schema: The schema on PostgreSQL.
+
+        Raises:
+            InvalidInput: A revision is unknown.
+        """
         operations.invoke(cls("upgrade_qstore", revisions, Naming(prefix, schema)))
 
     @classmethod
@@ -90,17 +131,30 @@ class StoresOperation(MigrateOperation):
         schema: str | None = None,
         drop_data: bool = False,
     ) -> None:
-        """Undo these revisions. The tables that they have added are dropped with their rows, but messages stay.
+        """Undo revisions. The tables that they have added are dropped with their rows, but messages and keys stay.
 
-        InvalidInput for `activity.v1.1` while unfinished calls have steps or wait for something, unless `drop_data` is
-        True or the command has `-x drop_data=yes`. A script from `--sql` checks nothing.
+        Undoing `activity.v1.1` deletes the ended calls with their results, and the kept signals. For signals, it logs a
+        warning: send them again after the next upgrade.
+
+        Args:
+            operations: Alembic passes this. Leave it out in `op.downgrade_qstore(…)`.
+            *revisions: The revisions to undo, in this order. `"localkv.v2"` converts the localkv back to `localkv.v1`.
+            prefix: The prefix of the tables, as in `create_qstore`.
+            schema: The schema on PostgreSQL.
+            drop_data: Undo `activity.v1.1` although a message or dead letter has steps or is parked. Its finished steps
+                then run again, and it forgets what it waits for. `alembic -x drop_data=yes` does the same.
+
+        Raises:
+            InvalidInput: A revision is unknown or the first of its store, or unfinished calls need the tables. This
+                check sees only committed calls, so stop the workers and senders first. A script from `--sql` checks
+                nothing.
         """
         operations.invoke(cls("downgrade_qstore", revisions, Naming(prefix, schema), drop_data=drop_data))
 
     def reverse(self) -> StoresOperation:
         """Return the operation for the downgrade."""
         revisions = self.revisions
-        if self.name == "upgrade_qstore":  # a first revision has only restored what was missing
+        if self.name == "upgrade_qstore":  # a first revision has only restored missing tables, so it is not undone
             revisions = [id for id in reversed(revisions) if not _is_first(id)]
         return StoresOperation(_REVERSE[self.name], revisions, self.naming)
 
@@ -137,7 +191,7 @@ def _run(operations: Operations, operation: StoresOperation) -> None:
 
 
 def _check_calls(migration: Migration, name: str) -> None:
-    """Refuse to drop rows that unfinished calls need. Only warn about signals: any later call can wait for one."""
+    """Refuse to drop rows that unfinished calls need. Only warn of kept signals: qstore cannot tell who needs them."""
     log = logging.getLogger("qstore.alembic")
     if migration.connection is None:
         log.warning("%s: an SQL script cannot check that no call has steps or waits. Check before you run it", name)
@@ -151,7 +205,7 @@ def _check_drop(migration: Migration, revisions: Sequence[Revision], *, strict: 
     log = logging.getLogger("qstore.alembic")
     if strict and migration.connection is None:
         log.warning("drop_qstore: an SQL script cannot check that a store exists and is empty. Check before you run it")
-    for found, advice in _doubts(migration, revisions):
+    for found, advice in _objections(migration, revisions):
         if strict:
             raise InvalidInput("strict", f"drop_qstore expected an empty store, but {found}. {advice}")
         log.warning("drop_qstore goes on, although %s. With strict=True, it refuses", found)
@@ -163,8 +217,8 @@ def _check_drop(migration: Migration, revisions: Sequence[Revision], *, strict: 
         )
 
 
-def _doubts(migration: Migration, revisions: Sequence[Revision]) -> Iterator[tuple[str, str]]:
-    """Yield what speaks against dropping stores, each with what to do about it."""
+def _objections(migration: Migration, revisions: Sequence[Revision]) -> Iterator[tuple[str, str]]:
+    """Yield each reason not to drop a store (it is missing, or has data), with advice for the error message."""
     if migration.connection is None:
         return
     naming = migration.naming

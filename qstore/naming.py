@@ -23,10 +23,25 @@ _SCHEMA = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,62}")
 
 @dataclass(frozen=True, slots=True)
 class Naming:
-    """Defines the names of the tables and indexes of the stores.
+    """The names of the tables and indexes of the stores.
 
-    Without a prefix, the names are those of the file formats (`messages`, `kv`, …), and a file can contain only one
-    store. With a prefix, the names are `<prefix><store>_<name>`, and a database can contain all stores.
+    You rarely create one: pass `tasks.stores.naming`, or `naming` of the result of `mount`. Create one to reach mounted
+    stores without the application's models, for example with `open_view`.
+
+    Args:
+        prefix: Up to 30 ASCII letters, digits and underscores, and no digit first. The names are then
+            `<prefix><store>_<name>`, and a database can contain all stores. With None (`qstore.NATIVE`), the names are
+            those of the file formats (`messages`, `kv`, …), and a file can contain only one store.
+        schema: The schema on PostgreSQL: up to 63 such characters. By default, the `search_path` decides.
+
+    Raises:
+        InvalidInput: The prefix or the schema is not such a name.
+
+    Example:
+        ```python
+        naming = qstore.Naming("shop_", schema="jobs")
+        assert naming.for_queue("mails").name("localqueue", "messages") == "shop_mails_localqueue_messages"
+        ```
     """
 
     prefix: str | None = None
@@ -34,9 +49,9 @@ class Naming:
     metadata: MetaData | None = field(default=None, compare=False, repr=False)
     """The metadata on which `mount` mapped the tables. A Session with several engines uses it to choose the engine."""
     queue: str | None = field(default=None, compare=False, repr=False, kw_only=True)
-    """The name of the queue, in a naming that `for_queue` has returned."""
+    """The name of the queue, if this naming comes from `for_queue`. Otherwise None."""
     parent: Naming | None = field(default=None, compare=False, repr=False, kw_only=True)
-    """The naming whose `for_queue` has returned this one."""
+    """The naming of the mount, if this naming comes from its `for_queue`. Otherwise None."""
 
     def __post_init__(self) -> None:
         for name, value, pattern in (("prefix", self.prefix, PREFIX), ("schema", self.schema, _SCHEMA)):
@@ -68,7 +83,14 @@ class Naming:
         return replace(self, schema=schema, parent=self.parent and self.parent.translated(execution_options))
 
     def for_queue(self, name: str) -> Naming:
-        """Return the naming of a named queue: its prefix is `<prefix><name>_`. A native file stays without one."""
+        """Return the naming of a named queue, with the prefix `<prefix><name>_`. A native naming gets no prefix.
+
+        Args:
+            name: Up to 20 lower-case ASCII letters, digits and underscores, beginning with a letter.
+
+        Raises:
+            InvalidInput: The name is invalid, or the prefix and the name together have more than 29 characters.
+        """
         check_queue_name("name", name)
         prefix = None if self.prefix is None else f"{self.prefix}{name}_"
         if prefix is not None and len(prefix) > _LONGEST_PREFIX:
@@ -80,7 +102,7 @@ class Naming:
         return Naming(prefix, self.schema, self.metadata, queue=name, parent=self)
 
     def mounted_stores(self) -> tuple[str, ...]:
-        """Return the stores that `mount` has added to the metadata, or none without a metadata."""
+        """Return the kinds of the stores that `mount` has added with this naming. Empty if there is no metadata."""
         return tuple(store for naming, store in self._mounted() if naming == self)
 
     def mounted_queues(self) -> tuple[tuple[Naming, str], ...]:
@@ -103,7 +125,7 @@ class Naming:
         return name if self.prefix is None else f"{self.prefix}{store}_{name}"
 
     def of(self, store: str) -> Names:
-        """Return the names of one store, for its SQL statements."""
+        """Return the quoted names of one store's tables and indexes, for its SQL statements."""
         return Names(self, store)
 
 
@@ -115,7 +137,7 @@ class Names:
     store: str
 
     def render(self, statement: str) -> str:
-        """Return a statement with the names of tables and indexes. Values are always bind parameters."""
+        """Replace each `{name}` in a statement with the quoted name of this table or index. Values are not rendered."""
         return statement.format_map(self)
 
     def __getitem__(self, name: str) -> str:
@@ -147,6 +169,6 @@ def check_queue_name(field: str, name: str) -> str:
 
 
 def default_naming(dialect: str, queue: str | None = None) -> Naming:
-    """Return the naming that `open` uses, and every call without `naming=`. `queue`: the name of a queue."""
+    """Return the naming that `open` and every call without `naming=` use. With `queue`, that of this named queue."""
     naming = NATIVE if dialect == "sqlite" else SERVER
     return naming if queue is None else naming.for_queue(queue)

@@ -34,19 +34,34 @@ R = TypeVar("R")
 def write_session(
     bind: Engine | sessionmaker[Any] | Session | scoped_session[Any], *, lazy: bool = False
 ) -> Iterator[Session]:
-    """A session that takes the write lock before anything else.
+    """Open a session that takes SQLite's write lock first, so that it can safely read and then write.
 
     On SQLite, a transaction that has read cannot write after another connection has written. A transaction that takes
-    the lock first never has this problem. If the lock is not free in time, StoreBusy is raised before the block is
-    entered.
-
-    With an Engine or a sessionmaker, a new session is committed at the end, or rolled back after an error. With a
-    session, its transaction takes the lock, and you commit it.
-
-    `lazy`: a new session takes the lock with its first statement. Other connections can write until then, so slow work
-    belongs before it. A new session with several engines (`binds=`) takes the lock of each database in this way.
+    the lock first never has this problem. All other writers wait until it ends, so keep it short.
 
     On PostgreSQL, this is an ordinary session. To let others wait, read with `with_for_update()`.
+
+    Args:
+        bind: With an engine or a sessionmaker, a new session is committed at the end of the block, or rolled back after
+            an error. With your own session, its transaction takes the lock, and you commit it. That session needs a
+            default engine (`bind=`). With zope.sqlalchemy, pass a session, because only the transaction manager may
+            commit.
+        lazy: Take the lock with the first statement, and not before the block. Other connections can write until then,
+            so do slow work before that statement. Only for a new session. A new session that has only `binds=` always
+            locks each of its databases in this way.
+
+    Raises:
+        StoreBusy: The lock was not free in time. Without `lazy`, the block is then not entered.
+        InvalidInput: Your own session has no default engine or comes with `lazy=True`, or zope.sqlalchemy manages the
+            sessionmaker.
+
+    Example:
+        ```python
+        with qstore.write_session(engine) as writing:
+            if writing.get(Order, 1017) is None:
+                writing.add(Order(id=1017, total=40, state="new"))
+                charge.send(writing, order_id=1017)
+        ```
     """
     if isinstance(bind, (Session, scoped_session)):
         _lock_own(bind, lazy=lazy)
@@ -64,7 +79,10 @@ def write_session(
 async def async_write_session(
     bind: AsyncEngine | async_sessionmaker[Any] | AsyncSession | async_scoped_session[Any], *, lazy: bool = False
 ) -> AsyncIterator[AsyncSession]:
-    """The async twin of `write_session`, for `async with`."""
+    """The async twin of `write_session`, for `async with`.
+
+    It takes an async engine, sessionmaker or session, and needs the extra `async`.
+    """
     with asynchronous_extra():
         from sqlalchemy.ext.asyncio import (  # noqa: PLC0415  needs the extra
             AsyncEngine,
@@ -85,16 +103,19 @@ async def async_write_session(
 
 
 def in_own_transaction(bind: Engine | sessionmaker[Any], naming: Naming, work: Callable[[Session], R]) -> R:
-    """Call a function that uses only the stores of a naming, in a new session, and commit it."""
+    """Call `work` with a new session, and commit it. `work` may use only the stores of `naming`."""
     with Session(bind) if isinstance(bind, Engine) else bind() as session:
         return commit_work(session, naming, work)
 
 
 def commit_work(session: Session, naming: Naming, work: Callable[[Session], R]) -> R:
-    """As `in_own_transaction`, in a new session. On PostgreSQL, it is READ COMMITTED, and repeated after a conflict."""
+    """Call `work` with a new session that the caller has created, and commit it.
+
+    On PostgreSQL, the transaction is READ COMMITTED, and is repeated after a deadlock or serialization failure.
+    """
     write, delays = write_for(naming), iter(RETRY_DELAYS)
     bind = session.get_bind(clause=write)
-    if transaction_manager(session) is not None:  # only its manager could commit it, together with the thread's work
+    if transaction_manager(session) is not None:  # only zope could commit it, with the thread's other work
         with Session(bind) as unmanaged:
             return commit_work(unmanaged, naming, work)
     is_own_on_server = isinstance(bind, Engine) and bind.name == "postgresql"  # not in the transaction of a test
@@ -116,7 +137,7 @@ def commit_work(session: Session, naming: Naming, work: Callable[[Session], R]) 
 
 
 def _lock_own(session: Any, *, lazy: bool) -> None:
-    """Let the caller's own session take the write lock."""
+    """Take the write lock in the transaction of a session that the caller has passed."""
     if lazy:
         raise InvalidInput("lazy", "expected False with your own session: only a new session can take the lock later")
     try:
@@ -151,13 +172,13 @@ def _lock(session: Any) -> None:
 
 def lock_new_transaction(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     """Take the write lock when a session begins a transaction. A listener for `after_begin`."""
-    if not transaction.nested and _is_written(session, connection):
+    if not transaction.nested and _is_for_writing(session, connection):
         with translating_errors(connection.engine):
             _lock_connection(connection)
 
 
-def _is_written(session: Session, connection: Connection) -> bool:
-    """Whether this is the connection on which the session writes. It may read from a replica on another one."""
+def _is_for_writing(session: Session, connection: Connection) -> bool:
+    """Whether the session writes on this connection. It may read from a replica on another connection."""
     try:
         return session.get_bind(clause=WRITE).engine is connection.engine
     except UnboundExecutionError:  # the session has an engine for each of the application's classes

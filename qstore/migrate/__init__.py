@@ -1,4 +1,8 @@
-"""Create and upgrade the tables of the stores. This runs the same revisions as the `alembic` command."""
+"""Create and upgrade the tables of the stores. This runs the same revisions as the `alembic` command.
+
+The revisions are recorded in `qstore_alembic_version`, and those of a named queue in `qstore_NAME_alembic_version`.
+With another prefix, these names begin with it.
+"""
 
 from __future__ import annotations
 
@@ -69,19 +73,37 @@ def upgrade(
     to: str | None = None,
     formats: Iterable[str] | None = None,
 ) -> None:
-    """Create stores, or upgrade them to the newest revision. What is missing of an existing store is created.
+    """Create stores, or upgrade them to the newest revision.
 
-    Everything happens in one transaction. Any number of processes can call this at the same time. `naming`: how the
-    tables are named. By default, as `open` names them: as the formats do in a SQLite file, and with the prefix
-    `qstore_` on a server. `stores`: the stores and named queues that you have mounted, or else all three stores. A
-    native file contains one store, which qstore finds by its tables, or by the file's name (`localkv.sqlite`). `to`:
-    upgrade one kind of store, and only to this revision. FormatError if the database belongs to another application.
-    Then nothing is changed.
+    This also creates the missing tables, indexes and triggers of existing stores. If everything is up to date, nothing
+    changes. It runs in one transaction, and any number of processes can call it at the same time. If you also
+    autogenerate revisions for your own tables, call it first. Otherwise, Alembic adds the stores to your revision.
 
-    A store keeps its format, unless `to` names a later one: `to="localkv.v2"`. `formats`: the formats of the stores
-    that this call creates. By default, those that you have mounted, or else the first ones.
+    Args:
+        bind: An engine. With a connection or session, the upgrade is part of your transaction.
+        naming: How the tables are named: `stores.naming` for a mount with all its named queues, or
+            `stores.queue(name).naming` for one queue. By default, as `open` names them: without a prefix in a SQLite
+            file, and with the prefix `qstore_` on a server.
+        stores: Only these kinds of stores, such as `["localkv"]`, and no named queues of the mount. By default, all
+            that you have mounted, or else the transport, the localkv and the localqueue. A native file contains one
+            store, which qstore recognizes by its tables or by the file's name (`localkv.sqlite`). The file of a queue
+            also gets the activity store. Other databases get it if it is mounted, or if you list `"activity"`.
+        to: Upgrade only the stores of this revision's kind, and only up to it. A store keeps its format, unless this
+            names a later one: `to="localkv.v2"`.
+        formats: The formats of the stores that this call creates, such as `["localkv.v2"]`. By default, the mounted
+            formats, or else the first format of each store.
 
-    The file of a queue also gets the activity store. Other databases get it if it is mounted, or one of `stores`.
+    Raises:
+        FormatError: The tables belong to another application, or have a revision that this release does not know.
+            Nothing is changed then.
+        InvalidInput: A store, revision or format is unknown, or the store already has a later format than `to`.
+        StoreBusy: A lock was not free in time.
+
+    Example:
+        ```python
+        qstore.migrate.upgrade(engine, naming=tasks.stores.naming)
+        assert qstore.migrate.check(engine, naming=tasks.stores.naming) == ()
+        ```
     """
     goal, may_rename, wanted = _check_revision(to), naming is None, check_formats(formats)
 
@@ -107,15 +129,27 @@ def downgrade(
     drop_data: bool = False,
     to: str | None = None,
 ) -> None:
-    """Remove from a database what qstore has created. With `to`, undo only the revisions after this one of its store.
+    """Undo the later revisions of a store, or remove from a database all that qstore has created.
 
-    A native file keeps the tables that the format defines, with all rows, so that other programs can go on using it.
-    With `drop_data=True` these tables are dropped too. In an application's database and on a server, all tables are
-    dropped: InvalidInput, and nothing is changed, if they contain rows and `drop_data` is False. The attempts, the
-    totals and the pause of a queue count as its rows. Steps and parked calls count only while their call is a message
-    or a dead letter.
+    Without `to`, all tables of the stores are dropped from an application's database or a server. A native file keeps
+    the tables that its format defines, with all rows, so that other programs can go on using it.
 
-    Only `to` changes the format of a store. `to="localkv.v1"` drops the versions of the keys, and keeps all else.
+    Only revisions that qstore has recorded are undone. If your own revisions have created a store, use `alembic
+    downgrade`. Stop the workers and senders first, because the checks see only committed rows.
+
+    Args:
+        bind: As in `upgrade`.
+        naming: As in `upgrade`.
+        stores: As in `upgrade`.
+        drop_data: Also drop tables that have rows, and the format's own tables of a native file. The attempts, the
+            totals and the pause of a queue count as its rows, and ended calls and kept signals as rows of the activity
+            store. Steps and parked calls count only while their call is a message or a dead letter.
+        to: Undo only the revisions after this one, for the stores of its kind. Messages and keys stay. Only `to`
+            changes a format: `to="localkv.v1"` drops the versions of the keys.
+
+    Raises:
+        InvalidInput: Rows would be deleted without `drop_data`, or qstore has recorded no revision for the store of
+            `to`. Nothing is changed then.
     """
     goal = _check_revision(to)
 
@@ -132,10 +166,22 @@ def downgrade(
 
 
 def current(bind: Bind, *, naming: Naming | None = None) -> tuple[str, ...]:
-    """The revisions in the version table, sorted. If the marker of a store names another format, it decides."""
+    """Return the revisions that qstore has recorded for the stores of one prefix.
+
+    It records none for stores that `create_all` or your own revisions have created. If the format marker of a store
+    contradicts the recorded revision, the marker decides.
+
+    Args:
+        bind: An engine, connection or session.
+        naming: How the tables are named, as in `upgrade`. Named queues are not included: pass
+            `stores.queue(name).naming` for each.
+
+    Returns:
+        The ids of the revisions, sorted, such as `("localkv.v1", "localqueue.v1.2")`.
+    """
     naming = translated(bind, naming_for(bind, naming))
 
-    def look(connection: Connection) -> Iterator[str]:
+    def read(connection: Connection) -> Iterator[str]:
         for store in ALL_FORMATS:
             try:
                 revision = inspect_store(connection, naming, store).revision
@@ -144,39 +190,55 @@ def current(bind: Bind, *, naming: Naming | None = None) -> tuple[str, ...]:
             if revision is not None:
                 yield revision
 
-    return tuple(sorted(_read(bind, naming, look)))
+    return tuple(sorted(_read(bind, naming, read)))
 
 
 def check(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> tuple[str, ...]:
-    """Describe what is wrong with the stores, in one sentence each. Returns nothing if all is well.
+    """Look for missing tables, indexes and triggers, and for side tables that differ from the messages.
 
-    This reads all messages, to compare the side tables with them.
+    This reads all messages, and changes nothing.
+
+    Args:
+        bind: An engine, connection or session.
+        naming: As in `upgrade`.
+        stores: As in `upgrade`.
+
+    Returns:
+        One sentence for each problem, or an empty tuple if there is none.
     """
     return tuple(map(str, list_faults(bind, naming, stores)))
 
 
 def list_faults(bind: Bind, naming: Naming | None, stores: Iterable[str] | None) -> list[Note]:
-    """Return the records behind the sentences of `check`."""
+    """Return the problems that `check` reports, as records with their store and remedy."""
     parts = parts_of(bind, naming, stores)
 
-    def look(connection: Connection) -> Iterator[Note]:
+    def read(connection: Connection) -> Iterator[Note]:
         for each, chosen in parts.items():
-            meant = with_activity(connection, each, chosen, by_default=stores is None)
-            yield from (wrong for store in meant for wrong in faults_of(connection, each, store))
+            checked = with_activity(connection, each, chosen, by_default=stores is None)
+            yield from (wrong for store in checked for wrong in faults_of(connection, each, store))
 
-    return _read(bind, next(iter(parts)), look)
+    return _read(bind, next(iter(parts)), read)
 
 
 def repair(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> tuple[str, ...]:
-    """Create what is missing of the stores, and rebuild side tables that differ from the messages.
+    """Create missing tables, indexes and triggers, and rebuild side tables that differ from the messages.
 
-    Returns one sentence for each change. Everything happens in one transaction.
+    This runs in one transaction.
+
+    Args:
+        bind: As in `upgrade`.
+        naming: As in `upgrade`.
+        stores: As in `upgrade`.
+
+    Returns:
+        One sentence for each change, or an empty tuple if nothing was wrong.
     """
     return tuple(map(str, make_repairs(bind, naming, stores)))
 
 
 def make_repairs(bind: Bind, naming: Naming | None, stores: Iterable[str] | None) -> list[Note]:
-    """Repair the stores, and return the records behind the sentences of `repair`."""
+    """Repair the stores as `repair` does, and return the changes as records with their store."""
 
     def work(connection: Connection, naming: Naming, chosen: Sequence[str]) -> list[Note]:
         chosen = with_activity(connection, naming, chosen, by_default=stores is None)
@@ -186,9 +248,15 @@ def make_repairs(bind: Bind, naming: Naming | None, stores: Iterable[str] | None
 
 
 def stamp(bind: Bind, *, naming: Naming | None = None, stores: Iterable[str] | None = None) -> None:
-    """Adopt stores that another program has created: add what qstore needs, and record the newest revision.
+    """Adopt stores that another program has created: add the tables that qstore needs, and record the newest revision.
 
-    FormatError, and nothing is changed, if a table of the format is missing.
+    Args:
+        bind: As in `upgrade`.
+        naming: As in `upgrade`.
+        stores: As in `upgrade`.
+
+    Raises:
+        FormatError: A table of the format is missing. Nothing is changed then.
     """
 
     def work(connection: Connection, naming: Naming, chosen: Sequence[str]) -> None:
@@ -213,10 +281,23 @@ def sql(
     stores: Iterable[str] | None = None,
     formats: Iterable[str] | None = None,
 ) -> str:
-    """The SQL script that creates stores in an empty database.
+    """Return the SQL script that creates stores in an empty database.
 
-    Without `naming`, the tables have the prefix `qstore_`. If you choose a single store for SQLite, the script is for a
-    native file, whose tables have no prefix. `formats`: as in `upgrade`.
+    Args:
+        dialect: `"sqlite"` or `"postgresql"`.
+        naming: How the tables are named, as in `upgrade`. By default, they have the prefix `qstore_`. But with a single
+            store for SQLite, the default is a native file, whose tables have no prefix.
+        stores: As in `upgrade`.
+        formats: As in `upgrade`.
+
+    Raises:
+        InvalidInput: A native file would contain several stores, or `naming` has a schema on SQLite.
+
+    Example:
+        ```python
+        script = qstore.migrate.sql("postgresql", naming=tasks.stores.naming)
+        assert "CREATE TABLE" in script
+        ```
     """
     check_choice("dialect", dialect, ("sqlite", "postgresql"))
     stores = None if stores is None else check_stores(stores)
@@ -239,7 +320,7 @@ class _Awaited(Protocol[P, T_co]):
 
 
 def _awaited(function: Callable[Concatenate[Bind, P], T]) -> _Awaited[P, T]:
-    """The same function for async binds. It runs in a thread on a file, and through the async driver on a server."""
+    """Return the async twin of a function. It runs in a thread on a file, and through the async driver on a server."""
 
     async def awaited(bind: AsyncBind | Engine, *args: P.args, **kwargs: P.kwargs) -> T:
         return await run_sync(bind, lambda it: function(it, *args, **kwargs), write_for(kwargs.get("naming")))
@@ -248,7 +329,7 @@ def _awaited(function: Callable[Concatenate[Bind, P], T]) -> _Awaited[P, T]:
     parameters["bind"] = parameters["bind"].replace(annotation="AsyncBind | Engine")
     setattr(awaited, "__signature__", signature(function).replace(parameters=[*parameters.values()]))  # noqa: B010  for help()
     awaited.__name__ = f"{function.__name__}_async"
-    awaited.__doc__ = f"As `{function.__name__}`, awaited."
+    awaited.__doc__ = f"The async twin of `{function.__name__}`, with the same arguments and result."
     return awaited
 
 
@@ -270,6 +351,6 @@ def _change(bind: Bind, parts: Parts, work: Callable[[Connection, Naming, Sequen
     return run_locked(bind, first, parts[first], lambda it: [work(it, *part) for part in parts.items()])
 
 
-def _read(bind: Bind, naming: Naming, look: Callable[[Connection], Iterable[T]]) -> list[T]:
+def _read(bind: Bind, naming: Naming, read: Callable[[Connection], Iterable[T]]) -> list[T]:
     with translating_errors(engine_of(bind, naming)), reading(bind, naming) as connection:
-        return list(look(connection))
+        return list(read(connection))

@@ -37,14 +37,21 @@ SYNC_BINDS = (Session, Connection, Engine, scoped_session, sessionmaker)
 
 @dataclass(frozen=True, slots=True)
 class MountedQueue:
-    """A queue that `mount` has added, with the mapped classes of its tables."""
+    """A queue that `mount` has added, with the mapped classes of its tables.
+
+    `MountedStores.queue` returns it. Use the classes only to read. To change messages, use a repository.
+    """
 
     name: str
+    """The name of the queue. A queue without a name is called `transport` or `localqueue`."""
     store: str
     """`transport` for an ordered queue, otherwise `localqueue`."""
     naming: Naming
+    """The names of the queue's tables. Pass it to a function of `qstore.migrate` to migrate only this queue."""
     Message: type[Any]
+    """The mapped class of the messages."""
     DeadLetter: type[Any]
+    """The mapped class of the dead letters."""
     _group: type[Any] | None = None
 
     @property
@@ -59,9 +66,26 @@ class MountedQueue:
 
 
 class MountedStores:
-    """The stores that `mount` added to an application's metadata.
+    """The stores that `mount` has added to an application's metadata.
 
-    It has a mapped class for each table, for use in `select()`, and a method for each store that returns a repository.
+    The methods `transport`, `localqueue`, `localkv` and `activity` take a bind and return a repository. That costs
+    almost nothing, so you can call them in each request. With an engine, each operation of the repository commits by
+    itself. With a session or connection, you commit: qstore never commits, rolls back or closes what you pass.
+
+    The attributes such as `QueueMessage`, `TransportMessage` and `KvEntry` are mapped classes for `select()`. Only
+    those of mounted stores exist, and those of a named queue are in `queue(name)`. Use them only to read.
+
+    Example:
+        ```python
+        from sqlalchemy import func, select
+
+        stores = qstore.mount(Base, prefix="shop_", queues=["mails"])
+        Base.metadata.create_all(engine)
+
+        stores.localqueue(session, name="mails").send({"to": "ada@example.org"})
+        session.commit()
+        assert session.scalar(select(func.count()).select_from(stores.queue("mails").Message)) == 1
+        ```
     """
 
     if TYPE_CHECKING:
@@ -80,17 +104,26 @@ class MountedStores:
 
     def __init__(self, naming: Naming) -> None:
         self.naming = naming
+        """The names of the tables. Pass it as `naming=` to the functions of `qstore.migrate`."""
         self.stores: tuple[str, ...] = ()
+        """The kinds of the mounted stores, without the named queues."""
         self.queues: tuple[str, ...] = ()
         """The names of the queues in the format of the localqueue."""
         self.ordered_queues: tuple[str, ...] = ()
         """The names of the queues in the format of the transport."""
         self._queues: dict[str, MountedQueue] = {}
         self._contexts: dict[tuple[str, str | None], StoreContext] = {}
-        """By store, and name of the queue."""
+        """The context of each store, by its kind and the name of its queue (None if it has no name)."""
 
     def queue(self, name: str) -> MountedQueue:
-        """Return the mapped classes and the naming of a queue. InvalidInput if no queue has this name."""
+        """Return the mapped classes and the naming of a queue.
+
+        Args:
+            name: One of `queues` or `ordered_queues`. For a queue without a name: `"transport"` or `"localqueue"`.
+
+        Raises:
+            InvalidInput: No mounted queue has this name.
+        """
         if not isinstance(name, str):
             raise InvalidType.of("name", name, "the name of a queue (str)")
         if name not in self._queues:
@@ -129,10 +162,17 @@ class MountedStores:
     def transport(
         self, bind: Any, *, name: str | None = None, event_type: Any = Event, clock: Clock | None = None
     ) -> Any:
-        """Return a transport repository. With a Connection or Session, it joins the caller's transaction.
+        """Return the repository of a transport, the queue that keeps the order within each group.
 
-        With an AsyncEngine, AsyncConnection or AsyncSession, this returns the async twin. `name`: one of
-        `ordered_queues`.
+        Args:
+            bind: An engine, connection, session or sessionmaker. With a connection or session, the operations are part
+                of your transaction. With an async bind, you get an `AsyncTransportRepository`.
+            name: One of `ordered_queues`. By default, the transport without a name.
+            event_type: The type of the events: any type that pydantic supports, or a `TypeAdapter`.
+            clock: A function that returns epoch seconds, in place of `time.time`. PostgreSQL refuses it.
+
+        Raises:
+            InvalidInput: This transport is not mounted, or `bind` is not a bind of SQLAlchemy.
         """
         return self._repository(TRANSPORT, name, bind, clock, event_type=event_type)
 
@@ -143,7 +183,17 @@ class MountedStores:
         self, bind: AsyncBind, *, clock: Clock | None = None, portable: bool = False
     ) -> AsyncLocalKvRepository: ...
     def localkv(self, bind: Any, *, clock: Clock | None = None, portable: bool = False) -> Any:
-        """Return a key-value repository. `bind` as in `transport`."""
+        """Return the repository of the key-value store.
+
+        Args:
+            bind: As in `transport`. With an async bind, you get an `AsyncLocalKvRepository`.
+            clock: As in `transport`.
+            portable: Allow only the keys and values that all implementations of the format support, as in
+                `LocalKvRepository`.
+
+        Raises:
+            InvalidInput: The localkv is not mounted, or `bind` is not a bind of SQLAlchemy.
+        """
         return self._repository(LOCALKV, None, bind, clock, portable=portable)
 
     @overload
@@ -155,7 +205,16 @@ class MountedStores:
         self, bind: AsyncBind, *, name: str | None = None, clock: Clock | None = None
     ) -> AsyncLocalQueueRepository: ...
     def localqueue(self, bind: Any, *, name: str | None = None, clock: Clock | None = None) -> Any:
-        """Return a queue repository. `bind` as in `transport`. `name`: one of `queues`."""
+        """Return the repository of a localqueue, the queue with delays and visibility timeouts.
+
+        Args:
+            bind: As in `transport`. With an async bind, you get an `AsyncLocalQueueRepository`.
+            name: One of `queues`. By default, the localqueue without a name.
+            clock: As in `transport`.
+
+        Raises:
+            InvalidInput: This localqueue is not mounted, or `bind` is not a bind of SQLAlchemy.
+        """
         return self._repository(LOCALQUEUE, name, bind, clock)
 
     @overload
@@ -163,7 +222,15 @@ class MountedStores:
     @overload
     def activity(self, bind: AsyncBind, *, clock: Clock | None = None) -> AsyncActivityRepository: ...
     def activity(self, bind: Any, *, clock: Clock | None = None) -> Any:
-        """Return the repository of the activity store. `bind` as in `transport`."""
+        """Return the repository of the activity store, which records what the workers of all queues of this mount do.
+
+        Args:
+            bind: As in `transport`. With an async bind, you get an `AsyncActivityRepository`.
+            clock: As in `transport`.
+
+        Raises:
+            InvalidInput: The activity store is not mounted, or `bind` is not a bind of SQLAlchemy.
+        """
         return self._repository(ACTIVITY, None, bind, clock)
 
     def __repr__(self) -> str:
@@ -178,7 +245,7 @@ class MountedStores:
             context = None
         context = context or self._find_context(kind.name, name)
         if clock is not None:
-            context = _renewed(context, clock)
+            context = _with_clock(context, clock)
         if isinstance(bind, SYNC_BINDS):
             return kind.repository(database_for(bind, context), **arguments)
         if not is_async(bind):
@@ -186,7 +253,7 @@ class MountedStores:
         return kind.async_repository(async_database_for(bind, context), **arguments)
 
     def _find_context(self, store: str, name: str | None) -> StoreContext:
-        """Return the context of a queue that is called like its store. For all other names, say what is wrong."""
+        """Return the context for the `name` "transport" or "localqueue". For any other name, raise InvalidInput."""
         if name is None:
             names = [each for kind, each in self._contexts if kind == store and each]
             others = f", only {', '.join(self.stores)}" if self.stores else ""
@@ -244,16 +311,52 @@ def mount(
     """Add the tables of the stores, with a prefix, to the metadata of your application.
 
     Your next `alembic revision --autogenerate` creates the tables, and so does `create_all`. Or call
-    `qstore.migrate.upgrade(engine, naming=stores.naming)`. A second call with the same prefix returns the same object,
-    and adds any further stores and queues to it. A call with another prefix adds separate stores. The mapped classes
-    cannot conflict with your classes of the same name.
+    `qstore.migrate.upgrade(engine, naming=stores.naming)`. The mapped classes cannot conflict with your classes of the
+    same name.
 
-    `queues` and `ordered_queues`: the names of queues with tables of their own, in the format of the localqueue and of
-    the transport. `stores`: by default the transport, the localkv and the localqueue. If you pass one of these two
-    arguments, the default is the localkv and the activity store.
-    `max_payload`: the bytes that a payload can have in the localqueues of this call, in place of 65,536.
-    `formats`: `["localkv.v2"]` creates the localkv in this format, and lets autogenerate propose its revision for an
-    existing one. Nothing else converts a store, and repositories use the format that they find.
+    A second call with the same prefix returns the same object, and adds any further stores and queues to it. A call
+    with another prefix adds separate stores.
+
+    Args:
+        base: Your declarative base, such as `db.Model` or `SQLModel`, or a `MetaData`. If your sessions have several
+            engines (`binds=`), the stores are in the database of this base. For `SQLModel` or a `MetaData`, or if
+            `binds=` names single classes, add the class of each store to `binds=`: `TransportMessage`, `QueueMessage`
+            or `KvEntry`.
+        prefix: The beginning of all table names: up to 30 ASCII letters, digits and underscores, and no digit first.
+        schema: The schema on PostgreSQL. By default, that of the metadata. A `schema_translate_map` also applies to the
+            stores, so each tenant has queues of its own. For shared queues, name a schema that the map does not change.
+        stores: One or several of `"transport"`, `"localkv"`, `"localqueue"` and `"activity"`. By default, the first
+            three. With `queues` or `ordered_queues`, the default is the localkv and the activity store.
+        queues: The names of localqueues, each with tables of its own. A name has up to 20 lower-case ASCII letters,
+            digits and underscores, and begins with a letter. The prefix and a name together can have 29 characters.
+        ordered_queues: The names of transports, with the same rules as `queues`.
+        max_payload: How many bytes a payload can have in the localqueues of this call. By default, 65,536.
+        formats: `["localkv.v2"]` creates the localkv in this format, and gives `KvEntry` the column `version`. For an
+            existing localkv, autogenerate proposes the conversion. `create_all` never converts it, and until it is
+            converted, a query for `version` or for whole entries fails. Repositories always use the format that the
+            database has.
+
+    Returns:
+        The mounted stores, with their repositories and mapped classes.
+
+    Raises:
+        InvalidInput: A name is invalid, or a queue, prefix or table of this name exists already. Or `max_payload` or
+            `formats` contradicts an earlier call.
+
+    Example:
+        ```python
+        from sqlalchemy import create_engine
+        from sqlalchemy.orm import DeclarativeBase
+
+        class Base(DeclarativeBase):
+            pass
+
+        stores = qstore.mount(Base, queues=["mails"], ordered_queues=["orders"])
+        engine = create_engine("sqlite:///mounted.sqlite")
+        Base.metadata.create_all(engine)
+        stores.localqueue(engine, name="mails").send("Welcome")
+        engine.dispose()
+        ```
     """
     declarative = isinstance(base, type) and not hasattr(base, "__table__")
     metadata = base if isinstance(base, MetaData) else getattr(base, "metadata", None) if declarative else None
@@ -288,7 +391,7 @@ def mount(
 
 
 def _set_max_payload(mounted: MountedStores, metadata: MetaData, namings: list[Naming], max_payload: int) -> None:
-    """Note the limit of localqueues in the metadata, where each repository with their naming finds it."""
+    """Record the payload limit of localqueues in the metadata, where each repository with their naming finds it."""
     limit = check_int("max_payload", max_payload, at_least=1)
     limits = metadata.info.setdefault("qstore_max_payloads", {})
     for naming in namings:
@@ -304,9 +407,9 @@ def _set_max_payload(mounted: MountedStores, metadata: MetaData, namings: list[N
             context.max_payload = limit
 
 
-def _renewed(context: StoreContext, clock: Clock) -> StoreContext:
-    """Return a context of the same store with a clock."""
-    renewed = StoreContext(context.naming, context.names.store, clock)
-    renewed.write_to_store = context.write_to_store
-    renewed.found = context.found
-    return renewed
+def _with_clock(context: StoreContext, clock: Clock) -> StoreContext:
+    """Return a copy of a store's context that uses `clock`."""
+    timed = StoreContext(context.naming, context.names.store, clock)
+    timed.write_to_store = context.write_to_store
+    timed.found = context.found
+    return timed
