@@ -52,10 +52,12 @@ class Command:
             raise CommandError("-x drop_data takes yes, or is left out")
         self.naming = Naming(self.given.get("prefix"), self.given.get("schema"))
         context.configure(dialect_name="sqlite")
+        # Alembic has no documented way to tell env.py which command runs, or to add revisions for one command. So
+        # this class reads the undocumented `opts`, and replaces `script.revision_map`.
         options = context.get_context().opts
         self.plan = options["fn"]  # returns the steps of the command for the revisions in a database
         self.writes = "destination_rev" in options
-        self.checks = self.plan.__qualname__.startswith("check.")  # Alembic tells no other way which command runs
+        self.checks = self.plan.__qualname__.startswith("check.")  # `alembic check`
         if not self.writes and not self.checks and "dont_mutate" not in options:
             raise CommandError("the mapped classes do not describe the whole schema: omit --autogenerate")
         destinations = options.get("destination_rev", ())  # localkv@head or localkv.v1, for example
@@ -78,14 +80,14 @@ class Command:
                 self.naming = SERVER
             self.run_on(url, [self.store_of(url)] if self.naming.native else FORMATS)
         elif context.is_offline_mode():
-            self.migrate(self.meant(FORMATS), dialect_name="sqlite")
+            self.migrate(self.with_activity_store(FORMATS), dialect_name="sqlite")
         else:
             raise CommandError(
                 "name the database before the command: -x data_dir=DIR (three files) or -x url=URL (one)"
             )
 
     def store_of(self, url: URL) -> str:
-        """The store of a native file: the one that the command names, or else the one that the file contains."""
+        """Return the kind of store for a native file: from the command's revision, or else from the file."""
         if len(self.named) == 1:
             return self.named[0]
         path = url.database or ""
@@ -95,8 +97,8 @@ class Command:
             )
         return store
 
-    def meant(self, stores: Iterable[str], *, in_file: bool = False) -> list[str]:
-        """The stores, and beside a queue the activity store: in a native file, or if the command names it."""
+    def with_activity_store(self, stores: Iterable[str], *, in_file: bool = False) -> list[str]:
+        """Add the activity store to stores with a queue, if they are in a native file or the command names it."""
         stores = list(stores)
         is_wanted = (self.names_activity or in_file) and any(ALL_FORMATS[store].is_queue for store in stores)
         return [*stores, ACTIVITY.store] if is_wanted else stores
@@ -106,7 +108,9 @@ class Command:
         path = url.database or ""
         if context.is_offline_mode():
             context.config.print_stdout("-- %s", path)
-            self.migrate(self.meant(stores, in_file=self.naming.native), dialect_name=url.get_backend_name())
+            self.migrate(
+                self.with_activity_store(stores, in_file=self.naming.native), dialect_name=url.get_backend_name()
+            )
             return
         if url.get_backend_name() == "sqlite" and not os.path.exists(path):
             if self.checks:
@@ -131,19 +135,19 @@ class Command:
         for store in stores:
             state = inspect_store(connection, self.naming, store)  # refuses another application's database
             self.corrected[state.noted] = state.revision
-            self.follow(state)
+            self.load_revisions_for(state)
         if not self.checks:
             self.migrate(stores, connection=connection, dont_mutate=True)
         elif problems := migrate.check(connection, naming=self.naming, stores=stores):
             raise CommandError("\n".join(problems))
 
     def write(self, connection: Connection, stores: Iterable[str]) -> None:
-        """Run an upgrade, a downgrade or a stamp. What the version table says afterwards is true."""
-        stores = with_activity(connection, self.naming, self.meant(stores), by_default=True, create=True)
+        """Run an upgrade, a downgrade or a stamp. Afterwards, make the tables and the version table agree."""
+        stores = with_activity(connection, self.naming, self.with_activity_store(stores), by_default=True, create=True)
         for store in stores:
             if "prefix" not in self.given and self.naming == SERVER:
                 add_prefix(connection, store)
-            self.follow(correct_version_table(connection, self.naming, store))
+            self.load_revisions_for(correct_version_table(connection, self.naming, store))
         self.migrate(stores, connection=connection)
         for store in stores:
             state = correct_version_table(connection, self.naming, store)  # a stamp changes no format
@@ -153,8 +157,8 @@ class Command:
                 create_tables(connection, self.naming, lost_revisions(state))
         drop_empty_version_table(connection, self.naming)
 
-    def follow(self, state: StoreState) -> None:
-        """Let Alembic see the revision of a store's format."""
+    def load_revisions_for(self, state: StoreState) -> None:
+        """Let Alembic see the revision `localkv.v2` if the store has this format."""
         if state.format is LOCALKV_V2:
             context.script.revision_map = all_revisions()
 

@@ -1,4 +1,4 @@
-"""The clock of the stores, and the times that they save."""
+"""The type of a store's clock, and the conversion of its times to milliseconds."""
 
 from __future__ import annotations
 

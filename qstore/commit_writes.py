@@ -1,9 +1,13 @@
-"""Writes that wait for the commit of a session, and run in its transaction.
+"""Deferred writes, such as those of `send_on_commit`: they run in a session's transaction, just before its commit.
 
-They wait until the application's listeners and the last flush have run. So they can be written together, and their
-locks are held only for a moment. A write that is added even later runs at once.
+The writes wait until the application's listeners and the last flush have run. So they can be written together, and
+their locks are held only for a moment. A write that is added even later runs at once.
 
-A session that is closed drops its writes. Unless a rollback or an exception explains this, a warning names them.
+A session that is closed drops its writes. A dropped write is "explained" if a rollback or an exception came before. A
+warning names the others, because the application has probably forgotten to commit.
+
+A worker "holds" the session of an atomic task: a commit in the task then writes nothing, and the worker runs the writes
+at the end.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ from qstore.backends.zope import announce_write, current_transaction, transactio
 from qstore.errors import InvalidInput
 
 Writer = Callable[[Session, list[Any]], object]
-"""Writes all values that were added with it. It gets them in the order in which they were added."""
+"""A function that writes all values that `add` has got with it, in the order in which they were added."""
 
 KEY = "qstore_commit_writes"
 MOST_FLUSHES = 100
@@ -42,7 +46,7 @@ class _Write:
     writer: Writer
     value: Any
     added_in: SessionTransaction | None
-    """The transaction or savepoint whose rollback drops it. None after a commit of a held session."""
+    """The transaction or savepoint whose rollback drops the write. None after a commit of a held session."""
     written_in: SessionTransaction | None = None
     handled: BaseException | None = None
     """The exception that the caller was handling when it added the write."""
@@ -57,16 +61,16 @@ class _Writes:
 
 
 write_contexts: dict[Session, Callable[[], AbstractContextManager[object]]] = {}
-"""For the session of a running task: lets the writes reach their tables, whatever role the task has set."""
+"""For the session of a running task: a context in which the writes have the worker's database role, not the task's."""
 
 _begun_commits: WeakKeyDictionary[Session, int] = WeakKeyDictionary()
-"""How many commits have begun while a savepoint was open, and have not ended."""
+"""For each session, the number of unfinished commits that have begun while a savepoint was open."""
 _committing: WeakSet[SessionTransaction] = WeakSet()
 _committed: WeakSet[SessionTransaction] = WeakSet()
 
 
 def add(session: Session, writer: Writer, value: Any) -> None:
-    """Let the next commit write a value, whose `str` names its task.
+    """Defer `writer(session, [value, …])` until the session commits. `str(value)` names the task in a warning.
 
     `listen` must have been called before the transaction began.
     """
@@ -84,7 +88,7 @@ def add(session: Session, writer: Writer, value: Any) -> None:
 
 
 def refuse_after_commit(session: Session) -> None:
-    """InvalidInput in a listener of `after_commit`, where the session cannot write."""
+    """Raise InvalidInput if this is called in a listener of `after_commit`, where the session cannot write."""
     if not session.is_active and _innermost(session) in _committed:
         raise InvalidInput(
             "session",
@@ -104,18 +108,18 @@ def close_if_committed(session: Session) -> bool:
 
 
 def hold(session: Session) -> None:
-    """From now on, a commit writes nothing. It only protects the pending writes from later rollbacks."""
+    """Make the session's commits write nothing. A commit then only protects pending writes from later rollbacks."""
     _writes_of(session).is_held = True
 
 
 def release(session: Session) -> None:
-    """End the hold. The pending writes stay."""
+    """Undo `hold`, so that the next commit runs the pending writes."""
     if KEY in session.info:
         session.info[KEY].is_held = False
 
 
 def discard(session: Session) -> None:
-    """End the hold, and drop the pending writes."""
+    """Undo `hold`, and drop the pending writes."""
     session.info.pop(KEY, None)
 
 
@@ -125,7 +129,7 @@ def has_pending(session: Session) -> bool:
 
 
 def write_pending(session: Session) -> None:
-    """Flush, and run the pending writes now. If a savepoint around this is rolled back, older ones wait again."""
+    """Flush, and run the pending writes now. After a rollback of the savepoint, older writes are pending again."""
     session.flush()
     for _ in range(MOST_FLUSHES):  # listeners of a flush can change more objects
         if not (has_pending(session) and (session.new or session.dirty or session.deleted)):
@@ -136,7 +140,7 @@ def write_pending(session: Session) -> None:
 
 @cache
 def listen() -> None:
-    """Follow the transactions of all sessions. Not at import: most processes need no listeners."""
+    """Register the listeners for all sessions, once. This is not done at import, because most processes need none."""
     event.listen(Session, "after_transaction_create", _after_create)
     event.listen(Session, "before_commit", _before_commit)
     event.listen(Session, "after_commit", _after_commit, insert=True)
@@ -171,7 +175,8 @@ def _write(session: Session) -> None:
 
 
 def _after_create(session: Session, transaction: SessionTransaction) -> None:
-    """If the application listens to `before_commit`, listen after it. The listeners of an instance run last."""
+    """If the application listens to `before_commit`, add a listener to the session itself, which runs after those."""
+    # `dispatch` is undocumented, but the event API can neither list the listeners nor add one that runs last.
     listeners = session.dispatch.before_commit
     if transaction.parent is None and len(listeners) > 1 and _after_listeners not in listeners:
         event.listen(session, "before_commit", _after_listeners)
@@ -195,7 +200,7 @@ def _write_for_commit(session: Session) -> None:
         return
     if writes is None or not writes.is_held:
         *_, last = session.dispatch.before_commit
-        if writes is not None or last in (_before_commit, _after_listeners):  # a later one may look at `session.new`
+        if writes is not None or last in (_before_commit, _after_listeners):  # a later listener may read `session.new`
             write_pending(session)
     _committing.add(transaction)
 
@@ -206,7 +211,7 @@ def _after_commit(session: Session) -> None:
     _committed.add(ended)
     if KEY in session.info:
         outer = ended.parent
-        while outer is not None and outer.parent is not None and not outer.nested:  # that of a flush
+        while outer is not None and outer.parent is not None and not outer.nested:  # skip the subtransaction of a flush
             outer = outer.parent
         for write in session.info[KEY].all:
             if write.added_in is ended:
@@ -216,7 +221,7 @@ def _after_commit(session: Session) -> None:
 
 
 def _after_rollback(session: Session) -> None:
-    """A rollback explains the writes of its transaction or savepoint, and of the savepoints inside it."""
+    """Do not warn of the writes that were added in the transaction or savepoint that is rolled back, or inside it."""
     if (writes := session.info.get(KEY)) is not None:
         ended = _innermost(session)
         writes.unexplained = [write for write in writes.unexplained if not _is_within(write.added_in, ended)]
@@ -229,7 +234,7 @@ def _is_within(inner: SessionTransaction | None, outer: SessionTransaction | Non
 
 
 def _watch_closing(session: Session) -> None:
-    """Notice the reasons for closing a session that its events do not show."""
+    """Detect an abort of zope, and an exception before `AsyncSession.close`. The session's events show neither."""
     manager = transaction_manager(session)
     if manager is not None and (managed := current_transaction(manager)) is not None:
         managed.addBeforeAbortHook(_explain_all, [session])  # zope's `abort` closes the session without a rollback
@@ -239,7 +244,10 @@ def _watch_closing(session: Session) -> None:
 
 
 def _close_async(outer: Any) -> Any:
-    """In place of `AsyncSession.close`, which goes on in a greenlet that cannot see the caller's exception."""
+    """Replace `AsyncSession.close`, to look at the caller's exception first.
+
+    The original goes on in a greenlet, which cannot see this exception.
+    """
     if (writes := outer.sync_session.info.get(KEY)) is not None:
         _explain_by_exception(writes)
     return type(outer).close(outer)
@@ -251,7 +259,7 @@ def _explain_all(session: Session) -> None:
 
 
 def _explain_by_exception(writes: _Writes) -> None:
-    """An exception explains the writes that were added before it, but not those of the code that handles it."""
+    """While an exception is handled, warn only of the writes that the code which handles it has added."""
     if (error := sys.exception()) is not None:
         writes.unexplained = [write for write in writes.unexplained if write.handled is error]
 

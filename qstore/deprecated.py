@@ -1,4 +1,4 @@
-"""What earlier releases offered, and has a replacement. An old name works, and warns with a DeprecationWarning."""
+"""Deprecated names of earlier releases. Each still works, and gives a DeprecationWarning with its replacement."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _NO_FILTER = "remove it from env.py, because qstore's tables need no filter"
 
 
 def warn(old: str, advice: str) -> None:
-    """Warn at the line that has called into qstore. Python shows a DeprecationWarning depending on its module."""
+    """Give a DeprecationWarning for the line that has called qstore. Python filters it by the module of this line."""
     frame, level = currentframe(), 1
     while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "qstore":
         frame, level = frame.f_back, level + 1
@@ -57,9 +57,9 @@ def old_keywords(**new_names: str) -> Callable[[F], F]:
 
 
 def old_pickles(**added: object) -> Callable[[C], C]:
-    """Let a frozen dataclass with slots load the pickles from before it had these fields, with these values for them.
+    """Let a frozen dataclass with slots load pickles from before it had some fields. `added` has their values.
 
-    Name them in the order in which they were added. A pickle has the values of the fields in their order, without
+    Name the fields in the order in which they were added. A pickle has the values of the fields in their order, without
     names. This is a decorator, because before Python 3.11.4 `dataclass` replaces a `__setstate__` that the class
     defines.
     """
@@ -81,10 +81,11 @@ def old_pickles(**added: object) -> Callable[[C], C]:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What a database contains of a store, as `view.place(store).found()` returns it.
+    """The tables and revisions of a store that a database contains, as `view.place(store).found()` returns them.
 
-    `missing`: what is missing of the format, and of what the store's revision adds. `added`, `lacking`: qstore's own
-    tables that exist, and its additions that do not. `stateless`: a column that qstore adds on a server is missing.
+    `missing` names the missing objects of the format and of the store's revision. `added` names qstore's side tables
+    that exist, and `lacking` its additions that do not exist. `stateless` is true if a column that qstore adds on a
+    server is missing.
     """
 
     tables: frozenset[str]
@@ -106,7 +107,7 @@ class Found:
 
 
 def place_found(place: Any) -> Found:
-    """Deprecated. What the database contains of the store."""
+    """Deprecated. Return the tables and revisions of the store that the database contains."""
     warn("place.found()", "use place.state()")
     state, fmt = place.state(), FORMATS[place.store]
     lacking = state.missing_extras
@@ -138,7 +139,7 @@ def place_tables(classes: Mapping[str, Sequence[Any]], mount: Callable[..., obje
 
 
 def store_of(path: str, *, turso: bool = False) -> str | None:
-    """Deprecated. The store of a native file, by its tables or else by its name. None if neither tells."""
+    """Deprecated. Return the kind of store in a native file, by its tables or else by its name. None if unknown."""
     warn("migrate.store_of", "use qstore.open_view(path).stores")
     return store_in_file(path, turso=turso)
 

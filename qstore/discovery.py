@@ -53,11 +53,11 @@ class StoreLocation:
     queue: str | None = None
     """The name with which a named queue is mounted or opened. None for all other stores."""
     name: str = ""
-    """The name in output, and for `--queue`. It is unique in its place, and `queue or store` wherever possible."""
+    """The store's name in output and for `--queue`: `queue or store`, unless another store has the same one."""
     needs_name: bool = False
-    """Whether output names the queue: if the kinds of the stores in its place do not suffice as their names."""
+    """Whether output must name the queue, because the database or directory has named queues or several prefixes."""
     columns: dict[str, set[str]] | None = field(default=None, compare=False, repr=False)
-    """The columns of the tables that readers have looked at. None unless the view watches the schema for changes."""
+    """A cache of the columns of each table that was read. None unless the view watches the schema for changes."""
 
     found = deprecated.place_found
     tables = deprecated.place_tables({name: store.mapped for name, store in ALL_STORES.items()}, mount)
@@ -70,7 +70,7 @@ class StoreLocation:
 
     @property
     def mount(self) -> Naming:
-        """The naming of the mount to which the store belongs. Only for a named queue, it differs from `naming`."""
+        """The naming of the mount to which the store belongs. It differs from `naming` only for a named queue."""
         if self.queue is None or self.naming.prefix is None:
             return self.naming
         return replace(self.naming, prefix=self.naming.prefix.removesuffix(f"{self.queue}_"), queue=None, parent=None)
@@ -82,7 +82,7 @@ class StoreLocation:
 
     @property
     def label(self) -> dict[str, str]:
-        """The key that output adds for this queue: none in a place with only one unnamed store of each kind."""
+        """`{"queue": name}` for JSON output if this is a queue that `needs_name`, otherwise an empty dict."""
         return {"queue": self.name} if self.needs_name and self.kind.is_queue else {}
 
     @property
@@ -92,7 +92,7 @@ class StoreLocation:
 
     @property
     def kind(self) -> Store:
-        """The record of this kind of store."""
+        """The `Store` record that describes this kind of store."""
         return ALL_STORES[self.store]
 
     def state(self) -> StoreState:
@@ -136,7 +136,7 @@ class _Named(Protocol):
     def queue(self) -> str | None: ...
 
 
-Found = TypeVar("Found", bound=_Named)
+NamedT = TypeVar("NamedT", bound=_Named)
 
 
 def urls_at(target: Target) -> list[URL]:
@@ -154,14 +154,14 @@ def _named_files(directory: str) -> list[URL]:
 
 
 def with_unique_names(places: Iterable[StoreLocation]) -> list[StoreLocation]:
-    """Return the stores of one place with names that differ from each other."""
+    """Return the stores of one database or directory, each with a `name` that no other one has."""
     places = list(places)
     names = unique_names([(place.mount, place.queue, place.store) for place in places])
     needs_name = names != [place.store for place in places]
     return [replace(place, name=name, needs_name=needs_name) for place, name in zip(places, names, strict=True)]
 
 
-def choose_queue(places: Iterable[Found], name: str, field: str = "queue") -> Found:
+def choose_queue(places: Iterable[NamedT], name: str, field: str = "queue") -> NamedT:
     """Return the queue with a name. InvalidInput, with the known names, if there is none."""
     queues = {place.name: place for place in places if place.store in QUEUES}
     if not isinstance(name, str):
@@ -232,7 +232,7 @@ def find_stores(bind: Bind, naming: Naming | None = None) -> list[StoreLocation]
 
 
 def advice_on_schemas(target: Target, naming: Naming | None) -> str:
-    """Return the end of an error about a missing store, if the server of a target has stores in other schemas."""
+    """Return a sentence for an error about a missing store that names other schemas with stores, if any."""
     if is_directory(target) or (url := of_file(target)).get_backend_name() == "sqlite":
         return ""
     engine = open_engine(url, read_only=True)
@@ -330,12 +330,12 @@ def _table_names(target: Target, naming: Naming | None) -> list[str]:
 
 
 def mounted_in(target: Target) -> Naming | None:
-    """Return the names under which an application's database contains stores. None if they have their own database."""
+    """Return the naming of the only mount in an application's database. None for native files or no stores."""
     return only_mount(mounts_in(target), display_target(target))
 
 
 def only_mount(mounts: Iterable[Naming], target: str) -> Naming | None:
-    """Return the one mount among these, or None. InvalidInput if there are several."""
+    """Return the only naming in `mounts`, or None if it is empty. InvalidInput if there are several."""
     mounted = list(dict.fromkeys(mounts))
     if len(mounted) > 1:
         raise InvalidInput(

@@ -1,4 +1,4 @@
-"""Make text of users safe for terminals, logs and charts."""
+"""Make stored text safe to show in terminals, logs and charts."""
 
 from __future__ import annotations
 

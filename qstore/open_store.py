@@ -48,12 +48,12 @@ def open_store(
     name: str | None = None,
     format: Format | None = None,
 ) -> Engine:
-    """Open a store and return its engine. FormatError if this is not possible. The file is then unchanged.
+    """Open a store and return its engine. If the file is no such store, raise FormatError and leave it unchanged.
 
     If the store does not exist, it is created. If it lacks a revision, or tables, indexes or triggers, they are
     added, also with `create=False`. Otherwise it is only inspected, and Alembic is not imported.
-    With `create`, the file of a queue also gets the activity store. `name`: that of a queue. `format`: that of a new
-    store. An existing store keeps its format.
+    With `create`, the file of a queue also gets the activity store. `name` is the name of a queue. `format` is the
+    format for a new store: an existing store keeps its format.
     """
     if url.get_backend_name() == "postgresql":
         return _open_on_server(store, url, default_naming("postgresql", name), format, create=create)
@@ -79,7 +79,7 @@ def open_store(
 
 
 def _add_activity(engine: Engine) -> None:
-    """Add or upgrade the activity store in the file of a complete queue, which also works without it."""
+    """Add or upgrade the activity store in a queue's file. A failure is only logged, because the queue still works."""
     try:
         migrate.upgrade(engine, naming=NATIVE, stores=(ACTIVITY.store,))
     except QstoreError as error:  # the file can be read-only or locked, for example
@@ -104,7 +104,7 @@ def _create_on_server(store: str, engine: Engine, naming: Naming, fmt: Format | 
             raise error or _missing_store_error("no store", store, display_name(engine))
     if not state.is_complete:
         migrate.upgrade(engine, naming=naming, stores=(store,), formats=[fmt.marker] if fmt else None)
-    elif state.lacking and state.revision is not None:  # without a revision, the application's own ones upgrade it
+    elif state.lacking and state.revision is not None:  # without a recorded revision, the application migrates it
         with unless_forbidden():
             migrate.upgrade(engine, naming=naming, stores=(store,))
     if create and FORMATS[store].is_queue:
@@ -113,7 +113,7 @@ def _create_on_server(store: str, engine: Engine, naming: Naming, fmt: Format | 
 
 
 def upgrade_activity(engine: Engine, naming: Naming) -> None:
-    """Upgrade the activity store of a mount or of its queue, unless it is missing or an application migrates it."""
+    """Upgrade the activity store of a mount, unless it is missing or the application's own revisions manage it."""
     mount = naming.parent or naming
     with translating_errors(engine), connected(engine) as connection:
         if not is_behind(connection, mount):

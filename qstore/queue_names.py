@@ -19,7 +19,7 @@ _FILE = re.compile(rf"(?:(?P<queue>{_NAME})\.(?={'|'.join(QUEUES)}))?(?P<store>{
 
 @dataclass(frozen=True, slots=True)
 class ListedStore:
-    """A store, as far as the names of its tables or its file tell. The fields are those of `StoreLocation`."""
+    """A store that was found by the names of its tables or its file. The fields are those of `StoreLocation`."""
 
     mount: Naming
     queue: str | None
@@ -28,7 +28,7 @@ class ListedStore:
 
     @property
     def naming(self) -> Naming:
-        """The names of its tables."""
+        """The naming of the store's tables."""
         return naming_of_queue(self.mount, self.queue)
 
 
@@ -69,8 +69,9 @@ def store_of_file(path: str) -> tuple[str, str | None] | None:
 def mounts_of(tables: Collection[str], given: Naming | None = None) -> dict[Naming, list[str]]:
     """Return the mounts in a database by the names of its tables, each with the names of its queues.
 
-    A prefix that has only queues, and continues the prefix of a mount with a name, is a named queue of the longest
-    such mount. The default prefix always counts as a mount. With `given`, only this mount is returned.
+    A prefix such as `shop_mails_` is the named queue `mails` of the mount `shop_`, if it has only the tables of queues.
+    If several mounts fit, the one with the longest prefix wins. The default prefix always counts as a mount. With
+    `given`, only this mount is returned.
     """
     known = [SERVER.prefix or "", *([given.prefix or ""] if given else [])]
     others = set(mounted_prefixes(name for name in tables if not _is_of_a_queue(name)))
@@ -93,15 +94,15 @@ def _is_of_a_queue(table: str) -> bool:
 
 
 def naming_of_queue(mount: Naming, queue: str | None) -> Naming:
-    """Return the table names of a named queue of a mount, or for None those of the mount."""
+    """Return the naming of a mount's named queue, or the naming of the mount itself if `queue` is None."""
     return mount if queue is None else mount.for_queue(queue)
 
 
 def unique_names(stores: Sequence[tuple[Naming, str | None, str]]) -> list[str]:
-    """Return a name for each (mount, name of the queue, store): that of its repository, unless two have the same.
+    """Return a unique name for each (mount, name of the queue, kind of store).
 
-    Then the prefix comes first, except the default one (`shop_mails`), or else the store comes last
-    (`mails_transport`).
+    The name is that of the queue, or else of the kind. If two stores would have the same name, the prefix comes first,
+    unless it is the default (`shop_mails`). If that is not enough, the kind comes last (`mails_transport`).
     """
     choices = [_choices(*each) for each in stores]
     names = [each[0] for each in choices]

@@ -1,4 +1,4 @@
-"""What the repositories of all stores share: how they run operations, and how they are opened and closed."""
+"""The base classes of all repositories, and helpers that run a repository on another transaction or pool."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ AnyRepository = TypeVar("AnyRepository", bound="Repository[Any] | AsyncRepositor
 OperationsT = TypeVar("OperationsT")
 
 Join = Callable[[Any], Any]
-"""Returns the sync repository of a store in one transaction."""
+"""A function that takes a repository, and returns a sync repository of the same store in one given transaction."""
 
 READ_TIME = Statement(f"SELECT {SERVER_NOW}")
 
@@ -51,7 +51,7 @@ class Repository(Generic[OperationsT]):
     """Whether `close` does nothing, because the connections belong to another repository."""
 
     def __init__(self, bind: Bind | Database, naming: Naming | None, store: str, clock: Clock | None) -> None:
-        # An async repository and mounted stores pass the database.
+        # Async repositories and `MountedStores` pass a `Database` in place of a bind.
         if not isinstance(bind, Database):
             bind = database_for(bind, context_for(bind, naming, store, clock))
         self._database = bind
@@ -94,7 +94,7 @@ class Repository(Generic[OperationsT]):
             database.dispose()
 
     def _refuse_calls(self, closed: str) -> None:
-        """End the calls that wait, and let later calls fail. `closed`: the class that their error names."""
+        """End the calls that wait for a message, and make later calls fail. Their error names the class `closed`."""
         database, self._database = self._database, ClosedDatabase(closed)
         database.end_waiting()
 
@@ -133,7 +133,7 @@ class _CurrentOperations:
 
 
 def close_with(engine: Engine, create: Callable[[], R]) -> R:
-    """Create a repository that closes this engine when it is closed."""
+    """Call `create` for a repository that owns `engine`, and disposes of it when it is closed."""
     try:
         repository = create()
     except BaseException:
@@ -199,7 +199,10 @@ class _Twin(Protocol[S_co]):
 
 
 def awaited(method: Callable[Concatenate[R, P], T]) -> Callable[Concatenate[_Twin[R], P], Coroutine[Any, Any, T]]:
-    """Return the async twin of a repository's method. Its database returns an awaitable in place of the result."""
+    """Return the async twin of a sync repository's method.
+
+    The twin calls the method on `_sync`, whose async database returns an awaitable in place of the result.
+    """
 
     @wraps(method)
     async def twin(self: _Twin[R], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -210,9 +213,10 @@ def awaited(method: Callable[Concatenate[R, P], T]) -> Callable[Concatenate[_Twi
 
 
 class Opening(Coroutine[Any, Any, A]):
-    """What an async `open` returns.
+    """The result of `open` of an async repository: a coroutine that is also an async context manager.
 
-    Await it, pass it to `asyncio.run`, or use it in `async with`, which also closes.
+    Await it or pass it to `asyncio.run` to get the repository. Or use it in `async with`, which closes the repository
+    at the end.
     """
 
     def __init__(self, opening: Coroutine[Any, Any, A]) -> None:
@@ -222,15 +226,15 @@ class Opening(Coroutine[Any, Any, A]):
         return self._opening.__await__()
 
     def send(self, value: Any) -> Any:
-        """As any coroutine's."""
+        """Send a value into the coroutine that opens the store."""
         return self._opening.send(value)
 
     def throw(self, *error: Any) -> Any:
-        """As any coroutine's."""
+        """Raise an exception in the coroutine that opens the store."""
         return self._opening.throw(*error)
 
     def close(self) -> None:
-        """As any coroutine's."""
+        """Close the coroutine that opens the store. This does not close a repository."""
         self._opening.close()
 
     async def __aenter__(self) -> A:
@@ -249,15 +253,16 @@ def joins_transaction(repository: Repository[Any] | AsyncRepository) -> bool:
 
 
 def engine_behind(repository: Repository[Any] | AsyncRepository) -> Engine:
-    """Return the sync engine of a repository. In a caller's transaction: the one on which it writes to the store."""
+    """Return the sync engine of a repository. In a caller's session, it is the engine that writes to the store."""
     return _sync_of(repository)._database.engine
 
 
 def with_own_pool(repository: AnyRepository, *, shared_with: AnyRepository | None = None) -> AnyRepository:
-    """Return the same store with calls that need no free connection of the application's pool.
+    """Return a copy of a repository that has its own pool, so that it never waits for the application's connections.
 
-    It connects at its first call. Closing it closes only its own connections. `shared_with`: an earlier result for
-    the same engine, whose pool it uses too. With aiosqlite, each operation is one trip to a thread of the driver.
+    The copy connects at its first call. Closing it closes only its own connections. To share one pool between several
+    copies for the same engine, pass an earlier copy as `shared_with`. With aiosqlite, each operation is one round trip
+    to a thread of the driver.
     """
     sync = copy(_sync_of(repository))
     engine, context = sync._database.engine, sync._database.context
@@ -305,7 +310,11 @@ def followed_by(repository: AnyRepository, then: Callable[[Transaction], object]
 
 
 def awaiting(repository: Repository[Any] | AsyncRepository) -> Any:
-    """Return a sync repository as it is. For an async one, return a sync one that works in a greenlet."""
+    """Return a repository that sync code can call.
+
+    A sync repository is returned unchanged. For an async repository, the result awaits each operation, so it must be
+    used inside `greenlet_spawn`.
+    """
     if not isinstance(repository, AsyncRepository):
         return repository
     sync = copy(repository._sync)
@@ -316,16 +325,21 @@ def awaiting(repository: Repository[Any] | AsyncRepository) -> Any:
 def in_transaction_of(
     repository: Repository[Any] | AsyncRepository, transaction: Transaction, *, is_optional: bool = False
 ) -> Any:
-    """Return the sync repository of a store in the transaction of another one. `is_optional` as in `for_guest`."""
+    """Return a sync copy of a repository whose operations run in the open transaction of another store.
+
+    Both stores must be in the same database. With `is_optional`, the rest of the transaction waits only briefly for
+    locks, because the caller can do without these operations.
+    """
     sync = copy(_sync_of(repository))
     sync._database = GuestDatabase(sync._database, transaction, is_optional=is_optional)
     return sync
 
 
 def in_one_transaction(repository: Repository[Any] | AsyncRepository, work: Callable[[Join], Any]) -> Any:
-    """Call a function in a transaction of a store on an engine. For an async store, await the result.
+    """Call `work` in a new transaction of a repository on an engine. For an async repository, await the result.
 
-    The function gets `in_transaction_of` for this transaction. On SQLite, it may run in another thread.
+    `work` gets a `Join`, with which it can use any store of this database in the transaction. On SQLite, it may run in
+    another thread.
     """
 
     def run(tx: Transaction) -> Any:
@@ -342,11 +356,12 @@ def store_identity(repository: Repository[Any] | AsyncRepository) -> object:
 
 
 def end_silent_calls(repository: Repository[Any] | AsyncRepository, seconds: float) -> int:
-    """Break the connections on which a statement of a repository has had no answer from PostgreSQL for some seconds.
+    """Break the connections on which a statement of a repository has had no answer from PostgreSQL for `seconds`.
 
-    Returns their number. Their calls fail with a connection error, and later calls use new connections. This does not
-    block, and any thread can call it. It leaves a caller's transaction alone. From the second call on, it also
-    ends silent pings of the engine's `pool_pre_ping`. The call that waited for the ping then goes on.
+    Returns the number of these connections. Their calls fail with a connection error, and later calls use new
+    connections. This function does not block, and any thread can call it. It never breaks a caller's transaction. From
+    its second call on, it also ends unanswered pings of the engine's `pool_pre_ping`. The operation that waited for
+    such a ping then goes on.
     """
     return _sync_of(repository)._database.end_silent_calls(seconds)
 

@@ -6,12 +6,12 @@ from typing import Any
 
 
 def plain_number(value: Any) -> Any:
-    """Return a number or boolean of numpy as that of Python, and any other value unchanged."""
+    """Convert a number or boolean of numpy to the type of Python. Return any other value unchanged."""
     return value.item() if _kind(value) in ("b", "i", "u", "f") else value
 
 
 def plain_seconds(value: Any) -> Any:
-    """Return a `timedelta64` in seconds. Otherwise as `plain_number`."""
+    """Convert a `timedelta64` of numpy to seconds. Any other value goes through `plain_number`."""
     if _kind(value) != "m":
         return plain_number(value)
     try:

@@ -1,4 +1,4 @@
-"""One record for each kind of store, for the code that works with any of them."""
+"""A record that describes each kind of store, for the code that works with all kinds."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ STORES = {store.name: store for store in (TRANSPORT, LOCALKV, LOCALQUEUE)}
 """The stores with the data of an application, by name, in the order in which they are listed and exported."""
 
 ALL_STORES = {**STORES, ACTIVITY.name: ACTIVITY}
-"""These and the activity store, which has no file of its own, and which a database need not have."""
+"""`STORES` and the activity store, which has no file of its own, and which a database need not have."""
 
 QUEUES = {name: store for name, store in STORES.items() if store.is_queue}
 """The stores that have messages."""

@@ -130,12 +130,12 @@ def parse_seconds(field: str, text: str) -> float:
 
 
 def parse_duration(field: str, text: str) -> float:
-    """As `parse_seconds`, for a duration from 0 to 100 years."""
+    """Parse a text such as `90` or `1h30m` into seconds, and check that they are from 0 to 100 years."""
     return seconds(field, parse_seconds(field, text))
 
 
 def check_since(since: Since | None, field: str = "since") -> float | datetime | None:
-    """Check `since`. Returns seconds, or a plain datetime in UTC."""
+    """Check a time that is given as a duration before now or as a datetime. Return seconds, or a datetime in UTC."""
     if since is None:
         return None
     if isinstance(since, str):
@@ -185,7 +185,7 @@ def adapter_for(event_type: type[T] | TypeAdapter[T]) -> TypeAdapter[T]:
         raise InvalidType.of("event_type", event_type, "a type or a TypeAdapter")
     try:
         return _cached_adapter(cast(Any, event_type))
-    except Exception as error:  # pydantic raises errors of every kind for what is no type
+    except Exception as error:  # pydantic raises errors of many classes for a value that is not a type
         raise InvalidType(
             "event_type", f"expected a type that pydantic knows, found {short_repr(event_type)}"
         ) from error

@@ -11,11 +11,11 @@ depends_on = None
 
 @optional_step
 def upgrade(migration: Migration) -> None:
-    """Create what is missing."""
+    """Create the missing tables and indexes of the activity store."""
     migration.complete(ACTIVITY)
 
 
 @optional_step
 def downgrade(migration: Migration) -> None:
-    """Drop the tables, unless a native file keeps their rows."""
+    """Drop the tables. Without `drop_data`, a native file keeps them if they have rows."""
     migration.drop_store(ACTIVITY)

@@ -16,5 +16,5 @@ def upgrade(migration: Migration) -> None:
 
 @optional_step
 def downgrade(migration: Migration) -> None:
-    """Drop them."""
+    """Drop the tables and columns of this revision."""
     migration.drop_tables(revision)

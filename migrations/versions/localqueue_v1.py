@@ -11,11 +11,11 @@ depends_on = None
 
 @step
 def upgrade(migration: Migration) -> None:
-    """Create what is missing."""
+    """Create the missing tables, indexes and triggers of the localqueue."""
     migration.complete(LOCALQUEUE)
 
 
 @step
 def downgrade(migration: Migration) -> None:
-    """Drop the side tables, and the format's own tables where they are not kept."""
+    """Drop the store. Without `drop_data`, a native file keeps the format's own tables and the dead letters."""
     migration.drop_store(LOCALQUEUE)

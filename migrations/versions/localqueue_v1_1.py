@@ -11,10 +11,10 @@ depends_on = None
 
 @step
 def upgrade(_migration: Migration) -> None:
-    """Do nothing: the next revision would remove these tables again."""
+    """Do nothing: the next revision would remove the side tables of the first release again."""
 
 
 @step
 def downgrade(migration: Migration) -> None:
-    """Replace them with the side tables of localqueue.v1."""
+    """Replace the side tables of the first release with those of localqueue.v1."""
     migration.leave_v1_1(LOCALQUEUE)

@@ -61,7 +61,7 @@ def _hiding_passwords() -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        # The class of usage errors belongs to click or to typer, depending on the version.
+        # Newer versions of typer have a private copy of click, so there is no public class of usage errors to catch.
         if isinstance(message := vars(error).get("message"), str):
             vars(error)["message"] = hide_passwords(message)
         raise
@@ -114,9 +114,9 @@ def commands(
     """  # noqa: D301  click does not wrap the paragraph after \b
 
 
-_LOOKING = (inspect, calls, history, workers, web)
+_READING = (inspect, calls, history, workers, web)
 _CHANGING = (messages, call_actions, signals, dead_letters, pauses, operators, keys)
-for module in (*_LOOKING, *_CHANGING, work, schedules, transfer, migrate, demo):
+for module in (*_READING, *_CHANGING, work, schedules, transfer, migrate, demo):
     module.add_to(app)
 
 
@@ -143,7 +143,10 @@ def _reason(error: BaseException) -> str:
 
 
 def _flush_or_drop_output() -> None:
-    """If stdout cannot be written, Python would try again at its exit, print a second error and change the code."""
+    """Flush stdout. If that fails, send the remaining output to the null device.
+
+    Otherwise, Python would flush again at its exit, print a second error and change the exit code.
+    """
     try:
         if sys.stdout is not None:
             sys.stdout.flush()

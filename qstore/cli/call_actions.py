@@ -78,7 +78,7 @@ def _command(action: _Action) -> Callable[..., None]:
         with viewing(place, None, prefix, schema) as view:
             chosen_queues(view, None, filter.queue)
             count = 0
-            if named or _agrees(action, Calls(view.places), filter, place, yes=yes, json=json):
+            if named or _confirm_matches(action, Calls(view.places), filter, place, yes=yes, json=json):
                 with writable(view, place, prefix, schema) as places:
                     calls = Calls(places)
                     by_refs = calls.cancel if action is _CANCELLING else calls.retry
@@ -91,8 +91,8 @@ def _command(action: _Action) -> Callable[..., None]:
     return change
 
 
-def _agrees(action: _Action, calls: Calls, filter: CallFilter, place: str, *, yes: bool, json: bool) -> bool:
-    """Count the calls that would change, and ask. False if there are none."""
+def _confirm_matches(action: _Action, calls: Calls, filter: CallFilter, place: str, *, yes: bool, json: bool) -> bool:
+    """Count the calls that would change, and ask for confirmation. Return False if no call matches."""
     count = calls.count(filter, to=action.verb).number
     if count and not yes:
         question = f"{action.verb.capitalize()} {_counted(count)} in {display_target(place)}?"

@@ -50,7 +50,7 @@ def with_filter(command: Callable[..., None]) -> Callable[..., None]:
         filter = _filter_of(**{name: values.pop(name) for name in options})
         command(**values, filter=filter)
 
-    vars(run)["__signature__"] = Signature(parameters)
+    vars(run)["__signature__"] = Signature(parameters)  # typer reads the options from the signature
     run.__annotations__ = {each.name: each.annotation for each in parameters}
     return run
 
@@ -77,7 +77,7 @@ def _filter_of(
 
 
 def check_refs(refs: Sequence[str], filter: CallFilter) -> None:
-    """Refuse refs beside a filter, and a text that cannot be a ref."""
+    """Raise InvalidInput if refs come together with a filter, or if one of them does not look like QUEUE:ID."""
     if refs and not filter.is_empty:
         raise InvalidInput("REF", f"expected either a ref or the filters {OPTIONS}, found both")
     for ref in refs:

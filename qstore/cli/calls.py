@@ -41,10 +41,10 @@ from qstore.escaping import escape
 from qstore.explore.durations import format_duration, format_short_duration
 from qstore.explore.rows.calls import COLUMNS, as_record, state_of_step
 
-IN_TABLE, PAGE, MOST_ATTEMPTS = 20, 2000, 20
+DEFAULT_ROWS, PAGE, MOST_ATTEMPTS = 20, 2000, 20
 
-PATIENCE = 1.5
-"""Seconds after which a search for the table says how far it has looked."""
+PROGRESS_INTERVAL = 1.5
+"""Seconds after which a search for the table prints how many rows it has read."""
 
 _BEGINS_FORMULA = ("=", "+", "-", "@")
 
@@ -96,7 +96,7 @@ def calls(
         chosen_queues(view, None, filter.queue)
         source = Calls(view.places)
         if ref is None and not (json or as_csv):
-            _show_list(source, filter, most or IN_TABLE)
+            _show_list(source, filter, most or DEFAULT_ROWS)
         elif ref is None:
             found = _search(source, filter, most or MOST_ROWS, inf)
             _print_csv(found) if as_csv else _print_json(found)
@@ -113,7 +113,7 @@ def calls(
 
 
 def unknown(ref: str, view: View) -> str:
-    """Say why nothing is known about a ref."""
+    """Return the sentence that says why no call has this ref."""
     if (queue := ref.rpartition(":")[0]) not in view.queues:
         return f"{ref} is unknown: there is no queue {queue}. The queues are {', '.join(view.queues)}"
     return f"{ref} is unknown: it was never sent, was deleted, or has ended and is no longer kept"
@@ -132,7 +132,7 @@ def _search(source: Calls, filter: CallFilter, most: int, seconds: float) -> Ite
 
 
 def _show_list(source: Calls, filter: CallFilter, most: int) -> None:
-    found = list(_search(source, filter, most + 1, PATIENCE))
+    found = list(_search(source, filter, most + 1, PROGRESS_INTERVAL))
     found.sort(key=lambda call: call.sent_at.timestamp() if call.sent_at else 0, reverse=True)
     if not found:
         echo("There are no calls." if filter.is_empty else "No call matches.")

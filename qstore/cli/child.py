@@ -1,6 +1,6 @@
-"""A child of `qstore work --processes`, as it sees itself.
+"""The code that runs in a child process of `qstore work --processes`, and talks to the parent.
 
-It shares a pair of sockets with the parent, and sends a line for each `Report`. The parent sends the number of a
+The child shares a pair of sockets with the parent, and sends a line for each `Report`. The parent sends the number of a
 signal. If the parent dies, the child reads the end of the stream.
 """
 
@@ -28,24 +28,24 @@ STOP_TIME = 20
 BLOCKED_TIME = 5
 """Seconds beyond the timeouts of its handlers after which a child whose worker is blocked is killed."""
 
-BEAT_INTERVAL = 1
+HEARTBEAT_INTERVAL = 1
 
-KEEPER = "import os, signal; os.read(0, 1); os.killpg({group}, signal.SIGKILL)"
+WATCHDOG = "import os, signal; os.read(0, 1); os.killpg({group}, signal.SIGKILL)"
 
 
 class Report(StrEnum):
     """The first word of a line that a child sends. A value can follow."""
 
     LOADED = auto()
-    """It has loaded the application. The value is the `grace` of its worker."""
+    """The child has loaded the application. The value is the `grace` of its worker."""
     STARTED = auto()
-    """Its worker has entered its lifespans."""
+    """The child's worker has entered its lifespans."""
     CANNOT_START = auto()
-    """Its worker cannot run, although the application has been loaded."""
+    """The child's worker cannot run, although the application has been loaded."""
     PATIENCE = auto()
-    """The seconds of silence after which the parent kills it."""
+    """A heartbeat. The value is the seconds without a further report after which the parent kills the child."""
     RETIRING = auto()
-    """It claims no more messages. The value is the `Reason`."""
+    """The child claims no more messages. The value is the `Reason`."""
 
 
 class Link(Process):
@@ -61,13 +61,13 @@ class Link(Process):
         self._lock = threading.Lock()
         self._timeout = self._beat_at = 0.0
         self._reason: Reason | None = None
-        _start_keeper()
-        # If `threading` knew a second thread, gevent's `patch_all()` would break the import of the application.
+        _start_watchdog()
+        # Not `threading`: if it knew a second thread, gevent's `patch_all()` would break the import of the application.
         _thread.start_new_thread(self._watch, ())
 
     @contextmanager
     def running(self, worker: Worker | AsyncWorker, max_messages: int | None) -> Iterator[None]:
-        """Prepare the worker for being one of several. In the block, the parent can stop it."""
+        """Give the worker its number and its quota of messages. While the block runs, the parent can stop it."""
         quota = Quota() if max_messages is None else Quota(max_messages)
         for settings in worker.all_settings:
             settings.worker_id += f"-{self._number}"
@@ -90,20 +90,20 @@ class Link(Process):
     @override
     def expect(self, timeout: float) -> None:
         if timeout > self._timeout:
-            self._send_patience(timeout)
+            self._send_heartbeat(timeout)
 
     @override
     def beat(self, timeout: float) -> None:
-        if timeout != self._timeout or time.monotonic() >= self._beat_at + BEAT_INTERVAL:
-            self._send_patience(timeout)
+        if timeout != self._timeout or time.monotonic() >= self._beat_at + HEARTBEAT_INTERVAL:
+            self._send_heartbeat(timeout)
 
     @override
     def retire(self, reason: Reason) -> None:
         if self._reason is None:
             self._reason = reason
-            self._send_patience(self._timeout)
+            self._send_heartbeat(self._timeout)
 
-    def _send_patience(self, timeout: float) -> None:
+    def _send_heartbeat(self, timeout: float) -> None:
         self._timeout, self._beat_at = timeout, time.monotonic()
         idle = STOP_TIME if self.has_timed_out else "inf"  # the end of a lifespan can wait for the handler that hangs
         self._send(Report.PATIENCE, timeout + BLOCKED_TIME if timeout else idle)
@@ -127,17 +127,17 @@ class Link(Process):
         os._exit(1)
 
 
-def _start_keeper() -> None:
-    """Start a small program that kills the group of this process when it has ended, also if the parent is dead."""
+def _start_watchdog() -> None:
+    """Start a small program that kills this process group when this process has ended, even if the parent is dead."""
     read, write = os.pipe()
-    command = [sys.executable, "-I", "-S", "-c", KEEPER.format(group=os.getpid())]
+    command = [sys.executable, "-I", "-S", "-c", WATCHDOG.format(group=os.getpid())]
     os.posix_spawn(
         sys.executable, command, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, read, 0)], setsigmask=SIGNALS
     )
     os.close(read)
     unclosed = [write]
 
-    def close_in_fork() -> None:  # otherwise, the keeper would wait for the fork too
+    def close_in_fork() -> None:  # otherwise, the watchdog would wait for the fork too
         if unclosed:
             os.close(unclosed.pop())
 

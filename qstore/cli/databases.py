@@ -1,4 +1,4 @@
-"""Opens the databases of a place for `qstore migrate`, and finds the stores that its options mean in each."""
+"""Opens the databases of a place for `qstore migrate`, and finds the stores that the options choose in them."""
 
 from __future__ import annotations
 
@@ -38,15 +38,16 @@ class Part(NamedTuple):
     engine: Engine
     naming: Naming
     stores: list[str] | None
-    """None: those that it can have."""
+    """The kinds of stores to migrate. None leaves the choice to the defaults of `qstore.migrate`."""
     names: dict[str, str]
-    """The name of each store that exists."""
+    """The name of each store that exists, by its kind."""
 
 
 def open_databases(options: Options, *, write: bool = False, make: bool = False, add: bool = False) -> Iterator[Part]:
-    """Open each database of a place.
+    """Open each database of a place, and yield its chosen stores, one `Part` for each naming.
 
-    `make`: create what does not exist. `add`: --store means the unnamed store too, if there are only named ones.
+    With `make`, missing directories and files are created. With `add`, --store also chooses the store without a name if
+    the place has only named queues of this kind.
     """
     place, wanted, queue, given = (
         options.place,
@@ -64,7 +65,7 @@ def open_databases(options: Options, *, write: bool = False, make: bool = False,
         if listed[0].store not in (wanted or FORMATS):
             raise InvalidInput("--queue", f"expected a {' or '.join(wanted or ())}, found a {listed[0].store}")
         wanted, add = [listed[0].store], False
-    # The unnamed stores that are meant even if they do not exist.
+    # The stores without a name that are chosen even if they do not exist.
     further = [store for store in wanted or () if add or all(each.store != store for each in listed)]
     found = [each for each in listed if each.store in (wanted or FORMATS)]
     if not is_directory:
@@ -76,16 +77,16 @@ def open_databases(options: Options, *, write: bool = False, make: bool = False,
             further = list(FORMATS)
         present = {each.store for each in found if each.queue is None}
         found += [ListedStore(NATIVE, None, store, store) for store in further if store in FORMATS.keys() - present]
-    beside = [ACTIVITY.store] if ACTIVITY.store in (wanted or ()) else []  # it has no file of its own
-    meant = found
-    found = [*meant, *(each for each in listed if beside and each.store in QUEUES and each not in meant)]
+    activity = [ACTIVITY.store] if ACTIVITY.store in (wanted or ()) else []  # it is in the file of each queue
+    chosen = found
+    found = [*chosen, *(each for each in listed if activity and each.store in QUEUES and each not in chosen)]
     if not found:
-        supported = ", ".join(map(file_name, QUEUES if beside else wanted or FORMATS))
+        supported = ", ".join(map(file_name, QUEUES if activity else wanted or FORMATS))
         raise FormatError("there is no store", found="no file", supported=supported, target=place)
     for each in found:
         with _engine(str(of_store(place, each.store, name=each.queue).database), write=write or make) as engine:
-            stores = [each.store] if each in meant else []
-            yield Part(engine, NATIVE, stores + beside if each.store in QUEUES else stores, {each.store: each.name})
+            stores = [each.store] if each in chosen else []
+            yield Part(engine, NATIVE, stores + activity if each.store in QUEUES else stores, {each.store: each.name})
 
 
 def _in_database(

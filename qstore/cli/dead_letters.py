@@ -34,10 +34,10 @@ from qstore.queues.ids import check_id
 from qstore.validation import HIGHEST_INTEGER, check_text, parse_duration
 
 MOST_ATTEMPTS = 20
-"""Attempts that a complete dead letter shows."""
+"""The maximum number of attempts that are shown for one dead letter."""
 
 MOST_REASONS = 10
-"""Reasons that are counted above a list of dead letters."""
+"""The maximum number of reasons that are counted above a list of dead letters."""
 
 
 def add_to(app: typer.Typer) -> None:
@@ -173,7 +173,7 @@ def _batches_of(ids: list[int]) -> list[list[int]]:
 
 
 def _change_all(change: Callable[[list[int]], int], batches: Iterable[list[int]], store: str, done: str) -> int:
-    """Return or delete dead letters, and count them. After an error, say how many were changed before it."""
+    """Redrive or delete dead letters, and count them. After an error, say how many were changed before it."""
     count = 0
     try:
         for batch in batches:

@@ -75,7 +75,7 @@ def demo(
         _show_guarantees(directory)
 
 
-def _place(directory: Path | None) -> AbstractContextManager[str]:
+def _working_directory(directory: Path | None) -> AbstractContextManager[str]:
     if directory:
         return nullcontext(read_file_name(directory, "dir"))
     return tempfile.TemporaryDirectory(prefix="qstore-demo-")
@@ -94,7 +94,7 @@ def _show_dashboard(directory: Path | None, port: int) -> None:
     application(SHOP, host=HOST)  # names a missing extra before any file exists
     from qstore.demo.running import running_shop  # noqa: PLC0415  the other commands do not wait for its tasks
 
-    with _until_interrupted(), listen(HOST, port) as listener, _place(directory) as path:
+    with _until_interrupted(), listen(HOST, port) as listener, _working_directory(directory) as path:
         file = _new_file(path, SHOP)
         # `closing` waits for a run of `doctor`, which needs the file.
         with running_shop(file), closing(application(file, host=HOST, allow_changes=True)) as app:
@@ -119,7 +119,7 @@ def _show_guarantees(directory: Path | None) -> None:
     from qstore.demo import killing, orders  # noqa: PLC0415  the other commands do not wait for its tasks
 
     console = Console(highlight=False)
-    with _place(directory) as path:
+    with _working_directory(directory) as path:
         file = _new_file(path, APPLICATION, *NATIVE_FILES)
         with killing.running_workers(file) as workers:
             title = "1. A task takes effect exactly once, and in order for each customer"

@@ -160,7 +160,7 @@ def show_attempts(attempts: list[Record]) -> None:
 
 
 def _was_cut_off(attempt: Record) -> bool:
-    """Whether the next worker has recorded the attempt, because its own worker did not finish it."""
+    """Whether the attempt's own worker never finished it, so that the next worker has recorded it."""
     return attempt["worker_id"] is None
 
 
@@ -201,7 +201,7 @@ def _hourly(minutes: list[Record], kind: str | None) -> list[Record]:
 
 
 def _uncounted_backlog(view: View, queue: str) -> Iterator[str]:
-    """Say how many messages wait in a queue without a worker. Only workers write the backlog to the totals."""
+    """Yield a sentence with the backlog of a queue that has no live worker. Only workers write it to the totals."""
     [counts] = view.browse.counts(queue)
     if counts.backlog.value and not any(each["is_alive"] for each in view.activity.workers(queue=queue)):
         yield f"The backlog of {queue} is {counts.backlog} now. No worker is alive to record it."

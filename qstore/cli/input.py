@@ -1,4 +1,4 @@
-"""Reads what the commands get from stdin, up to a limit and in the encodings in which people save text."""
+"""Reads the input of commands: stdin, with size limits and in the usual encodings, and durations, times and JSON."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_
 
 
 def duration(meaning: str) -> Any:
-    """Return an option whose value is for `parse_seconds`."""
+    """Return an option for a duration. Its value stays text, which the command passes to `parse_seconds`."""
     return typer.Option(help=f"{meaning}: seconds, or a duration such as 5m.", metavar="DURATION", parser=str)
 
 
 def parse_when(field: str, text: str) -> float | datetime:
-    """Return the seconds of a duration before now, or a time. Without a zone, it is in UTC."""
+    """Parse a duration before now into seconds, or a time into a datetime. A time without a zone is in UTC."""
     if text[4:5] != "-":
         return parse_duration(field, text)
     try:
@@ -44,7 +44,10 @@ def stdin(field: str) -> IO[bytes]:
 
 
 def read_bytes(field: str, limit: int, *, most: int | None = None) -> bytes:
-    """Read stdin. InvalidInput, which names `limit`, as soon as it has more than `most` bytes (by default, `limit`)."""
+    """Read stdin, or raise InvalidInput as soon as it has more than `most` bytes.
+
+    `limit` is the size that the error names. It is also the default of `most`.
+    """
     most = most or limit
     data = stdin(field).read(most + 1)
     if len(data) > most:

@@ -43,8 +43,8 @@ from qstore.explore.summary import HEADINGS, Summary, cells
 from qstore.stores import LOCALKV, LOCALQUEUE, QUEUES, TRANSPORT
 from qstore.validation import parse_seconds
 
-LONGEST_PAUSE = 366 * 86_400
-"""Seconds between two updates of `watch`."""
+LONGEST_INTERVAL = 366 * 86_400
+"""The highest value of `watch --every`, in seconds."""
 
 FULL_WIDTH = 110
 """Width of a terminal, in characters, from which `stats` shows all its columns."""
@@ -129,7 +129,7 @@ def _pauses(view: View, found: list[Summary]) -> dict[str, dict[str, Any]]:
 
 
 def _as_json(view: View, found: list[Summary]) -> list[dict[str, Any]]:
-    """Convert summaries to dicts. They have the keys `name` and `queue` only in a place whose stores need names."""
+    """Convert summaries to dicts. They have `name` and `queue` only if there are named queues or several prefixes."""
     rows, pauses = [], _pauses(view, found)
     for place, summary in zip(view.places, found, strict=True):
         row = asdict(summary)
@@ -164,8 +164,8 @@ def watch(
     and stores.
     """
     pause = parse_seconds("--every", str(every))
-    if not 0.05 <= pause <= LONGEST_PAUSE:  # also NaN
-        raise InvalidInput("--every", f"expected at least 0.05 and at most {LONGEST_PAUSE:,} seconds, found {pause}")
+    if not 0.05 <= pause <= LONGEST_INTERVAL:  # also NaN
+        raise InvalidInput("--every", f"expected at least 0.05 and at most {LONGEST_INTERVAL:,} seconds, found {pause}")
     found: list[Summary] = []
     with viewing(place, queue, prefix, schema) as view, suppress(KeyboardInterrupt):
         updates = _updates(view, pause, count)
@@ -204,10 +204,10 @@ def _summary_table(found: list[Summary], width: int, before: list[Summary] | Non
     hidden = set[str]() if width >= FULL_WIDTH else {"format", "file", "log"}
     if hidden and not any(each.count("dead") for each in found):
         hidden.add("dead")
-    kept = [place for place, name in enumerate(headings) if name not in hidden]
+    kept = [index for index, name in enumerate(headings) if name not in hidden]
     return table(
-        tuple(headings[place] for place in kept),
-        [tuple(row[place] for place in kept) for row in rows],
+        tuple(headings[index] for index in kept),
+        [tuple(row[index] for index in kept) for row in rows],
         left=HEADINGS[:2],
     )
 
@@ -307,7 +307,7 @@ def explain(
 
 
 def _where_to_ask(view: View, asked: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
-    """Return the name of each queue that has a message or group, with the arguments of `View.explain` for it."""
+    """Return a label and the arguments of `View.explain` for each queue that has the requested message or group."""
     store = TRANSPORT.name if asked["id"] is None else LOCALQUEUE.name
     names = [each.name for each in view.places if each.store == store and each.label and asked["key"] is None]
     found = {name: view.explain(**asked, queue=name) for name in names}
@@ -328,7 +328,7 @@ def _first_of_each_queue(view: View, summaries: list[Summary]) -> Iterator[tuple
 def _explain_dead_letters(
     view: View, summaries: list[Summary], place: str, prefix: str | None, schema: str | None, *, json: bool
 ) -> bool:
-    """Print how many dead letters each queue has, and the commands that show and return them.
+    """Print how many dead letters each queue has, and the commands that show and redrive them.
 
     Returns True if there are any.
     """

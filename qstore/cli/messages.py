@@ -17,10 +17,10 @@ from qstore.stores import LOCALQUEUE
 from qstore.validation import parse_seconds
 
 LARGEST_SENT = 4 * 1024 * 1024
-"""Bytes that `send` reads. With indentation or in UTF-16, the input can be much larger than the stored payload."""
+"""The most bytes that `send` reads. With indentation or in UTF-16, input can be much larger than the payload."""
 
 LARGEST_PUBLISHED = 64 * 1024 * 1024
-"""Bytes that `publish` reads."""
+"""The most bytes that `publish` reads."""
 
 Create = Annotated[
     bool, typer.Option("--create", help="Create the store if it is missing, also in a database with other tables.")

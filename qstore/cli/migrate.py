@@ -200,14 +200,14 @@ def sql(
 
 
 def _stores_for(to: str | None, stores: list[Store] | None) -> list[str] | None:
-    """The chosen stores, or else the store of a revision."""
+    """Return the stores that --store names, or else the store to which the revision `to` belongs."""
     if to is None or stores:
         return _store_names(stores)
     return [revisions_by_id()[check_choice("to", to, revisions_by_id())].store]
 
 
 def _refuse_unnamed_queue(options: Options, kind: str) -> None:
-    """InvalidInput if --to alone would add a queue without a name to named queues."""
+    """Raise InvalidInput if --to without --store would create a queue without a name beside named queues."""
     given = None if is_directory(options.place) else naming_of(options.prefix, options.schema)
     listed = list_stores(options.place, given) if kind in QUEUES else []
     if any(each.queue for each in listed) and all(each.store != kind for each in listed):
@@ -219,7 +219,7 @@ def _refuse_unnamed_queue(options: Options, kind: str) -> None:
 
 @contextmanager
 def _reporting_format(engine: Engine, naming: Naming, to: str | None, json: bool) -> Iterator[None]:
-    """Say what a migration to a revision has done to the format of a store that can have several."""
+    """After the block, print whether the migration to the revision `to` has changed the format of its store."""
     if to is None or len(formats_of(store := revisions_by_id()[to].store)) == 1:
         yield
         return

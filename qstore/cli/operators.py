@@ -107,7 +107,7 @@ def _still_runs(queue: StoreLocation) -> str:
 def chosen_queues(
     view: View, store: QueueKind | None, queue: str | None, *, required: bool = True
 ) -> Sequence[StoreLocation]:
-    """Return the queues that --store and --queue leave. `required`: a place without queues is an error."""
+    """Return the queues that match --store and --queue. With `required`, a place without queues is an error."""
     found = [each for each in view.places if each.kind.is_queue]
     if not found and (required or store):
         raise InvalidInput("PLACE", f"expected a transport or a localqueue, found only {', '.join(view.stores)}")
@@ -121,7 +121,7 @@ def chosen_queues(
 
 
 def only_queue(queues: Sequence[StoreLocation]) -> StoreLocation:
-    """Return the one queue, or raise an error that names the option which chooses one."""
+    """Return the only one of `queues`. If there are several, raise an error that asks for --queue or --store."""
     if len(queues) == 1:
         return queues[0]
     if queues[0].needs_name:

@@ -58,7 +58,7 @@ def echo_lines(*texts: str, err: bool = False) -> None:
 
 
 def stdout() -> IO[bytes]:
-    """Return the standard output, for a command whose result would be lost without it."""
+    """Return the binary standard output. Raise an error if it is closed, because the command's result would be lost."""
     if sys.stdout is None:
         raise QstoreError("expected a file, a pipe or a terminal for the output, found that stdout is closed")
     if isinstance(sys.stdout.buffer, io.FileIO):  # with PYTHONUNBUFFERED, a write can be incomplete without an error
@@ -96,14 +96,17 @@ def naming_of(prefix: str | None, schema: str | None) -> Naming | None:
 
 
 def shell_commands(command: str, place: str, prefix: str | None, schema: str | None) -> str:
-    """Return `qstore` commands that the user can paste, from their arguments with PLACE. Never contains a password."""
+    """Return `qstore` commands that the user can paste. They never contain a password.
+
+    Each line of `command` has the arguments of one command, with the word PLACE for the place.
+    """
     options = {"prefix": prefix, "schema": schema}
     given = "".join(f" --{name} {shlex.quote(value)}" for name, value in options.items() if value is not None)
     return "\n".join(f"qstore {line.replace('PLACE', _shell_target(place), 1)}{given}" for line in command.splitlines())
 
 
 def _shell_target(place: str) -> str:
-    """Return a place for the shell. The URL of a server can contain a password, so prefer its environment variable."""
+    """Quote a place for the shell. For a server's URL, which can have a password, prefer a variable that holds it."""
     if isinstance(read_target(place), str) or (place.startswith("sqlite") and "@" not in place):
         return shlex.quote(place)
     variables = (name for name, value in os.environ.items() if value == place and name.isidentifier())
@@ -121,18 +124,19 @@ def table(headings: tuple[str, ...], rows: list[tuple[str, ...]], *, left: tuple
 
 
 def print_list(headings: Sequence[str], rows: Sequence[Sequence[str]], *, right: Sequence[str], long: int = 1) -> None:
-    """Print a table whose last columns have long texts. `long`: how many. Columns without any text are left out.
+    """Print a table whose last `long` columns have long texts. Columns without any text are left out.
 
-    If a terminal is too narrow, these texts come in lines of their own below their row, and are cut at its edge.
+    If a terminal is too narrow, the long texts come in lines of their own below their row, and are cut at its edge.
+    `right` has the headings of the columns that are aligned to the right.
     """
     if not rows:
         return
     width = console().width if _has_width() else sys.maxsize
-    used = [place for place in range(len(headings)) if any(row[place] for row in rows)]
-    lines = [[escape(row[place]) for place in used] for row in (headings, *rows)]
+    used = [index for index in range(len(headings)) if any(row[index] for row in rows)]
+    lines = [[escape(row[index]) for index in used] for row in (headings, *rows)]
     widths = [max(map(cell_len, column)) for column in zip(*lines, strict=True)]
     fits = sum(widths) + 2 * (len(widths) - 1) <= width
-    beside = len(used) if fits else sum(place < len(headings) - long for place in used)
+    beside = len(used) if fits else sum(index < len(headings) - long for index in used)
     for number, line in enumerate(lines):
         cells = (
             " " * (size - cell_len(cell)) + cell if name in right else set_cell_size(cell, size)

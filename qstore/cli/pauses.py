@@ -44,7 +44,7 @@ def pause(
     `qstore receive`, and loops of your own that call claim or receive, ignore a pause.
     """
     with open_view(place, naming=naming_of(prefix, schema)) as view:
-        for each in _meant(view, store, queue, prefix, schema, every=every):
+        for each in _queues_to_change(view, store, queue, prefix, schema, every=every):
             with open_repository(each.kind.repository, place, prefix, schema, queue=each.name) as repository:
                 repository.pause(reason)
             for found in view.activity.pauses(queue=each.name):
@@ -68,7 +68,7 @@ def resume(
     If the queue is not paused, nothing changes.
     """
     with open_view(place, naming=naming_of(prefix, schema)) as view:
-        for each in _meant(view, store, queue, prefix, schema, every=every):
+        for each in _queues_to_change(view, store, queue, prefix, schema, every=every):
             with open_repository(each.kind.repository, place, prefix, schema, queue=each.name) as repository:
                 was_paused = repository.resume()
             if json:
@@ -89,7 +89,7 @@ def echo_pause(found: dict[str, Any], place: str, prefix: str | None, schema: st
     echo(shell_commands(f"resume PLACE --queue {found['queue']}", place, prefix, schema))
 
 
-def _meant(
+def _queues_to_change(
     view: View, store: QueueKind | None, queue: str | None, prefix: str | None, schema: str | None, *, every: bool
 ) -> Sequence[StoreLocation]:
     if every and queue is not None:

@@ -1,7 +1,8 @@
-"""The processes of `qstore work --processes` and `--reload`: a parent that keeps its children running.
+"""The supervisor of `qstore work --processes` and `--reload`: a parent process that keeps its children running.
 
 Each child is a new Python in a session of its own. So the programs that it starts are in its process group, and end
-with it. A mere group would be in the background of the terminal, where a debugger cannot read.
+with it. A process group without a session would be in the background of the terminal, where a debugger cannot read
+input.
 """
 
 from __future__ import annotations
@@ -25,20 +26,20 @@ from qstore.worker.process import SIGNALS
 logger = logging.getLogger("qstore.worker")
 
 INTERVAL = 0.05
-"""Seconds between two looks at the children."""
+"""Seconds between two polls of the children."""
 
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.5, 10
-"""Seconds before a child is replaced. The pause doubles while children end sooner than the longest one."""
+SHORTEST_BACKOFF, LONGEST_BACKOFF = 0.5, 10
+"""Seconds before a child is replaced. The backoff doubles while children end within `LONGEST_BACKOFF`."""
 
 STARTS = 3
 """How many replacements in a row may fail to start. A deployment may be changing the application's files."""
 
-PROCESSES_OF_PLACE = 4
-"""How many processes a place can have, with those that only finish their handlers. This limits the memory."""
+PROCESSES_PER_SLOT = 4
+"""How many processes a slot can have, including those that only finish their handlers. This limits the memory."""
 
 
 class Child:
-    """One process, as the parent sees it."""
+    """The parent's handle of one child process."""
 
     def __init__(self, arguments: list[str], number: int) -> None:
         self.number = number
@@ -53,9 +54,9 @@ class Child:
         self.started_at = self._heard_at = time.monotonic()
 
     def poll(self) -> int | None:
-        """Read what the child has sent, and kill it if it is blocked. Returns its exit code, if it has ended."""
+        """Read the child's reports, and kill it if its heartbeat is overdue. Return its exit code if it has ended."""
         code, now = self.process.poll(), time.monotonic()
-        with suppress(OSError):  # it has sent nothing more
+        with suppress(OSError):  # the child has sent nothing more
             while received := self._socket.recv(4096):
                 *lines, self._unread = (self._unread + received).split(b"\n")
                 self._reports.update(line.decode().partition(" ")[::2] for line in lines)
@@ -75,21 +76,21 @@ class Child:
 
     @property
     def has_started(self) -> bool:
-        """Whether its worker has also entered its lifespans."""
+        """Whether the child has loaded the application, and its worker has entered its lifespans."""
         return self.has_loaded and Report.STARTED in self._reports
 
     @property
     def retires_for(self) -> str | None:
-        """The reason, if the child only finishes its handlers."""
+        """Why the child claims no more messages and only finishes its handlers, or None while it still claims."""
         return self._reports.get(Report.RETIRING)
 
     @property
     def grace(self) -> float:
-        """The `grace` of its worker."""
+        """The `grace` of the child's worker, in seconds."""
         return float(self._reports.get(Report.LOADED, 0))
 
     def stop(self, number: int) -> None:
-        """Pass a signal on."""
+        """Ask the child to stop, as if it had received the signal with this number."""
         with suppress(OSError):  # it has ended
             self._socket.send(bytes([number]))
 
@@ -107,18 +108,18 @@ class Child:
         self._socket.close()
 
 
-class Place:
-    """One of the `count` places for a child that claims messages."""
+class Slot:
+    """One of the `count` positions of `--processes`. It keeps one child claiming messages, and replaces it."""
 
     def __init__(self, arguments: list[str], number: int, count: int) -> None:
         self._arguments = arguments
-        self._numbers = range(number, number + PROCESSES_OF_PLACE * count, count)
+        self._numbers = range(number, number + PROCESSES_PER_SLOT * count, count)
         self.child: Child | None = None
         self._retired: list[Child] = []
         self._starts_at = 0.0
-        self._pause = SHORTEST_PAUSE
+        self._backoff = SHORTEST_BACKOFF
         self._starts_left: int | None = None
-        """None until a child has started."""
+        """How many more replacements may fail to start. None until a child has started."""
 
     @property
     def children(self) -> list[Child]:
@@ -144,15 +145,15 @@ class Place:
 
     def _retire(self, child: Child) -> None:
         self._retired.append(child)
-        self.child, self._pause, self._starts_left = None, SHORTEST_PAUSE, STARTS
-        when = "" if len(self._retired) < PROCESSES_OF_PLACE else " when an earlier one has finished its handlers"
+        self.child, self._backoff, self._starts_left = None, SHORTEST_BACKOFF, STARTS
+        when = "" if len(self._retired) < PROCESSES_PER_SLOT else " when an earlier one has finished its handlers"
         if child.retires_for == "quota":
             logger.info("process %d has reached --max-messages; a new one starts%s", child.process.pid, when)
         else:
             logger.warning("process %d has a handler beyond its timeout; a new one starts%s", child.process.pid, when)
 
     def _replace_later(self, child: Child, code: int) -> bool:
-        """Plan the next start after a child has ended. Returns False if there is no point in it."""
+        """Schedule the replacement of a child that has ended. Return False if children keep failing to start."""
         self.child, now = None, time.monotonic()
         # The lifespan of a replacement can fail for as long as another service is down.
         if child.has_started or (child.has_loaded and self._starts_left is not None):
@@ -161,10 +162,10 @@ class Place:
             return False
         else:
             self._starts_left -= 1
-        if now - child.started_at > LONGEST_PAUSE:
-            self._pause = SHORTEST_PAUSE
-        logger.warning("process %d %s; a new one starts in %g s", child.process.pid, _ending(code), self._pause)
-        self._starts_at, self._pause = now + self._pause, min(2 * self._pause, LONGEST_PAUSE)
+        if now - child.started_at > LONGEST_BACKOFF:
+            self._backoff = SHORTEST_BACKOFF
+        logger.warning("process %d %s; a new one starts in %g s", child.process.pid, _ending(code), self._backoff)
+        self._starts_at, self._backoff = now + self._backoff, min(2 * self._backoff, LONGEST_BACKOFF)
         return True
 
 
@@ -173,7 +174,7 @@ class Parent:
 
     def __init__(self, arguments: list[str], count: int) -> None:
         self._arguments, self._count = arguments, count
-        self._places: list[Place] = []
+        self._slots: list[Slot] = []
         self._signals: list[int] = []
 
     def run(self) -> int:
@@ -191,27 +192,27 @@ class Parent:
         return code
 
     def _keep_running(self) -> int:
-        self._places = [Place(self._arguments, number, self._count) for number in range(1, self._count + 1)]
-        first = self._places[0]
-        places = [first]  # alone at first, so that an application that cannot be imported prints its error once
+        self._slots = [Slot(self._arguments, number, self._count) for number in range(1, self._count + 1)]
+        first = self._slots[0]
+        slots = [first]  # one child first, so that an application that cannot be imported prints its error once
         while not self._is_interrupted():
-            for place in places:
-                if (code := place.keep_filled()) is not None:
+            for slot in slots:
+                if (code := slot.keep_filled()) is not None:
                     return 0 if self._signals else code
             if any(child.has_started for child in first.children):
-                places = self._places
-            self._pause()
+                slots = self._slots
+            self._sleep()
         return 0
 
     def _is_interrupted(self) -> bool:
         return bool(self._signals)
 
-    def _pause(self) -> None:
+    def _sleep(self) -> None:
         time.sleep(INTERVAL)
 
     def _stop(self) -> None:
-        children = [child for place in self._places for child in place.children]
-        self._places = []
+        children = [child for slot in self._slots for child in slot.children]
+        self._slots = []
         for child in children:
             child.stop(self._signals[0] if self._signals else signal.SIGTERM)
         began = time.monotonic()
@@ -248,12 +249,12 @@ class ReloadingParent(Parent):
     @override
     def _keep_running(self) -> int:
         while not self._signals:
-            self._pause()  # the first one starts the watching, so no change after a child's import is missed
+            self._sleep()  # the first call starts to watch the files, so no change after a child's import is missed
             self._changed.clear()
             if super()._keep_running():
                 logger.error("the worker cannot start. Waiting for a change of a Python file")
             while not self._is_interrupted():
-                self._pause()
+                self._sleep()
             if not self._signals:
                 logger.info("%s has changed. Starting the worker again", self._changed[0])
                 self._stop()
@@ -264,7 +265,7 @@ class ReloadingParent(Parent):
         return bool(self._signals or self._changed)
 
     @override
-    def _pause(self) -> None:
+    def _sleep(self) -> None:
         self._changed += next(self._changes)
 
 

@@ -17,7 +17,7 @@ from qstore.backends.targets import read_target
 from qstore.backends.urls import Target, of_file
 from qstore.cli.output import naming_of, shell_commands
 from qstore.discovery import (
-    Found,
+    NamedT,
     StoreLocation,
     advice_on_schemas,
     choose_queue,
@@ -34,19 +34,22 @@ from qstore.stores import QUEUES, STORES
 R = TypeVar("R")
 
 
-def meant_by_prefix(stores: Sequence[Found], naming: Naming | None) -> Sequence[Found]:
-    """Return the stores that a change without --queue means. --prefix leaves out named queues, if there are others."""
+def meant_by_prefix(stores: Sequence[NamedT], naming: Naming | None) -> Sequence[NamedT]:
+    """Return the stores that a command changes if it has no --queue.
+
+    With --prefix or --schema, these are the stores without a name, if there are any. Otherwise, they are all stores.
+    """
     return [each for each in stores if naming is not None and each.queue is None] or stores
 
 
-def ask_for_queue(queues: Sequence[Found], advice: str = "") -> InvalidInput:
+def ask_for_queue(queues: Sequence[NamedT], advice: str = "") -> InvalidInput:
     """Return the error for a command that changes one queue, if several are possible."""
     names = ", ".join(each.name for each in queues)
     return InvalidInput("--queue", f"expected one of {names}, because there are several queues, found none{advice}")
 
 
 def locate(store: str, place: str, naming: Naming | None, queue: str | None, *, create: bool = False) -> ListedStore:
-    """Return the store of a kind that the options choose, or where it would be created."""
+    """Return the store of a kind that the options choose. If it does not exist, return where it would be created."""
     listed = list_stores(place, naming)
     found: Sequence[ListedStore] = [each for each in listed if each.store == store]
     if queue is None:
@@ -146,7 +149,7 @@ def _explaining_locks(place: str, prefix: str | None, schema: str | None) -> Ite
 
 
 def _target(place: str) -> Target:
-    """Return the URL of a file, because a repository opens a URL under any file name. Others are returned unchanged."""
+    """Convert the path of a file to a URL, which a repository opens whatever the file's name. Other places stay."""
     path = read_target(place)
     if (isinstance(path, str) and os.path.isfile(path)) or place.endswith((".sqlite", ".db", ".sqlite3")):
         url: URL = of_file(place)

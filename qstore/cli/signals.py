@@ -66,7 +66,7 @@ def signal(
 
 
 def _queues_of_tasks(places: Sequence[StoreLocation]) -> list[StoreLocation]:
-    """Return the queues of the only mount. Each mount has its own signals."""
+    """Return the mounted queues. InvalidInput unless they all belong to one mount: each mount has its own signals."""
     queues = [each for each in places if each.kind.is_queue and not each.naming.native]
     if not queues:
         raise InvalidInput("PLACE", "expected the database of an application with tasks, found no mounted queue")

@@ -192,7 +192,7 @@ def _has_password(authorization: str, password: str) -> bool:
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Open the port."""
+    """Return a socket that listens on an address and port. An error names the option to change."""
     try:
         return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as error:
@@ -224,7 +224,10 @@ def _logging_actions() -> Iterator[None]:
 
 @contextmanager
 def _on_signals(stop: Callable[[], None]) -> Iterator[None]:
-    """Uvicorn raises a signal again after it has stopped. The default handlers would then end the process at once."""
+    """Call `stop` at SIGINT and SIGTERM while the block runs.
+
+    Uvicorn raises a signal again after it has stopped. The default handlers would then end the process at once.
+    """
     numbers = (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
     before = {number: signal.signal(number, lambda *_: stop()) for number in numbers}
     try:

@@ -29,10 +29,10 @@ from qstore.worker.settings import HIGHEST_CONCURRENCY, TotalConcurrency
 logger = logging.getLogger("qstore.worker")
 
 EXIT_TIME = 10
-"""Seconds after which the process ends, although threads of the application are still running."""
+"""Seconds from the end of the worker until the process exits, even if threads of the application still run."""
 
 EXIT_TIME_AFTER_TIMEOUT = 2
-"""The same for a child that is replaced because of a timeout: the threads are probably those of that handler."""
+"""Replaces `EXIT_TIME` after a handler has timed out: the remaining threads probably belong to this handler."""
 
 
 def add_to(app: typer.Typer) -> None:
@@ -175,7 +175,7 @@ def _run(
     max_messages: int | None,
     link: Link | None,
 ) -> int:
-    """Run the worker in this process. Returns the exit code. `concurrency`: for each queue, and the total."""
+    """Run the worker in this process, and return the exit code. `concurrency` is (for each queue, total)."""
     with closing(
         asyncio.Runner(loop_factory=_loop_factory())
     ) as runner:  # it creates an event loop only when one is needed
@@ -224,7 +224,10 @@ def _set_concurrency(worker: Worker | AsyncWorker, each: int | None, total: int 
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Psycopg refuses the default event loop of Windows. Others keep it, because only it can start programs."""
+    """Return `SelectorEventLoop` on Windows if psycopg is installed, which refuses the default loop there.
+
+    Otherwise, return None for the default loop, because on Windows only that loop can start subprocesses.
+    """
     return asyncio.SelectorEventLoop if platform.system() == "Windows" and find_spec("psycopg") else None
 
 
@@ -281,7 +284,10 @@ def _import(module_name: str, name: str) -> ModuleType:
 
 
 def _advice(path: Path, name: str) -> str:
-    """Say how to name the module at a path. Imported by its path, it could be loaded again under its real name."""
+    """Return advice on how to write the path of a file as MODULE:WORKER.
+
+    The command does not import by path, because the module could then be loaded a second time under its real name.
+    """
     path = Path(os.path.abspath(path))
     root = Path.cwd() if Path.cwd() in path.parents else path.parent
     while (root / "__init__.py").is_file() and root != root.parent:

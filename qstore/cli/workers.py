@@ -15,7 +15,7 @@ from qstore.explore.durations import format_duration
 _HEADINGS = ("worker", "state", "up for", "last seen", "version", "queues", "handling")
 
 MOST_MESSAGES = 5
-"""Messages that are listed for each worker."""
+"""The maximum number of messages that are listed for each worker."""
 
 
 def add_to(app: typer.Typer) -> None:

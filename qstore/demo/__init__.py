@@ -1,5 +1,5 @@
-"""What `qstore demo` runs.
+"""The applications that `qstore demo` runs.
 
-`orders.py` has the tasks that it shows, and `killing.py` kills their workers and checks the tables afterwards.
+`orders.py` has the tasks that the command shows, and `killing.py` kills their workers and checks the tables afterwards.
 `shop.py` and `running.py` are the shop of `qstore demo --web`.
 """

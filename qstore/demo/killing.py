@@ -37,7 +37,7 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What the workers have done, in sentences, and the checks."""
+    """The outcome of one part of the demo: sentences about what the workers have done, and the checks."""
 
     events: list[str]
     checks: list[Check]
@@ -133,7 +133,7 @@ def check_steps(rows: list[Tracking], killed: int) -> list[Check]:
 
 
 def _work(path: str, killed_in_charge: c_int, killed_in_ship: c_int) -> None:
-    """Run a worker that is killed between an INSERT and its commit, unless another one was killed there."""
+    """Run a worker that is killed between an INSERT and its commit, unless another worker was killed there."""
 
     @event.listens_for(Base, "after_insert", propagate=True)
     def after_insert(_mapper: object, _connection: object, row: Base) -> None:

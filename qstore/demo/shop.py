@@ -94,7 +94,7 @@ def write_invoice(session: Session, order_id: int, country: str, amount: Decimal
     expires=600,
 )
 def update_crm(customer: str) -> None:  # noqa: ARG001  the limit needs it
-    """Act as a call to a service with rate limits. Calls wait behind them."""
+    """Act as a request to a service with a rate limit and a concurrency limit, for which calls have to wait."""
     time.sleep(0.3)
 
 
@@ -144,7 +144,7 @@ def ask_bank(customer: str, amount: Decimal) -> None:
 
 
 def send_mail(to: str, subject: str) -> None:
-    """Act as a mail server. That of example.net accepts a mail only after the task has given up: a redrive helps."""
+    """Act as a mail server. For example.net, it refuses a mail until the task has given up, so a retry succeeds."""
     if "@" not in to:
         raise ValueError(f"{to!r} is not a mail address")
     time.sleep(0.1)

@@ -44,16 +44,16 @@ ALL_FORMATS = {store: revisions[0].format for store, revisions in REVISIONS.item
 """The format in which each store is created by default."""
 
 FORMATS = {store: fmt for store, fmt in ALL_FORMATS.items() if fmt is not ACTIVITY}
-"""The stores with the data of an application. Each can have a file of its own, and they are created by default."""
+"""`ALL_FORMATS` without the activity store. These stores can have files of their own, and are created by default."""
 
 
 def revisions_by_id() -> dict[str, Revision]:
-    """The revisions of all stores."""
+    """Return the revisions of all stores, by their ids."""
     return {revision.id: revision for revisions in REVISIONS.values() for revision in revisions}
 
 
 def formats_by_marker() -> dict[str, Format]:
-    """The formats of all stores."""
+    """Return the formats of all stores, by their markers."""
     return {marker: fmt for store in REVISIONS for marker, fmt in formats_of(store).items()}
 
 
@@ -68,13 +68,13 @@ def supported_markers(store: str) -> str:
 
 
 def newest(store: str, format: Format | None = None) -> Revision:
-    """The last revision with a format, by default with the first one. An upgrade of such a store leads to it."""
+    """Return the last revision of a store that has `format`, by default its first format. An upgrade ends there."""
     marker = (format or ALL_FORMATS[store]).marker
     return [revision for revision in REVISIONS[store] if revision.format.marker == marker][-1]
 
 
 def revisions_up_to(last: Revision | None) -> tuple[Revision, ...]:
-    """A revision and those before it, beginning with the first."""
+    """Return the revisions of a store from the first one up to and including `last`."""
     return () if last is None else REVISIONS[last.store][: REVISIONS[last.store].index(last) + 1]
 
 

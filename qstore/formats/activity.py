@@ -7,7 +7,7 @@ from qstore.formats.revision import Revision
 
 
 def _schema(*, generated: str, big: str, time: str, real: str) -> Schema:
-    """The statements with the types of a dialect."""
+    """Return the DDL of the activity store with the column types of a dialect."""
     return Schema(
         tables=(
             f"""\
@@ -162,9 +162,9 @@ V1_1 = Revision(
     ),
     columns=(("attempts", Column("data", Text)), ("attempts", Column("sent_at", _TIME))),
 )
-"""What is known about calls. `data` is the JSON object of a call's arguments, or NULL if they are not kept.
+"""The revision with the tables for calls. `data` is a call's arguments as a JSON object, or NULL if they are not kept.
 
-`calls` has the calls that were cancelled or have expired, and those that have succeeded while their result is kept.
+`calls` has the cancelled and expired calls, and the succeeded calls whose result is kept.
 Workers of 0.2.0 name the columns of `attempts` that they write, so they leave the new ones NULL.
 `parking`, `limits` and `steps` in `qstore.calls` describe the other tables.
 

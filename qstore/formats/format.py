@@ -1,4 +1,4 @@
-"""What defines the format of a store: a marker, the tables, and the DDL for each dialect."""
+"""The classes that define the format of a store: a marker, the tables, and the DDL for each dialect."""
 
 from __future__ import annotations
 
@@ -30,18 +30,23 @@ class Schema:
     """
 
     tables: tuple[str, ...]
-    """Create what the format defines: its tables, their indexes and the marker."""
+    """The statements that create the format's own tables, their indexes and the marker."""
     extras: tuple[str, ...] = ()
-    """Create what qstore adds: side tables, columns, indexes and triggers."""
+    """The statements that create qstore's additions to the format: side tables, columns, indexes and triggers."""
     extra_columns: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """The columns of the side tables, and those that qstore adds to the format's own tables (PostgreSQL)."""
+    """The columns of the side tables, and the columns that qstore adds to the format's own tables (PostgreSQL)."""
     backfill: tuple[str, ...] = ()
-    """Fill the side tables and the added columns from the format's own columns."""
+    """The statements that fill the side tables and the added columns from the format's own columns."""
     around_backfill: tuple[tuple[str, ...], tuple[str, ...]] = ((), ())
-    """The statements before and after `backfill` with which a script keeps what the messages do not contain."""
+    """The statements that an SQL script runs before and after `backfill`.
+
+    They save and restore values that cannot be rebuilt from the messages, such as the counts of attempts.
+    """
     restore: tuple[str, str] | None = None
-    """What `repair` does if another program or an incomplete restore has left something out, and the statement. It
-    returns rows if it has changed something."""
+    """A description and a statement, with which `repair` restores what another program or a partial backup left out.
+
+    The statement returns rows if it has changed something.
+    """
     differences: str | None = None
     """A query for the groups or messages for which the extras differ from the format's own columns."""
 
@@ -50,9 +55,10 @@ class Schema:
         return _objects(self, names)
 
     def create(self, names: Names, existing: Collection[str] = ()) -> list[str]:
-        """The statements that create everything but the tables that exist.
+        """Return the statements that create the whole schema, except for the tables in `existing`.
 
-        On PostgreSQL, an existing table can be in another schema than the one in which a new table would be created.
+        IF NOT EXISTS is not enough: on PostgreSQL, an existing table can be in another schema than the one in which a
+        new table would be created.
         """
         skipped = tuple(f"CREATE TABLE IF NOT EXISTS {{{table}}}" for table in existing)
         return [names.render(each) for each in (*self.tables, *self.extras) if not each.startswith(skipped)]
@@ -65,9 +71,9 @@ class Schema:
         return [f"DROP {kind} IF EXISTS {names[match[2]]}" for kind in kinds for match in created if match[1] == kind]
 
     def give_way_to(self, other: Schema, names: Names, *, keep: Collection[str] = ()) -> list[str]:
-        """The statements that drop the triggers and side tables, and the added columns that another schema lacks.
+        """Return the statements that clear the way for the extras of the schema `other`.
 
-        The indexes of these tables and columns go with them.
+        They drop this schema's triggers and side tables, and the added columns that `other` lacks, with their indexes.
         """
         own = FORMAT_TABLES & self.extra_columns.keys()
         columns = [(table, column) for table in sorted(own) for column in self.extra_columns[table]]
@@ -84,13 +90,13 @@ class Format:
 
     store: str
     marker: str
-    """Written into the `meta` table, if the format has one. Also the id of its first revision."""
+    """The name of the format, which its `meta` table stores if it has one. Also the id of its first revision."""
     columns: Mapping[str, tuple[str, ...]]
     """The format's own tables and their columns, the same on every dialect."""
     schemas: Mapping[str, Schema]
-    """By the name of the dialect."""
+    """The DDL of the format, by the name of the dialect."""
     v1_1: Mapping[str, Schema] = field(default_factory=dict)
-    """What the revision `*.v1.1` added in place of the extras of `schemas`. A store can still have it."""
+    """The extras that the revision `*.v1.1` had in place of those of `schemas`. An old store can still have them."""
 
     @property
     def tables(self) -> tuple[str, ...]:

@@ -16,14 +16,14 @@ From `groups`, NULL if the group has no row there:
   priority         0 to 4, or -2 for any negative number
   last_claimed_at  as in `groups`. A drained group keeps it
 
-From the operations. No trigger counts:
+Written by qstore's operations, and not by triggers:
   tried_seq        the message that was delivered last without an ack; NULL if there was none
   attempts         how many deliveries of this message have ended. A claim adds the delivery whose lease has expired
 
-If locked_until is -infinity, which SQL writes as -9e999, the row is stale: it has any head_seq, and the next claim
-updates it from the messages of the group.
+If locked_until is -infinity, which SQL writes as -9e999, the row is stale: its head_seq can be wrong, and the next
+claim updates it from the messages of the group.
 
-The row with the id 0 is no group:
+The row with the id 0 describes the whole table, and no group:
   last_claimed_at  the latest time that a claim has used. If it is in the future, the clock went back, and the next
                    claim corrects the tables
   schema_version   SQLite's `PRAGMA schema_version` when a claim last saw all triggers and indexes. If the number has
@@ -131,7 +131,7 @@ BEGIN
     WHERE group_id = OLD.group_id AND locked_until IS NOT -9e999;
   DELETE FROM {{group_schedule}} WHERE group_id = OLD.group_id AND head_seq IS NULL AND priority IS NULL;
 END""",
-    # The last three are for what only other programs do. The next claim then reads the messages of the group.
+    # The last three triggers handle changes that only other programs make. They mark the group's row as stale.
     f"""\
 CREATE TRIGGER IF NOT EXISTS {{schedule_message_move}} AFTER UPDATE ON {{messages}}
   WHEN NOT ({_SAME_MESSAGE})
@@ -188,7 +188,8 @@ _NO_GROUP_WAITS_LONGER = "".join(
     for priority in range(5)
 )
 
-# A group is forgotten at once if no group waits that was claimed before it. Then this is true for all drained groups.
+# The row of a drained group is deleted at once if no waiting group was last claimed before it. Then the same holds for
+# all drained groups that were claimed even earlier, so their rows are deleted too.
 _DELETE_GROUP = f"""
   DELETE FROM {{group_schedule}} WHERE group_id = OLD.group_id AND head_seq IS NULL{_NO_GROUP_WAITS_LONGER};
   UPDATE {{group_schedule}} SET priority = NULL, tried_seq = NULL,
@@ -222,8 +223,8 @@ END""",
 EXTRAS = (
     _TABLE,
     "INSERT OR IGNORE INTO {group_schedule} (id, last_claimed_at) VALUES (0, 0.0)",
-    # DESC puts the locked groups right before the first group that can be claimed. A claim moves an entry from there to
-    # here, so it usually writes one page.
+    # DESC puts the locked groups right before the first group that can be claimed. So a claim moves an entry only a
+    # short way in the index, and usually writes one page.
     """\
 CREATE INDEX IF NOT EXISTS {idx_group_schedule}
   ON {group_schedule} (locked_until DESC, priority, last_claimed_at, head_seq) WHERE head_seq IS NOT NULL""",

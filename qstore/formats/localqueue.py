@@ -12,7 +12,7 @@ INSERT OR IGNORE INTO {messages} (id, payload_type, payload_data, enqueued_at, v
   SELECT id, '', '', 0, 0 FROM {dead_letters} ORDER BY id DESC LIMIT 1""",
     "DELETE FROM {messages} WHERE payload_type = '' AND id = (SELECT max(id) FROM {dead_letters})",
 )
-"""Let SQLite not use the ids of dead letters again. A migration that rebuilds `messages` can lose the highest id."""
+"""Keep SQLite from reusing the ids of dead letters. A migration that rebuilds `messages` can lose the highest id."""
 
 LOCALQUEUE = Format(
     store="localqueue",

@@ -13,9 +13,10 @@ _HOT = (
 
 
 def ids_behind(key: str) -> str:
-    """SQL for a row with the highest id of a message, if PostgreSQL would generate this or a lower id again.
+    """Return a FROM clause that has one row if the sequence of ids is behind the highest id of a message.
 
-    Logical replication, for example, does not copy the state of sequences.
+    The row has the columns `highest` and `ids`, the sequence. Logical replication, for example, does not copy the state
+    of sequences.
     """
     sequence = f"CAST(pg_get_serial_sequence('{{messages}}', '{key}') AS regclass)"
     return f"""FROM (SELECT max({key}) AS highest, {sequence} AS ids
@@ -116,8 +117,8 @@ UPDATE {groups} AS g SET head = coalesce(m.seq, g.head), holder = m.locked_by, u
         "UPDATE {messages} SET has_group = true WHERE NOT has_group",
     ),
     restore=_restore("seq"),
-    # Groups without a row, or without an id in `group_ids`; ids without a group; and groups whose lease is not that of
-    # their messages.
+    # Groups without a row, or without an id in `group_ids`; ids without a group; and groups whose lease differs from
+    # that of their messages.
     differences="""\
 SELECT group_id FROM {messages} AS m WHERE NOT EXISTS (SELECT FROM {groups} AS g WHERE g.group_id = m.group_id)
  UNION SELECT coalesce(g.group_id, i.group_id) FROM {groups} AS g FULL JOIN {group_ids} AS i ON i.group_id = g.group_id

@@ -11,8 +11,8 @@ all triggers and indexes. If the number has changed, the next receive checks the
 number.
 
 `given_back` lists messages that a worker gave back, each with its number of deliveries at that time. If a message is
-delivered again and is not in this table, its visibility timeout has expired. So it has if the number is negative:
-`give_back` has then undone the delivery that followed the expiry.
+delivered again and is not in this table, its visibility timeout has expired. A negative number also means an expired
+timeout: `give_back` has then undone the delivery that followed the expiry.
 
 Triggers update the first two tables, whichever program writes to `messages`. There is no trigger for DELETE: with one,
 SQLite deletes all rows of a table one by one. So `redeliveries` can name messages that were deleted. A receive ignores

@@ -15,7 +15,7 @@ from qstore.naming import Naming
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Revision:
-    """An entry in a store's list of revisions, with a script in `migrations`. A released one never changes.
+    """An entry in a store's list of revisions, with a script in `migrations`. A released revision never changes.
 
     A revision that only adds tables or columns of qstore keeps the format, and is named after it: `activity.v1.1`.
     """
@@ -26,7 +26,7 @@ class Revision:
     tables: tuple[Table, ...] = ()
     """The tables that the revision adds, the same on every dialect. The names of their indexes begin with `idx_`."""
     columns: tuple[tuple[str, Column[Any]], ...] = ()
-    """The columns that it adds to earlier tables, each with the name of its table. They allow NULL."""
+    """The columns that the revision adds to earlier tables, each with the name of its table. They allow NULL."""
 
     @property
     def store(self) -> str:
@@ -39,7 +39,10 @@ class Revision:
         return table.to_metadata(MetaData(), name=naming.name(self.store, name), schema=naming.schema)  # type: ignore[arg-type]  # None is allowed
 
     def add_columns(self, naming: Naming, dialect: Dialect, existing: Collection[tuple[str, str]] = ()) -> list[str]:
-        """The statements that add the columns. `existing`: tables and columns to leave out, since SQLite cannot."""
+        """Return the statements that add the revision's columns.
+
+        The (table, column) pairs in `existing` are left out, because SQLite has no ADD COLUMN IF NOT EXISTS.
+        """
         names, unless = naming.of(self.store), "" if dialect.name == "sqlite" else " IF NOT EXISTS"
         return [
             f"ALTER TABLE {names[table]} ADD COLUMN{unless} {column.name} {column.type.compile(dialect)}"

@@ -12,7 +12,7 @@ INSERT OR IGNORE INTO {messages} (seq, group_id, event)
   SELECT seq, '', '' FROM {dead_letters} ORDER BY seq DESC LIMIT 1""",
     "DELETE FROM {messages} WHERE group_id = '' AND event = '' AND seq = (SELECT max(seq) FROM {dead_letters})",
 )
-"""Let SQLite not use the seqs of dead letters again. A migration that rebuilds `messages` can lose the highest seq."""
+"""Keep SQLite from reusing the seqs of dead letters. A migration that rebuilds `messages` can lose the highest seq."""
 
 RESTORE_GROUPS = """\
 INSERT INTO {groups} (group_id)

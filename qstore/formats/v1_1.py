@@ -1,4 +1,4 @@
-"""What the revisions `*.v1.1` of the first release (commit 02f065f) added to the formats.
+"""The side tables, columns and triggers of the revisions `*.v1.1`, from the first release (commit 02f065f).
 
 No operation uses these tables, columns and triggers. The revisions `*.v1.2` remove them, and their downgrade restores
 them, so that the older revisions of an application can be undone too.

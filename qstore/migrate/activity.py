@@ -1,4 +1,4 @@
-"""When a migration also concerns the activity store, and which of its rows unfinished calls need."""
+"""Decides whether a migration includes the activity store, and finds the rows that unfinished calls need in it."""
 
 from __future__ import annotations
 
@@ -37,10 +37,11 @@ _NEEDS = {
 def with_activity(
     connection: Connection, naming: Naming, stores: Sequence[str], *, by_default: bool, create: bool = False
 ) -> Sequence[str]:
-    """Return the stores, and the activity store if it exists and belongs to them.
+    """Return `stores`, plus the activity store if it exists and a migration of `stores` includes it.
 
-    It belongs to the queue of a native file, and to a call that means all stores of a database. `by_default`: the call
-    names no stores. `create`: in a native file, it need not exist.
+    In a native file, a migration of the queue includes it. In another database, a migration includes it if it covers
+    all stores: `by_default` says that the caller has named none. With `create`, the activity store of a native file is
+    included even if it does not exist yet.
     """
     if in_file := _is_native_file(connection, naming):
         belongs = any(ALL_FORMATS[store].is_queue for store in stores)
@@ -52,13 +53,13 @@ def with_activity(
 
 
 def is_behind(connection: Connection, mount: Naming) -> bool:
-    """Whether the activity store lacks a revision. Not if it is missing, or an application's revisions have made it."""
+    """Whether the activity store needs an upgrade. False if it is missing, or an application's revisions created it."""
     state = inspect_activity(connection, mount)
     return state is not None and state.revision is not None and bool(state.lacking)
 
 
 def refuse_misplaced(connection: Connection, naming: Naming, stores: Sequence[str]) -> None:
-    """InvalidInput if the activity store is to be created where no queue would use it."""
+    """Raise InvalidInput if the activity store is to be created where no queue would use it."""
     if ACTIVITY.store not in stores:
         return
     if not _is_native_file(connection, naming):
@@ -77,7 +78,7 @@ def refuse_misplaced(connection: Connection, naming: Naming, stores: Sequence[st
 def mount_and_name(connection: Connection, naming: Naming, store: str) -> tuple[Naming, str] | None:
     """Return the naming of a mounted queue's activity store, and the queue's name there. None if it has no such store.
 
-    A revision passes only the prefix of a named queue. Then the names of the tables tell its mount.
+    An Alembic operation has only the prefix of a named queue. Its mount is then found by the names of the tables.
     """
     if naming.prefix is None:
         return None
@@ -115,7 +116,7 @@ def count_unfinished_calls(connection: Connection, mount: Naming, tables: Collec
 
 def _select_ids(mount: Naming, queue: str, existing: Collection[str]) -> str:
     """Return a query for the ids of a queue's messages and dead letters, or "" if the queue has no tables."""
-    namings = [mount] if queue in _ID_COLUMNS else []  # a queue without a name has that of its store
+    namings = [mount] if queue in _ID_COLUMNS else []  # a queue without a name is called like its store
     with suppress(InvalidInput):  # no queue can have this name
         namings.append(mount.for_queue(queue))
     return " UNION ALL ".join(

@@ -1,4 +1,4 @@
-"""What `create_all` and `drop_all` of a metadata do besides creating and dropping the mapped tables of a store."""
+"""Listeners with which `create_all` and `drop_all` also cover a store's side tables, triggers and format marker."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def _on_event(
     tables: Sequence[Table],
     **_: Any,
 ) -> None:
-    """Call a listener with those of the format's own tables that SQLAlchemy creates or drops."""
+    """Call a listener for one store, with the names of the format's tables that SQLAlchemy creates or drops."""
     marker = replace(naming, metadata=metadata).mounted_format(store)
     fmt = ALL_FORMATS[store] if marker is None else formats_of(store)[marker]
     dialect, naming = connection.dialect.name, naming.translated(connection.get_execution_options())
@@ -49,7 +49,7 @@ def _refuse(connection: Connection, naming: Naming, fmt: Format, created: list[s
 
 
 def _complete(connection: Connection, naming: Naming, fmt: Format, created: list[str]) -> None:
-    """Create what the metadata does not have: side tables, triggers, the format marker, the tables of revisions."""
+    """Create the objects that are not in the metadata: side tables, triggers, the marker, the tables of revisions."""
     store = fmt.store
     if len(created) == len(fmt.tables):
         with atomic(connection):

@@ -18,7 +18,10 @@ from qstore.naming import NATIVE, Naming
 
 
 class Note(NamedTuple):
-    """A fault of a store with its remedy, or a repair. `store` is None if the text has the name of the database."""
+    """A problem of a store with its remedy, or a repair that was made.
+
+    `store` is None if the text `what` already says which database it is about.
+    """
 
     naming: Naming
     store: str | None
@@ -30,7 +33,7 @@ class Note(NamedTuple):
         return sentence if self.naming.queue is None else f"queue {self.naming.queue}, {sentence}"
 
     def with_name(self, names: Mapping[str, str]) -> str:
-        """Return a sentence that begins with the name of the store. `names`: those of its naming, by their kind."""
+        """Return the sentence with the store's name in front. `names` has the name of each kind of store."""
         return f"{names[self.store]}: {self.what}" if self.store is not None and self.store in names else str(self)
 
 

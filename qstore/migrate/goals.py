@@ -1,4 +1,4 @@
-"""Decides from the format of a store, and from its version table, to which revision a migration leads."""
+"""Chooses the target revision of a migration from the format of a store and from its version table."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from qstore.naming import Naming
 def upgrade_stores(
     connection: Connection, naming: Naming, stores: Sequence[str], to: Revision | None, wanted: Mapping[str, Format]
 ) -> None:
-    """Upgrade stores to a revision, or else within their formats. `wanted`: the formats of those that are created."""
+    """Upgrade stores to the revision `to`, or else to the newest revision of the format that each store has.
+
+    `wanted` has the formats for the stores that do not exist yet.
+    """
     behind = []
     for store in stores:
         state = correct_version_table(connection, naming, store)
@@ -38,7 +41,11 @@ def upgrade_stores(
 
 
 def prepare_downgrade(connection: Connection, naming: Naming, goal: Revision) -> None:
-    """Let the version table say what the store has. A store in a later format need not have a version table."""
+    """Make sure that the version table has the store's present revision, so that Alembic can undo it.
+
+    A store in a later format may have no recorded revision, and then gets one. For other stores without a recorded
+    revision, raise InvalidInput.
+    """
     state = correct_version_table(connection, naming, goal.store)
     if state.revision is not None:
         return

@@ -11,7 +11,8 @@ from qstore.errors import FormatError
 from qstore.formats import LOCALKV, LOCALKV_V2, Format
 from qstore.migrate.steps import Migration
 
-# Without the column, the last condition fails. Then a client that goes on after an error leaves the marker alone.
+# The last condition raises an error if the column is missing. So a client that goes on after an earlier error does not
+# change the marker.
 _MARK_V2 = (
     "UPDATE {meta} SET value = 'localkv.v2' WHERE key = 'format'"
     " AND NOT EXISTS (SELECT 1 FROM {kv} WHERE version IS NULL)"
@@ -50,7 +51,7 @@ _REFERRING = (
 
 def add_versions(migration: Migration) -> None:
     """Convert a store to `localkv.v2`, unless it has this format."""
-    if _has(migration, LOCALKV_V2):
+    if _has_format_or_prepare(migration, LOCALKV_V2):
         return
     if migration.is_empty:
         _execute(migration, _ADD_COLUMN)
@@ -65,10 +66,13 @@ def add_versions(migration: Migration) -> None:
 
 
 def drop_versions(migration: Migration) -> None:
-    """Convert a store to `localkv.v1`. A downgrade that goes on leaves the format to the programs that use the file."""
+    """Convert a store to `localkv.v1`.
+
+    If the downgrade also undoes `localkv.v1`, the format stays, because other programs may go on using the file.
+    """
     if LOCALKV.marker in migration.undone:
         return
-    if not _has(migration, LOCALKV):
+    if not _has_format_or_prepare(migration, LOCALKV):
         if_exists = "IF EXISTS " if migration.dialect == "postgresql" else ""
         _execute(
             migration,
@@ -78,8 +82,11 @@ def drop_versions(migration: Migration) -> None:
     _record(migration)
 
 
-def _has(migration: Migration, fmt: Format) -> bool:
-    """Whether the store has a format. If not, it is now complete and locked. An SQL script cannot tell."""
+def _has_format_or_prepare(migration: Migration, fmt: Format) -> bool:
+    """Return True if the store has the format. Otherwise, create its missing tables and lock it for the conversion.
+
+    For an SQL script, which cannot inspect the database, return False.
+    """
     if (connection := migration.connection) is None:
         return False
     state = inspect_store(connection, migration.naming, fmt.store)
@@ -102,7 +109,7 @@ def _add_on_sqlite(migration: Migration, connection: Connection) -> None:
             supported=f"no enforced foreign key to {table}",
             target=display_name(connection.engine),
         )
-    # The triggers of an application must not take the move of the rows for changes.
+    # The application's triggers must not fire while the rows are deleted and inserted again.
     triggers = connection.exec_driver_sql(_TRIGGERS.format(table=table)).all()
     for name, _ in triggers:
         connection.exec_driver_sql(f"DROP TRIGGER {connection.dialect.identifier_preparer.quote_identifier(name)}")
@@ -112,12 +119,16 @@ def _add_on_sqlite(migration: Migration, connection: Connection) -> None:
 
 
 def _referring(connection: Connection, table: str) -> list[str]:
-    """The tables with a foreign key to a table."""
+    """Return the names of the tables that have a foreign key to `table`."""
     return sorted(set(connection.scalars(text(_REFERRING.format(table=table)))))
 
 
 def _print_for_sqlite(migration: Migration) -> None:
-    """A script cannot set triggers aside. It fails if the table has any, or if enforced foreign keys refer to it."""
+    """Write the conversion to `localkv.v2` as an SQL script for SQLite.
+
+    A script cannot drop and restore unknown triggers. So it fails if the table has triggers, or if enforced foreign
+    keys refer to it.
+    """
     table = _table(migration)
     _execute(
         migration,

@@ -72,9 +72,10 @@ def run_locked(bind: Bind, naming: Naming, stores: Iterable[str], work: Callable
 
 @contextmanager
 def atomic(connection: Connection) -> Iterator[None]:
-    """Change the schema completely or not at all, in `create_all` or in the revision of an application.
+    """Make the schema changes of the block atomic, in `create_all` or in the revision of an application.
 
-    There, Python's sqlite3 driver commits each CREATE and DROP, and so does PostgreSQL in an `autocommit_block`.
+    Without this, Python's sqlite3 driver would commit each CREATE and DROP, and so would PostgreSQL in an
+    `autocommit_block`.
     """
     execute = connection.exec_driver_sql
     if has_one_writer(connection.dialect):
@@ -105,7 +106,7 @@ def atomic(connection: Connection) -> Iterator[None]:
 
 @contextmanager
 def unless_forbidden() -> Iterator[None]:
-    """Ignore that the role may not create tables. A store works without the tables of later revisions."""
+    """Suppress PostgreSQL's error for a missing privilege. A store works without the tables of later revisions."""
     try:
         yield
     except DBAPIError as error:

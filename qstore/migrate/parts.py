@@ -1,4 +1,4 @@
-"""Finds the stores and named queues that the arguments of a call of `migrate` mean."""
+"""Resolves the arguments `naming`, `stores` and `formats` of the functions in `qstore.migrate`."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from qstore.naming import Naming, default_naming
 from qstore.validation import check_choice, check_list
 
 Parts = dict[Naming, Sequence[str]]
-"""The stores that a call means, by their naming. Each named queue has its own."""
+"""The kinds of stores that a migration covers, by their naming. Each named queue has a naming of its own."""
 
 
 def parts_of(bind: Bind, naming: Naming | None, stores: Iterable[str] | None, goal: Revision | None = None) -> Parts:
-    """The stores that a call with these arguments means. `goal`: the revision of its argument `to`."""
+    """Return the stores that a migration with these arguments covers. `goal` is the revision of the argument `to`."""
     naming = naming_for(bind, naming)
     if goal is not None:
         if stores is not None and goal.store not in check_list("stores", stores, goal.store):
@@ -42,7 +42,7 @@ def _mounted(naming: Naming) -> Parts:
 
 
 def default_parts(naming: Naming) -> Parts:
-    """What is mounted under a naming, or else all stores."""
+    """Return the stores and named queues that are mounted under a naming, or all three stores if there are none."""
     parts = _mounted(naming)
     if not parts and naming.queue is not None:
         raise InvalidInput("stores", f"expected the store of the queue {naming.queue!r}, because it is not mounted")
@@ -50,7 +50,7 @@ def default_parts(naming: Naming) -> Parts:
 
 
 def _native_store(bind: Bind) -> str:
-    """The store of a native file."""
+    """Return the kind of store in a native file. InvalidInput if neither its tables nor its name tell."""
     engine = engine_of(bind)
     path = opened_path(engine) or engine.url.database or ""
     store = store_in_file(path, turso=on_turso(engine.url))
@@ -98,5 +98,5 @@ def check_formats(formats: Iterable[str] | None) -> dict[str, Format]:
 
 
 def revision_to_create(naming: Naming, store: str, formats: Mapping[str, Format]) -> Revision:
-    """The revision of a new store: in the given format, or else the mounted one, or else the first one."""
+    """Return the newest revision for a new store, in the format from `formats`, from `mount`, or else the first one."""
     return newest(store, formats.get(store) or formats_of(store).get(naming.mounted_format(store) or ""))

@@ -1,4 +1,8 @@
-"""Run the Alembic revisions, and record them in qstore's version table."""
+"""Run the Alembic revisions, and record them in qstore's version table.
+
+This uses the undocumented `MigrationStep`, `ScriptDirectory.revision_map` and option `fn`. Alembic's documented
+commands need the `alembic.context` of the process, which several threads cannot share.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ def _scripts() -> ScriptDirectory:
 
 
 def all_revisions() -> RevisionMap:
-    """Alembic's map of all revisions, also of those that change a format."""
+    """Return Alembic's map of all revisions, including the revisions that change a format."""
     return _scripts().revision_map
 
 
@@ -38,7 +42,7 @@ def script_of(revision: Revision) -> ModuleType:
 
 
 def upgrade(connection: Connection, naming: Naming, goals: Iterable[Revision]) -> None:
-    """Run these revisions and those before them, unless the version table has them."""
+    """Run the revisions up to and including `goals` that the version table does not have yet."""
     done = _done(connection, naming)
     _run(connection, naming, [_step(each) for goal in goals for each in revisions_up_to(goal) if each not in done])
 
@@ -46,7 +50,7 @@ def upgrade(connection: Connection, naming: Naming, goals: Iterable[Revision]) -
 def downgrade(
     connection: Connection, naming: Naming, stores: Iterable[str], goal: Revision | None, *, drop_data: bool
 ) -> None:
-    """Undo the revisions of stores that the version table has: those after `goal`, or all of them."""
+    """Undo the recorded revisions of `stores` that come after `goal`, or all revisions if `goal` is None."""
     kept = revisions_up_to(goal)
     undone = [each for each in reversed(_done(connection, naming)) if each.store in stores and each not in kept]
     steps = [_step(each, down=True) for each in undone]
@@ -88,7 +92,7 @@ def _run(connection: Connection, naming: Naming, steps: Sequence[MigrationStep],
 
 
 def _done(connection: Connection, naming: Naming) -> list[Revision]:
-    """The revisions that have run. FormatError if the version table has one that this version of qstore lacks."""
+    """Return the revisions that have run. FormatError if the version table has a revision that this release lacks."""
     noted = MigrationContext.configure(connection, opts=_version_table(naming)).get_current_heads()
     known = revisions_by_id()
     if unknown := {*noted} - known.keys():

@@ -1,11 +1,11 @@
-"""What the scripts in `migrations` do, on a connection or as SQL.
+"""The operations that the revision scripts in `migrations` call. They run on a connection, or print SQL.
 
-The id `*.v1` stands for different schemas in the first two releases. So each step looks at the database, and can run
-again. SQL cannot look, so its statements work on each of these schemas.
+The id `*.v1` stands for different schemas in the first two releases. So each step inspects the database first, and is
+idempotent. An SQL script cannot inspect the database, so its statements work on each of these schemas.
 
 The steps do not use `alembic.op` or `alembic.context` unless an application runs them as a branch of its own revisions.
-Each process has only one of each, so they would fail if two threads open stores at the same time, or if a revision of
-the application calls `migrate.upgrade`.
+These two objects are global to the process. So they would fail if two threads open stores at the same time, or if a
+revision of the application calls `migrate.upgrade`.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Migration:
     drop_data: bool = False
     """Whether a downgrade may delete rows."""
     undone: Collection[str] = ()
-    """The ids of all revisions that this downgrade undoes, if they are known. A step can leave work to a later one."""
+    """The ids of all revisions that this downgrade undoes, if known. A step can then leave work to a later step."""
     is_empty: bool = False
     """Whether an SQL script is for a database without stores."""
 
@@ -70,7 +70,7 @@ class Migration:
             self._execute(["RELEASE qstore_revision"] if self.dialect == "sqlite" else [])
 
     def complete(self, fmt: Format) -> None:
-        """Create what is missing of a format and its side tables, and remove what the revision `*.v1.1` has added."""
+        """Create the missing tables of a format and its side tables, and drop those of the revision `*.v1.1`."""
         if self.connection is not None:
             create_missing(self.connection, self.naming, fmt.store)
             return
@@ -90,7 +90,7 @@ class Migration:
         self._execute(names.render(each) for each in (*before, *schema.backfill, *after) if not each.startswith("LOCK"))
 
     def restore_v1_1(self, fmt: Format) -> None:
-        """Replace the side tables with those of the first release. Dead letters stay, but this release ignores them."""
+        """Replace the side tables with those of the first release. Dead letters stay, but that release ignores them."""
         if f"{fmt.marker}.1" in self.undone:
             return
         names, schema, old = self.naming.of(fmt.store), fmt.schemas[self.dialect], fmt.v1_1[self.dialect]
@@ -135,8 +135,8 @@ class Migration:
         if self.connection is not None:
             inspect_store(self.connection, self.naming, fmt.store)  # refuses the tables of another application
         later = later_tables(REVISIONS[fmt.store])
-        dead_letters = {DEAD_LETTERS} & fmt.all_tables()  # those beside a native activity store belong to the queue
-        # `groups` has no rows that matter without messages. A group can keep its row after its last message.
+        dead_letters = {DEAD_LETTERS} & fmt.all_tables()  # none for the activity store: they are the queue's
+        # The rows of `groups` are no data to protect: a group can keep its row after its last message.
         rows = self._count_data(fmt, {*fmt.tables, *dead_letters, *later} - {"meta", "groups"})
         if drops_rows:
             self._refuse_loss(fmt.marker, rows)
@@ -150,7 +150,7 @@ class Migration:
         self._drop(fmt.store, [table for table in (*fmt.tables * drops_rows, *later) if table not in keep])
 
     def _delete_activity(self, fmt: Format) -> None:
-        """Delete the rows of a queue from an activity store that stays. A later queue would inherit them."""
+        """Delete the rows of a queue from an activity store that stays. A new queue of its name would get them."""
         if (connection := self.connection) is None or not fmt.is_queue or ACTIVITY.marker in self.undone:
             return
         if (found := mount_and_name(connection, self.naming, fmt.store)) is None:
@@ -186,7 +186,10 @@ class Migration:
         return {table: count for table, count in counts.items() if count}
 
     def _count_data(self, fmt: Format, tables: Collection[str]) -> dict[str, int]:
-        """As `count_rows`, without the rows that only unfinished calls need. InvalidInput if there are such calls."""
+        """Count the rows that a downgrade would lose. Raise InvalidInput if unfinished calls need rows of `tables`.
+
+        Steps, parked calls and the starts that limits count are not counted, because they only matter to such calls.
+        """
         if fmt is ACTIVITY and "steps" in tables and not self.naming.native:
             self.refuse_unfinished_calls()
             tables = set(tables) - {*TABLES_OF_UNFINISHED_CALLS, "starts"}
@@ -234,7 +237,10 @@ class Migration:
 
 
 def step(function: Callable[[Migration], None]) -> Callable[..., None]:
-    """Decorate `upgrade` or `downgrade` of a script. qstore passes the migration; an application's branch does not."""
+    """Decorate `upgrade` or `downgrade` of a revision script, so that it always gets a `Migration`.
+
+    qstore's own runner passes one. If an application runs the script as a branch, it is made from Alembic's context.
+    """
 
     @wraps(function)
     def run(migration: Migration | None = None, **_: Any) -> None:
@@ -249,7 +255,10 @@ def step(function: Callable[[Migration], None]) -> Callable[..., None]:
 
 
 def optional_step(function: Callable[[Migration], None]) -> Callable[..., None]:
-    """As `step`, but an application's branch skips it: `alembic upgrade heads` must add no optional store."""
+    """Decorate `upgrade` or `downgrade` of an optional store's script, which runs only if qstore passes the migration.
+
+    An application's branch skips it, because `alembic upgrade heads` must add no optional store.
+    """
 
     @wraps(function)
     def run(migration: Migration | None = None, **_: Any) -> None:
@@ -260,7 +269,7 @@ def optional_step(function: Callable[[Migration], None]) -> Callable[..., None]:
 
 
 def in_application(context: MigrationContext, naming: Naming, *, drop_data: bool) -> Migration:
-    """The migration for the Alembic environment of an application."""
+    """Return a `Migration` that runs in the Alembic environment of an application."""
     if not context.as_sql and context.connection is not None:
         naming = naming.translated(context.connection.get_execution_options())
     return Migration(context, naming, drop_data)

@@ -1,4 +1,4 @@
-"""Reads what the arguments of `mount` ask for, and refuses names that are taken."""
+"""Converts the arguments of `mount` to stores and formats, and refuses names that are taken."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def wanted_stores(
 
 
 def wanted_formats(naming: Naming, formats: Iterable[str] | None, stores: Collection[str]) -> dict[str, str]:
-    """Return the marker that `formats` asks for, by store. `stores`: those that the mount has after this call."""
+    """Return the format marker that `formats` asks for, by store. `stores` are the mount's stores after this call."""
     known = formats_by_marker()
     wanted: dict[str, str] = {}
     for marker in () if formats is None else check_list("formats", formats, "formats, such as ['localkv.v2']"):
@@ -53,9 +53,9 @@ def wanted_formats(naming: Naming, formats: Iterable[str] | None, stores: Collec
 
 
 def check_names(queues: Mapping[str, str], new: list[tuple[Naming, str]]) -> None:
-    """Refuse a second queue of a name. A queue without a name is called like its store.
+    """Refuse a new queue whose name is taken. A queue without a name is called like its kind of store.
 
-    `queues`: the store of each queue that the mount has already, by its name.
+    `queues` has the kind of each queue that the mount has already, by the queue's name.
     """
     taken = dict(queues)
     for naming, store in new:

@@ -14,7 +14,7 @@ from qstore.stores import Store
 class _WithoutSubclassHook:
     """Keeps `__init_subclass__` of the application's base from running for the classes of the stores.
 
-    It can require arguments, or expect a class of the application.
+    That hook can require arguments, or expect a class of the application.
     """
 
     def __init_subclass__(cls, **_: Any) -> None:
@@ -32,7 +32,7 @@ def map_classes(kind: Store, naming: Naming, metadata: MetaData, base: type | No
 
 
 def use_format(kind: Store, marker: str, mapped: list[type]) -> None:
-    """Note a format on the tables of mounted classes, and add its columns. An earlier `mount` can have mapped them."""
+    """Record a format on the tables of mounted classes, and add its columns, even if an earlier `mount` mapped them."""
     for native, each in zip(kind.mapped_in(marker), mapped, strict=True):
         mapper: Mapper[Any] = class_mapper(each, configure=False)
         table = cast("Table", mapper.local_table)
@@ -44,7 +44,7 @@ def use_format(kind: Store, marker: str, mapped: list[type]) -> None:
 
 
 def _new_class(native: type, queue: str | None, base: type | None) -> type:
-    """Return a class to map in place of a class of the stores."""
+    """Return a new, unmapped class with the name and docstring of `native`, for the mounted copy of its table."""
     name = native.__name__ if queue is None else f"{native.__name__}_{queue}"
     attributes = {"__doc__": native.__doc__, "__module__": native.__module__}
     if base is None:

@@ -1,7 +1,7 @@
 """Copy stores between databases, export them to a file, and import them from it.
 
-Rows are committed at the end, and a file gets its name at the end. So an interrupted call can simply be repeated.
-A queue takes its attempts, totals, ended and parked calls, steps and pause along. The returned numbers do not
+The target commits only at the end, and an exported file gets its name only then. So an interrupted call can simply be
+repeated. A queue takes its attempts, totals, ended and parked calls, steps and pause along. The returned numbers do not
 include these rows.
 """
 
@@ -15,10 +15,10 @@ from qstore.backends.urls import Target
 from qstore.discovery import choose_queue, open_stores
 from qstore.naming import Naming
 from qstore.transfer.activity import has_signals
-from qstore.transfer.contents import Source, Track, chosen, prefixes_of
+from qstore.transfer.contents import Source, Track, filter_by_prefix, prefixes_of
 from qstore.transfer.files import File, open_output, open_text
 from qstore.transfer.jsonl import read_file, write_file
-from qstore.transfer.one_queue import SIGNALS_STAY, alone
+from qstore.transfer.one_queue import SIGNALS_STAY, filter_by_queue
 from qstore.transfer.rows import read_stores, write_stores
 from qstore.transfer.target import is_data_directory
 
@@ -44,8 +44,8 @@ def copy(
     copy only the queue with this name. `track` may show progress, like `rich.progress.track`.
 
     A new store gets the format of its source, and an existing one keeps its own. If the versions of keys are left out
-    for that reason, `warn` gets a sentence. By default, it is logged. It also gets one if `queue` leaves behind
-    signals, or calls of other queues that are listed in `after=`.
+    for that reason, `warn` is called with a sentence, which it logs by default. It is also called if `queue` leaves
+    behind signals, or calls of other queues that are listed in `after=`.
     """
     with ExitStack() as closing:
         return write_stores(target, _source(source, closing, naming, queue, warn), track, warn)
@@ -94,7 +94,9 @@ def import_(
             with read_file(text) as (stores, _):
                 if len(prefixes_of(stores)) > 1:  # then the naming only chooses
                     in_target = None
-        source = alone(lambda: chosen(lambda: read_file(text), naming if queue is None else None), queue, warn)
+        source = filter_by_queue(
+            lambda: filter_by_prefix(lambda: read_file(text), naming if queue is None else None), queue, warn
+        )
         return write_stores(target, source, track, warn, in_target)
 
 
@@ -106,4 +108,4 @@ def _source(
         places = [choose_queue(places, queue)]
         if has_signals(places[0]):
             warn(SIGNALS_STAY)
-    return alone(lambda: read_stores(places, with_signals=queue is None), queue, warn)
+    return filter_by_queue(lambda: read_stores(places, with_signals=queue is None), queue, warn)

@@ -1,8 +1,9 @@
-"""Moves what the activity store knows about a queue: its attempts, totals, ended and waiting calls, and its pause.
+"""Transfers each queue's rows in the activity store: its attempts, totals, ended and parked calls, and its pause.
 
 A data directory has an activity store in the file of each queue, and a database has one for each mount. So these rows
-travel as lines of their queue, without the column `queue`. The presence of workers stays behind: they do not work on
-the target. Signals belong to no queue, and travel with the first one of their activity store.
+are exported as lines of their queue, without the column `queue`. The heartbeats of workers stay behind, because these
+workers do not work on the target. Signals belong to no queue, and are exported with the first queue of their activity
+store.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ def is_activity(line: Line) -> bool:
 
 @dataclass(frozen=True)
 class QueueActivity:
-    """The part of an activity store that belongs to one queue. Both locations are bound to a connection."""
+    """The rows of an activity store that belong to one queue. `queue` and `store` are both bound to a connection."""
 
     queue: StoreLocation
     store: StoreLocation
@@ -44,7 +45,7 @@ class QueueActivity:
 
     @property
     def name(self) -> str:
-        """The value of the column `queue`."""
+        """The name of the queue in the column `queue` of the activity store."""
         return self.queue.queue or self.queue.store
 
     @cached_property
@@ -54,12 +55,12 @@ class QueueActivity:
 
     @property
     def tables(self) -> list[ActivityTable]:
-        """The tables that the store has."""
+        """The tables to transfer, without those that the store's revision lacks."""
         tables = (each for each in ACTIVITY_TABLES.values() if self.has_signals or each is not SIGNALS)
         return [each for each in tables if self.has_revision or not each.is_later]
 
     def count(self) -> int:
-        """The number of rows."""
+        """Return the number of the queue's rows in all tables of the activity store."""
         tables = (each.at(self.store) for each in self.tables)
         queries = (select(func.count()).select_from(each).where(self._owns(each)) for each in tables)
         with self.store.reading() as connection:
@@ -89,7 +90,7 @@ class QueueActivity:
             yield from map(dict, rows.mappings())
 
     def forget_calls(self, last_id: int) -> None:
-        """Delete the rows of calls up to an id. Their ids are about to mean the messages of a source."""
+        """Delete the target's rows about calls up to `last_id`, because the source's messages will get these ids."""
         for stored in (each.at(self.store) for each in self.tables if each.is_later and each is not SIGNALS):
             with self.store.reading() as connection:
                 connection.execute(stored.delete().where(self._owns(stored), stored.c.message_id <= last_id))
@@ -100,13 +101,13 @@ class QueueActivity:
 
 
 def activity_of(places: Iterable[StoreLocation]) -> dict[str, QueueActivity]:
-    """Return the parts of those queues that have an activity store, by the name of the queue."""
+    """Return a `QueueActivity` for each queue that has an activity store, by the name of the queue."""
     found = ((place, place.activity()) for place in places if place.kind.is_queue)
     return {place.name: QueueActivity(place, store) for place, store in found if store is not None}
 
 
 def activity_to_read(places: Iterable[StoreLocation], *, with_signals: bool) -> dict[str, QueueActivity]:
-    """Like `activity_of`, but at most one part of each activity store has the signals."""
+    """Return the result of `activity_of`, in which at most one queue of each activity store includes the signals."""
     parts, first = activity_of(places), dict[object, str]()
     for name, part in parts.items():
         first.setdefault((part.store.engine, part.store.naming), name)
@@ -147,8 +148,8 @@ def activity_lines(parts: Iterable[QueueActivity]) -> Generator[Line, None, None
 class ActivityWriter:
     """Adds rows to the activity stores of some queues, in the transactions to which the queues are bound.
 
-    It creates or upgrades the stores that cannot take these rows. Rows that a target has already are skipped, so a move
-    can be repeated. `contents`: what the source has, by the names of the queues.
+    It first creates or upgrades an activity store that cannot take the rows. Rows that the target has already are
+    skipped, so a transfer can be repeated. `contents` describes the source's stores, by name.
     """
 
     def __init__(self, places: Iterable[StoreLocation], contents: Mapping[str, Content]) -> None:
@@ -217,7 +218,10 @@ class ActivityWriter:
 
 
 def _attempts_in(row: Mapping[str, Any]) -> int:
-    """Of two totals for the same minute, the one that has counted more attempts stays. 0 for the other tables."""
+    """Return how many attempts a row of `totals` counts, or 0 for a row of another table.
+
+    Of two totals for the same minute, the one with more attempts is kept.
+    """
     return int(row.get("succeeded", 0) + row.get("failed", 0))
 
 

@@ -1,4 +1,4 @@
-"""The tables of the activity store that are moved, and how their rows look as lines."""
+"""The tables of the activity store that are transferred, and the conversion between their rows and export lines."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ Row = dict[str, Any]
 
 @dataclass(frozen=True)
 class ActivityTable:
-    """A table of the activity store that is moved."""
+    """A table of the activity store that copy, export and import transfer."""
 
     definition: Table
     identity: tuple[str, ...]
-    """The columns by which a target recognizes a row of a queue that it has already."""
+    """The columns that identify a row within its queue, so that a row which the target has already is skipped."""
 
     @property
     def name(self) -> str:
-        """The name in the lines of a queue."""
+        """The name of the table in export lines, such as `activity_attempts`."""
         return f"{ACTIVITY.name}_{self.definition.name}"
 
     @property
@@ -41,7 +41,7 @@ class ActivityTable:
 
     @cached_property
     def added(self) -> dict[str, Column[Any]]:
-        """The columns that this revision adds. A line leaves out those that are NULL, so that 0.2.0 can read it."""
+        """The columns that `activity.v1.1` adds. A line omits them if they are NULL, so that 0.2.0 can read it."""
         return {each.name: each for name, each in V1_1.columns if name == self.definition.name}
 
     @cached_property
@@ -55,14 +55,14 @@ class ActivityTable:
         return {name for name, each in self.fields.items() if isinstance(each.type, (DateTime, UtcDateTime))}
 
     def at(self, store: StoreLocation) -> TableClause:
-        """The table in an activity store."""
+        """Return the table with its name and schema in one activity store, for statements."""
         columns = (column(name, UtcDateTime() if name in self.times else it.type) for name, it in self.fields.items())
         name = store.naming.name(store.store, self.definition.name)
         queue = [column("queue", Text)] if "queue" in self.definition.columns else []
         return table(name, *queue, *columns, schema=store.naming.schema)
 
     def key(self, row: Row) -> tuple[Any, ...]:
-        """The values of `identity`."""
+        """Return a row's values in the columns of `identity`."""
         return tuple(row[name] for name in self.identity)
 
     def line(self, queue: str, row: Row) -> Line:
@@ -112,7 +112,7 @@ ACTIVITY_TABLES = {
         *map(_later, V1_1.tables),
     )
 }
-"""The tables that are moved, by their names in lines."""
+"""The tables that are transferred, by their names in export lines."""
 
 PARKED = ACTIVITY_TABLES["activity_parked"]
 SIGNALS = ACTIVITY_TABLES["activity_signals"]

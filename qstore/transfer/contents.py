@@ -1,4 +1,4 @@
-"""What a source contains: the stores, and their rows."""
+"""The types that describe the source of a transfer: its stores, and their rows."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Content(Summary):
     activity: Annotated[int, Field(ge=0, lt=2**63)] = 0
     """The number of rows that a queue has in the activity store. They are not among `rows`."""
     calls: bool = False
-    """Whether some of them need the revision `activity.v1.1`."""
+    """Whether some of the queue's rows in the activity store need the revision `activity.v1.1`."""
     format: str | None = None
     """The marker of the store's format. None if it is the first format of its kind."""
 
@@ -103,8 +103,8 @@ def prefixes_of(stores: Mapping[str, Content]) -> list[str]:
 
 
 @contextmanager
-def chosen(source: Source, naming: Naming | None) -> Iterator[Contents]:
-    """Open a part of a source: one of several prefixes."""
+def filter_by_prefix(source: Source, naming: Naming | None) -> Iterator[Contents]:
+    """Open a source. If it has several prefixes, keep only the stores with the prefix of `naming`."""
     with source() as (stores, lines):
         part = stores
         if naming is not None and len(prefixes := prefixes_of(stores)) > 1:

@@ -26,7 +26,7 @@ File = str | os.PathLike[str] | IO[bytes]
 """The path of a file, or a binary stream."""
 
 LONGEST_LINE = 2**31
-"""Characters in a line. A database stores at most 1 GB in a row, and escapes make it longer."""
+"""The most characters in a line. A database stores at most 1 GB in a row, and escapes make the line longer."""
 
 _PIECE = 2**16
 _BLANK = " \t\n\ufeff\x1a"  # with the byte order mark, and the end-of-file mark of some Windows programs
@@ -138,7 +138,7 @@ def open_text(file: File) -> Iterator[TextFile]:
 
 
 class _Recorded(io.RawIOBase):
-    """A stream that can return to what it has read."""
+    """A seekable wrapper for a pipe. It keeps a copy of all that it has read in a file."""
 
     def __init__(self, source: IO[bytes], copy: IO[bytes]) -> None:
         self._source, self._copy, self._has_ended = source, copy, False
@@ -213,7 +213,7 @@ def _new_file(path: str, *, overwrite: bool) -> Iterator[IO[bytes]]:
 
 
 def _rename(partial: str, path: str, *, overwrite: bool) -> None:
-    """Give the finished file its name. It can keep the old one too."""
+    """Give the finished file its final name. The name `partial` can remain as a hard link, which the caller deletes."""
     if not overwrite:
         with suppress(OSError):  # the name is taken by now, or the file system has no hard links
             os.link(partial, path)  # unlike os.replace, this never replaces a file

@@ -31,7 +31,7 @@ class Highest:
 
 
 def parse(fields: dict[str, Any]) -> Line | Highest:
-    """Convert the fields of a line. A row gets the values that it lacks. TypeError or ValueError if it is damaged."""
+    """Convert the fields of a line, with 0 for the count of deliveries. TypeError or ValueError if it is damaged."""
     if "highest" in fields:
         return Highest(**fields)
     line = Line(**fields)

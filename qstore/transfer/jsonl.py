@@ -22,28 +22,28 @@ from qstore.transfer.tables import GIVEN_BACK, Table, tables_of
 from qstore.transfer.versions import check_version
 
 LAYOUT = 4
-"""The highest number in the first line. Raise it when the lines that `write_file` writes change."""
+"""The newest layout, whose number is in an export's first line. Raise it when `write_file` writes other lines."""
 
 _L = TypeVar("_L", bound=Line | first_layout.Highest)
 
 
 class _Numbered(BaseModel):
-    """What the first line has in every layout."""
+    """The field that the first line has in every layout: the number of the layout."""
 
     qstore_export: PositiveInt = 1
 
 
 class Header(_Numbered):
-    """The first line of a file without named queues, activity and later formats, and with one prefix.
+    """The first line of an export in layout 1: one prefix, and no named queues, activity or later formats.
 
-    Earlier releases import such a file. The first layout has the same number, and a list of the stores.
+    Earlier releases can import such a file. Exports of 0.1.0 have the same number, but only a list in `stores`.
     """
 
     stores: Annotated[dict[StoreName, Summary] | list[StoreName], Field(min_length=1)]
 
 
 class HeaderWithNames(_Numbered):
-    """The first line of every other file. The layout is 4 with `calls`, 3 with a `format`, and otherwise 2."""
+    """The first line of an export in a later layout: 4 with `calls`, 3 with a `format`, and otherwise 2."""
 
     stores: Annotated[list[Content], Field(min_length=1)]
 
@@ -183,7 +183,7 @@ def _fields(text: str) -> Any:
 
 
 def _cause(text: str) -> str:
-    """Say why a line is not a row, if that can be seen."""
+    """Return the end of an error message that says why a line is not a row, or "" if the cause is unknown."""
     if text.encode(errors="replace").decode() != text:
         return ": it is not UTF-8. If a program has saved the file in another encoding, convert it back"
     return ": a second export begins there. Import each one by itself" if '{"qstore_export"' in text[:20] else ""

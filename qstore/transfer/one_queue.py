@@ -1,4 +1,4 @@
-"""A queue that moves alone leaves behind the signals, and the calls of other queues for which its calls wait."""
+"""Limits a transfer to one queue. Signals stay behind, and so do dependencies on the calls of other queues."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ SIGNALS_STAY = "signals belong to no queue, and stay behind. Send those again th
 CALLS_STAY = "calls of other queues stay behind. The calls that list them in after= will not wait for them"
 
 
-def alone(source: Source, queue: str | None, warn: Callable[[str], None]) -> Source:
-    """Return a source with the rows of one queue. Each warning is given once, however often it is read."""
+def filter_by_queue(source: Source, queue: str | None, warn: Callable[[str], None]) -> Source:
+    """Return a source with only the rows of one queue. Each warning is given once, however often the source is read."""
     if queue is None:
         return source
     warn_once = cache(warn)
@@ -39,14 +39,18 @@ def alone(source: Source, queue: str | None, warn: Callable[[str], None]) -> Sou
 
 
 def _without_other_queues(line: Line, queue: str, warn: Callable[[str], None]) -> Line:
-    """In the target, the ids of other queues mean other calls, or no worker looks for them."""
+    """Remove the dependencies on calls of other queues from the row of a parked call.
+
+    In the target, their ids would mean other calls, or no worker would check them.
+    """
     listed = None
     with suppress(TypeError, ValueError):
         listed = json.loads(line.row["calls"])
     if not isinstance(listed, dict) or listed.keys() <= {queue}:
         return line
     warn(CALLS_STAY)
-    # No message has the id 0. So a worker reads the list at once, and finds another witness or wakes the call.
+    # `witness` is the dependency that workers watch, and no message has the id 0. So a worker reads the list at once,
+    # and either watches another dependency or wakes the call.
     calls = json.dumps({queue: listed.get(queue, [])}, separators=(",", ":"))
     changed = {"key": queue, "witness": 0, "calls": calls, "waits_for": f"calls of the queue {queue}"}
     return Line(line.store, line.table, {**line.row, **changed})

@@ -28,7 +28,7 @@ from qstore.transfer.target import create_stores
 from qstore.transfer.versions import Conversion, has_version, valid_version
 
 BATCH = 10
-"""Rows that are read at a time. Only a few, because a row can have 16 MiB or more."""
+"""How many rows are read at a time. Only a few, because a row can have 16 MiB or more."""
 
 WRITTEN_ROWS = 200
 """The most rows in one statement."""
@@ -80,13 +80,13 @@ def _run(place: StoreLocation, statement: str, parameters: Any = None, **options
 
 
 def _later_format(place: StoreLocation) -> str | None:
-    """The marker of a store, unless it has the first format of its kind."""
+    """Return the format marker of a store, or None if it has the first format of its kind."""
     found = place.state().format if len(formats_of(place.store)) > 1 else place.kind.format
     return None if found is place.kind.format else found.marker
 
 
 def _tables(place: StoreLocation) -> list[Table]:
-    """The tables of a store that exist. Files of other programs have no dead letters until qstore opens them."""
+    """Return the existing tables of a store. A file of another program has no dead letters until qstore opens it."""
     has_dead_letters = place.has_dead_letters()
     of_format = tables_of(place.store, _later_format(place))
     tables = [table for table in of_format if table.name != DEAD_LETTERS or has_dead_letters]
@@ -99,7 +99,7 @@ def _exists(place: StoreLocation, table: Table) -> bool:
 
 
 def _column_list(table: Table) -> str:
-    """The columns for a statement. Those of a later table are quoted, because a name can be a keyword."""
+    """Return the column list for a statement. Columns of later revisions are quoted, because they can be keywords."""
     return ", ".join(column if table.later is None else f'"{column}"' for column in table.columns)
 
 
@@ -126,7 +126,7 @@ def _lines(places: Iterable[StoreLocation]) -> Generator[Line, None, None]:
         for table in _tables(place):
             columns, added, dialect = _column_list(table), table.added, place.engine.name
             if added is not None:
-                is_missing = place.naming.name(place.store, added.place[dialect]).lower() in missing
+                is_missing = place.naming.name(place.store, added.stored_in[dialect]).lower() in missing
                 columns += f", {0 if is_missing else added.read[dialect]} AS {added.name}"
             query = f"SELECT {columns} FROM {_from(table)} ORDER BY {table.order(dialect)}"
             booleans = table.booleans
@@ -229,7 +229,7 @@ def _insert(places: dict[str, StoreLocation], lines: Iterable[Line]) -> None:
             try:
                 with place.reading() as connection, connection.begin_nested():
                     _insert_batch(place, table, batch)
-            except InvalidInput:  # a server refuses more values than SQLite does, and an error can only name its batch
+            except InvalidInput:  # a server refuses more values than SQLite. Smaller batches let the error name the row
                 for part in batches(batch, BATCH):
                     _insert_batch(place, table, part)
 

@@ -1,4 +1,4 @@
-"""What is copied of each store: its tables, and what qstore knows about earlier deliveries."""
+"""The tables and columns that are transferred for each store, including qstore's counts of earlier deliveries."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class SideValue:
     """A value that is stored beside the messages, in different places on SQLite and PostgreSQL."""
 
     name: str
-    place: Mapping[str, str]
+    stored_in: Mapping[str, str]
     """For each dialect, the side table or added column with the value. If a source lacks it, the value is 0."""
     read: Mapping[str, str]
     """For each dialect, the SQL expression that reads the value for a row of `{messages} AS t`."""
@@ -75,7 +75,7 @@ _SET_ATTEMPTS = "UPDATE {{{}}} SET tried_seq = :seq, attempts = :attempts WHERE 
 
 ATTEMPTS = SideValue(
     "attempts",
-    place={"sqlite": "group_schedule", "postgresql": "groups.attempts"},
+    stored_in={"sqlite": "group_schedule", "postgresql": "groups.attempts"},
     read={"sqlite": _ATTEMPTS.format("group_schedule"), "postgresql": _ATTEMPTS.format("groups")},
     write={"sqlite": _SET_ATTEMPTS.format("group_schedule"), "postgresql": _SET_ATTEMPTS.format("groups")},
 )
@@ -83,7 +83,7 @@ ATTEMPTS = SideValue(
 
 GIVEN_BACK = SideValue(
     "given_back",
-    place={"sqlite": "given_back", "postgresql": "messages.given_back"},
+    stored_in={"sqlite": "given_back", "postgresql": "messages.given_back"},
     read={
         "sqlite": """(SELECT count(*) FROM {given_back} AS g
           WHERE g.id = t.id AND g.attempt = t.attempt AND t.attempt > 0)""",

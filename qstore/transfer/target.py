@@ -19,10 +19,11 @@ from qstore.transfer.contents import Content, prefixes_of
 def create_stores(
     target: Target, stores: Mapping[str, Content], closing: ExitStack, naming: Naming | None = None
 ) -> list[StoreLocation]:
-    """Create the missing ones of these stores in a target. Returns all of them, with the source's names and order.
+    """Create the source's stores in a target if they are missing. Return them with the source's names and order.
 
-    The stores of one mount get the prefix of `naming`, or else that of the target's stores. Those of several mounts
-    keep their prefixes. A new store gets the format of its source, and an existing one keeps its own.
+    If the stores belong to one mount, they get the prefix of `naming`, or else the prefix of the target's stores.
+    Stores of several mounts keep their prefixes. A new store gets the format of its source, and an existing store keeps
+    its format.
     """
     with ExitStack() as engines:
         found = stores_at(target, engines, read_only=True, naming=naming)
@@ -63,7 +64,7 @@ def _tables(store: Content, naming: Naming | None) -> Naming:
 
 
 def _needs_prefix(target: Target, stores: Mapping[str, Content]) -> bool:
-    """Whether only the names of their tables can tell the queues apart in a target."""
+    """Whether the target needs prefixed tables to keep the queues apart, because it has no file for each queue."""
     if is_data_directory(target) or (len(stores) == 1 and of_file(target).get_backend_name() == "sqlite"):
         return False
     return len(prefixes_of(stores)) > 1 or any(each.queue for each in stores.values())
@@ -72,7 +73,7 @@ def _needs_prefix(target: Target, stores: Mapping[str, Content]) -> bool:
 def _opened_by_default(
     target: Target, stores: Mapping[str, Content], found: Sequence[StoreLocation], closing: ExitStack
 ) -> list[StoreLocation]:
-    """Create stores as `open` does. A single file takes a queue of any name."""
+    """Create the missing stores as `open` does. A single file takes a queue of any name."""
     has_names = is_data_directory(target)
 
     def key(store: Content | StoreLocation) -> tuple[str, str | None]:

@@ -24,7 +24,7 @@ def has_version(table: str, row: Mapping[str, Any]) -> bool:
 
 
 def valid_version(row: Mapping[str, Any]) -> str:
-    """Return the stored version of a key, or 32 hex digits in its place, so that each export can be imported.
+    """Return the stored version of a key, or a valid replacement for an invalid one, so that an import accepts it.
 
     A store that was converted by hand can have NULL or any text. The digits are the same at each reading, because a
     copy reads its source again to compare it.
@@ -45,7 +45,7 @@ def check_version(line: Line, number: int, file: str) -> None:
 
 
 class Conversion:
-    """What changes on the way to the stores of a target that have another format than those of the source."""
+    """Adds or removes the versions of keys if the target's localkv has another format than the source's."""
 
     def __init__(self, source: Mapping[str, Content], target: Mapping[str, Content]) -> None:
         self._differing = [name for name in source if source[name].format != target[name].format]
@@ -64,7 +64,7 @@ class Conversion:
         return (_without_version(line) if line.store in self._differing else line for line in lines)
 
     def warnings(self) -> list[str]:
-        """Describe what the target has not got."""
+        """Return a sentence for each store whose versions the target has lost."""
         return [
             f"{name}: the versions of the keys were left out, because the target has the format localkv.v1. To keep"
             " them, use a new target, or one in the format localkv.v2"
