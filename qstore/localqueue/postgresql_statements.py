@@ -87,7 +87,7 @@ RECEIVE_LAPSED = Statement(f"""
 # the advisory lock lets this one wait. Otherwise, this one would skip the locked messages and return none.
 #
 # `is_outdated`: a message has become ready since the snapshot. The statement stops at this message and changes nothing.
-# MAKE_AVAILABLE in `transport/postgresql_statements.py` explains why.
+# MAKE_AVAILABLE in `transport/postgresql_claims.py` explains why.
 RELEASE_EXPIRED = Statement(f"""
     WITH t AS MATERIALIZED (SELECT {SERVER_MILLISECONDS} AS now),
     l AS MATERIALIZED (

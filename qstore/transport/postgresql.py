@@ -25,6 +25,7 @@ from qstore.queues.locks import RowLocked
 from qstore.queues.peeking import Ranges, read_on_server
 from qstore.queues.records import QueuedMessage
 from qstore.queues.states import PARKED
+from qstore.transport import postgresql_claims as claims
 from qstore.transport import postgresql_dead_letters as dead_letters
 from qstore.transport import postgresql_statements as statements
 from qstore.transport.interface import gone_error
@@ -40,7 +41,7 @@ MAX_LOCKS = 1000
 
 PAUSE = Statement("SELECT pg_sleep(0.002)")
 
-FIRST_DUE = FirstDue(statements.FIRST_DUE, is_relative=True)
+FIRST_DUE = FirstDue(claims.FIRST_DUE, is_relative=True)
 
 SHORT_WAIT = 0.02
 """Seconds."""
@@ -74,12 +75,12 @@ def claim_many(
     """Lease the first message of several groups, as that many claims would."""
     tx.skip_notification()
     is_one = max_groups == 1
-    statement = statements.CLAIMS[min_priority] if is_one else statements.claim_statement(max_groups, min_priority)
+    statement = claims.CLAIMS[min_priority] if is_one else claims.claim_statement(max_groups, min_priority)
     binds = {"worker_id": worker_id, "visibility": visibility, "anyway": False}
     has_made_available = False
     for _ in range(MAX_REPEATS):
         if tx.context.locked_due and not binds["anyway"]:
-            rows = tx.rows(statements.claim_statement(max_groups, min_priority, skip_locked_due=True), **binds)
+            rows = tx.rows(claims.claim_statement(max_groups, min_priority, skip_locked_due=True), **binds)
         else:
             rows = tx.rows(statement, **binds)
         *_, is_outdated, is_due = rows[0]
@@ -93,7 +94,7 @@ def claim_many(
             limit = 1000 if tx.is_own else max(max_groups, 10)
             # The first run is for all priorities. It may reach its limit before it finds a group for this claim.
             floor = min_priority if binds["anyway"] else 0
-            [(was_outdated, has_found)] = tx.rows(statements.MAKE_AVAILABLE, max_groups=limit, min_priority=floor)
+            [(was_outdated, has_found)] = tx.rows(claims.MAKE_AVAILABLE, max_groups=limit, min_priority=floor)
             if not has_found:
                 tx.context.locked_due = 1
             has_made_available = not was_outdated and floor == min_priority
@@ -136,7 +137,7 @@ def postpone_many(tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]
 
 def count_available(tx: Transaction, at_most: int, min_priority: int) -> Available:
     """Count the groups of which a message can be claimed, and find out when there will be another one."""
-    statement = statements.COUNT_PRIORITIES if min_priority else statements.COUNT_AVAILABLE
+    statement = claims.COUNT_PRIORITIES if min_priority else claims.COUNT_AVAILABLE
     [(count, next_in, has_foreign)] = tx.rows(statement, at_most=at_most, min_priority=min_priority)
     if has_foreign:
         tidy(tx)

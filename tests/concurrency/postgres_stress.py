@@ -23,7 +23,7 @@ from typing import NamedTuple
 from sqlalchemy import URL, create_engine, make_url
 
 from qstore import TransportRepository
-from qstore.transport import postgresql_statements as statements
+from qstore.transport import postgresql_claims as claim_statements
 from tests import postgres
 from tests.backends import MOUNTED
 from tests.concurrency.harness.broken import NAIVE_CLAIM
@@ -71,7 +71,7 @@ class Journal:
 def work(ready: Ready, url: str, driver: str, path: str, plan: Plan, publishers: int, naive: bool) -> None:
     """Call random operations until the time is over. Further threads only publish."""
     if naive:
-        statements.CLAIMS = [NAIVE_CLAIM] * 5
+        claim_statements.CLAIMS = [NAIVE_CLAIM] * 5
     with ExitStack() as stack:
         engine = create_engine(url, **engine_arguments(plan, "psycopg"))
         stack.callback(engine.dispose)

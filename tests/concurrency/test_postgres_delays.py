@@ -16,7 +16,7 @@ from qstore import LocalQueueRepository, TransportRepository
 from qstore.backends.database.transaction import StoreContext
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 from qstore.localqueue.postgresql_statements import RELEASE_EXPIRED
-from qstore.transport.postgresql_statements import MAKE_AVAILABLE
+from qstore.transport.postgresql_claims import MAKE_AVAILABLE
 from tests import postgres
 from tests.backends import MOUNTED, ManualClock
 

@@ -15,6 +15,7 @@ from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy.orm import Session
 
 from qstore import StaleLease, StoreBusy, TransportRepository
+from qstore.transport import postgresql_claims as claim_statements
 from qstore.transport import postgresql_statements as statements
 from qstore.transport.postgresql_tidy import tidy
 from tests import postgres
@@ -99,7 +100,7 @@ def test_isolation_level_of_the_applications_engine_does_not_matter(url: URL) ->
 def test_load_detects_a_wrong_statement(
     url: URL, monkeypatch: pytest.MonkeyPatch, name: str, right: str, wrong: str
 ) -> None:
-    broken(monkeypatch, statements, name, right, wrong)
+    broken(monkeypatch, claim_statements if name == "CLAIMS" else statements, name, right, wrong)
     notes = run_workers(lambda: None, text_of(url), "wrong", 6, Plan(claims=20, groups=2))
     assert faults(notes) or wrong_states(url)
 

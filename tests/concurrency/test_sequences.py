@@ -10,6 +10,7 @@ import pytest
 from qstore.localkv import sqlite as localkv
 from qstore.localqueue import postgresql_statements as localqueue_on_a_server
 from qstore.localqueue import sqlite_statements as localqueue
+from qstore.transport import postgresql_claims as claims_on_a_server
 from qstore.transport import postgresql_statements as transport_on_a_server
 from qstore.transport import sqlite_statements as transport
 from tests.backends import CHOSEN, ON_A_SERVER, backend_of
@@ -61,11 +62,11 @@ BROKEN: dict[str, tuple[str, Any, str, str, str]] = {
 
 BROKEN_ON_A_SERVER: dict[str, tuple[str, Any, str, str, str]] = {
     "groups in the wrong order": (
-        *("transport", transport_on_a_server, "CLAIMS"),
+        *("transport", claims_on_a_server, "CLAIMS"),
         *("ORDER BY g.last_claimed_at, g.head LIMIT", "ORDER BY g.head LIMIT"),
     ),
     "a lease that expires too early": (
-        *("transport", transport_on_a_server, "CLAIMS"),
+        *("transport", claims_on_a_server, "CLAIMS"),
         *("WHEN g.until >= (", "WHEN g.until > ("),
     ),
     "a nack with a stale lease": (

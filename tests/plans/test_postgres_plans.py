@@ -13,6 +13,7 @@ from qstore.backends.sql import Statement
 from qstore.localkv import postgresql as kv
 from qstore.localqueue import postgresql_statements as queue
 from qstore.localqueue.postgresql_statements import ACK as QUEUE_ACK
+from qstore.transport import postgresql_claims as claims
 from qstore.transport import postgresql_leases as leases
 from qstore.transport import postgresql_statements as transport
 from qstore.transport import postgresql_tidy as tidy
@@ -56,15 +57,15 @@ TWO = {"group_ids": ["parked 8", f"ready {ROWS + 7}"]}
 TWO_PRIORITIES = TWO | {"priorities": [0, 0]}
 TWO_MESSAGES = TWO_PRIORITIES | {"message_groups": TWO["group_ids"], "events": ["", ""]}
 HOT: dict[str, tuple[str, Statement, dict[str, Any]]] = {
-    "claim": ("transport", transport.CLAIMS[0], CLAIM),
-    "claim with a floor": ("transport", transport.CLAIMS[3], CLAIM),
-    "claim beside an open transaction": ("transport", transport.claim_statement(1, 0, skip_locked_due=True), CLAIM),
-    "claim ten": ("transport", transport.claim_statement(10, 0), CLAIM),
-    "claim 40": ("transport", transport.claim_statement(40, 0), CLAIM),
-    "claim ten with a floor": ("transport", transport.claim_statement(10, 3), CLAIM),
-    "make nothing available": ("transport", transport.MAKE_AVAILABLE, {"max_groups": 1000, "min_priority": 0}),
-    "make one group available": ("transport", transport.MAKE_AVAILABLE, {"max_groups": 1000, "min_priority": 0}),
-    "correct one time": ("transport", transport.MAKE_AVAILABLE, {"max_groups": 1000, "min_priority": 0}),
+    "claim": ("transport", claims.CLAIMS[0], CLAIM),
+    "claim with a floor": ("transport", claims.CLAIMS[3], CLAIM),
+    "claim beside an open transaction": ("transport", claims.claim_statement(1, 0, skip_locked_due=True), CLAIM),
+    "claim ten": ("transport", claims.claim_statement(10, 0), CLAIM),
+    "claim 40": ("transport", claims.claim_statement(40, 0), CLAIM),
+    "claim ten with a floor": ("transport", claims.claim_statement(10, 3), CLAIM),
+    "make nothing available": ("transport", claims.MAKE_AVAILABLE, {"max_groups": 1000, "min_priority": 0}),
+    "make one group available": ("transport", claims.MAKE_AVAILABLE, {"max_groups": 1000, "min_priority": 0}),
+    "correct one time": ("transport", claims.MAKE_AVAILABLE, {"max_groups": 1000, "min_priority": 0}),
     "lock two groups": ("transport", transport.LOCK_GROUPS, TWO_PRIORITIES),
     "set two priorities": ("transport", transport.SET_PRIORITIES, TWO_PRIORITIES),
     "publish to two": ("transport", transport.PUBLISH_MANY, TWO_MESSAGES),

@@ -15,6 +15,7 @@ from qstore.localkv import postgresql as localkv_on_a_server
 from qstore.localkv import sqlite as localkv_statements
 from qstore.localqueue import postgresql_statements as localqueue_on_a_server
 from qstore.localqueue import sqlite_statements as localqueue_statements
+from qstore.transport import postgresql_claims as claims_on_a_server
 from qstore.transport import postgresql_statements as transport_on_a_server
 from qstore.transport import sqlite as transport_on_files
 from qstore.transport import sqlite_statements as transport_statements
@@ -69,7 +70,7 @@ def _unfenced_ack(_: bool) -> None:
 
 
 def _claim_without_the_lock(files: bool) -> None:
-    transport_on_a_server.CLAIMS = [NAIVE_CLAIM] * 5
+    claims_on_a_server.CLAIMS = [NAIVE_CLAIM] * 5
     if not files:
         return
     claim = transport_on_files.claim
