@@ -1,1 +1,1 @@
-"""Where statements run: connections, locks and transactions on SQLite, turso and PostgreSQL, sync and async."""
+"""The back ends: connections, locks and transactions on SQLite, turso and PostgreSQL, sync and async."""

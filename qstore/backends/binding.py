@@ -59,7 +59,7 @@ def context_for(bind: Bind, naming: Naming | None, store: str, clock: Clock | No
 
 
 def database_for(bind: Bind, context: StoreContext) -> Database:
-    """The database that runs a store's operations."""
+    """Return the `Database` that runs a store's operations on an engine, a connection or a session."""
     if isinstance(bind, sessionmaker):
         bind = without_sessionmaker(bind, context.write_to_store)
     if isinstance(bind, Engine):
@@ -78,7 +78,7 @@ def _check_clock(context: StoreContext, dialect: str) -> None:
 
 
 def engine_database(engine: Engine, context: StoreContext) -> EngineDatabase:
-    """The database that runs a store's operations, each in its own transaction."""
+    """Return the `Database` that runs each operation of a store in a transaction of its own on an engine."""
     context = context.on(engine)
     check_back_end(engine, context.names.naming)
     _check_clock(context, engine.name)
@@ -97,7 +97,10 @@ def engine_database(engine: Engine, context: StoreContext) -> EngineDatabase:
 
 
 def join(database: Database, bind: CallerTransaction) -> Database:
-    """The same store in the caller's transaction. InvalidInput if this transaction is on another database."""
+    """Return a `Database` for the same store that runs its operations in the caller's transaction.
+
+    InvalidInput if this transaction is on another database.
+    """
     if not isinstance(bind, (Session, Connection, scoped_session)):
         raise InvalidType.of("session_or_connection", bind, "a SQLAlchemy Session or Connection")
     engine = database.engine
@@ -114,7 +117,7 @@ def join(database: Database, bind: CallerTransaction) -> Database:
 
 
 def check_back_end(engine: Engine, naming: Naming) -> None:
-    """Refuse a back end that cannot do what the stores need."""
+    """Raise an error if the database, its version or its driver does not support the stores with this naming."""
     if has_one_writer(engine.dialect):
         check_version(lambda: display_name(engine))
         if engine.dialect.driver in ("turso", "aioturso", "turso_sync"):
@@ -248,7 +251,7 @@ class CallerTransactionDatabase(Database):
             raise translated from error
 
     def _connection(self) -> tuple[Connection, StoreContext]:
-        """The caller's connection, in a transaction, and the context of the store on it."""
+        """Return the caller's connection, with a transaction begun, and the store's context for this connection."""
         bind = self._bind
         try:
             connection = (
@@ -257,7 +260,7 @@ class CallerTransactionDatabase(Database):
                 else bind.connection(bind_arguments={"clause": self.context.write_to_store})
             )
             context = self.context
-            if "schema_translate_map" in connection.get_execution_options():  # usually saves two calls
+            if "schema_translate_map" in connection.get_execution_options():  # without a map, this saves two calls
                 context = context.on(connection)
             if connection.dialect is not context.checked_dialect:
                 check_back_end(connection.engine, context.names.naming)

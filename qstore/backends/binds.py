@@ -18,17 +18,17 @@ from qstore.errors import InvalidInput, InvalidType
 from qstore.naming import Naming
 
 CallerTransaction = Connection | Session | scoped_session[Any]
-"""With one of these, qstore joins the caller's transaction."""
+"""The types of binds whose transaction qstore joins. The caller commits it."""
 
 Bind = Engine | sessionmaker[Any] | CallerTransaction
 """With an Engine or a sessionmaker, qstore uses its own transactions."""
 
 WRITE = delete(table("qstore"))
-"""A session that sends reads to a replica chooses the engine by the statement."""
+"""A statement that never runs. It is passed to `Session.get_bind`, so that a routing session returns its primary."""
 
 
 def without_sessionmaker(bind: Bind, write: ClauseElement = WRITE) -> Engine | CallerTransaction:
-    """Return the engine on which the sessions of a sessionmaker run this statement, and any other bind unchanged."""
+    """Return the engine on which a sessionmaker's sessions would run `write`. Return any other bind unchanged."""
     if not isinstance(bind, sessionmaker):
         return bind
     with bind() as session:
@@ -37,7 +37,7 @@ def without_sessionmaker(bind: Bind, write: ClauseElement = WRITE) -> Engine | C
 
 
 def write_for(naming: object) -> ClauseElement:
-    """Return a statement by which a session with several engines finds the one of the mounted stores of a naming."""
+    """Return the statement for which `Session.get_bind` chooses the engine that has the stores of this naming."""
     if isinstance(naming, Naming) and naming.metadata is not None:
         write: ClauseElement = naming.metadata.info.get("qstore_writes", {}).get(naming.prefix, WRITE)
         return write
@@ -70,7 +70,7 @@ def engine_of(bind: Bind, naming: Naming | None = None) -> Engine:
 
 @contextmanager
 def reading(bind: Bind, naming: Naming | None = None) -> Iterator[Connection]:
-    """Return a connection for reading. One that was opened from an engine is closed afterwards."""
+    """Yield a connection for reading. If the bind is an engine, the connection is closed after the block."""
     found = resolve(bind, naming)
     if isinstance(found, Engine):
         with connected(found) as connection:
@@ -91,6 +91,6 @@ def same_database(one: Engine, other: Engine) -> bool:
 def _database_identity(engine: Engine) -> tuple[object, ...]:
     url = engine.url
     if url.get_backend_name() == "sqlite":
-        return (os.path.realpath(url.database),) if url.database else (engine,)  # each engine has its own memory
+        return (os.path.realpath(url.database),) if url.database else (engine,)  # each engine has its own database
     # A URL without a host can mean any socket of this machine.
     return [host for host, _ in servers(url) if not host.startswith("/")], url.port or 5432, url.database

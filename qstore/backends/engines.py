@@ -44,7 +44,7 @@ def open_engine(
 
 
 def open_application(target: Target) -> Engine:
-    """Open the database of an application for writing. Its journal mode stays as it is.
+    """Open the database of an application for writing, without changing its journal mode.
 
     `open_engine` would switch a SQLite file to a write-ahead log.
     """

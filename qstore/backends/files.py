@@ -1,4 +1,4 @@
-"""What a file contains of a store. The file is read without opening it for writing."""
+"""Finds out which store a SQLite file contains, and in which state, without changing the file."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from qstore.validation import check_text
 
 
 def inspect_file(path: str, naming: Naming, store: str, *, turso: bool = False) -> StoreState | None:
-    """Return what a SQLite file contains of a store, without changing anything; None if there is no file.
+    """Return the state of a store's tables in a SQLite file, without changing it. None if there is no file.
 
     FormatError as in `inspect_store`, or if the file is not a database. `turso`: the file may be open in turso.
     """
@@ -26,7 +26,7 @@ def inspect_file(path: str, naming: Naming, store: str, *, turso: bool = False) 
 
 
 def lacks_activity(path: str, *, turso: bool = False) -> bool:
-    """Whether the file of a queue can have an activity store, and has none, a part or an earlier revision."""
+    """Whether the activity store in a queue's file is missing, incomplete or outdated, and can be added."""
     state = (probe_shared if turso else probe)(path, lambda connection: inspect_activity(connection, NATIVE))
     return state is not None and not state.is_up_to_date
 

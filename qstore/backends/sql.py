@@ -1,4 +1,4 @@
-"""SQL texts with the names of tables left open. Each is rendered once for each naming."""
+"""SQL templates with placeholders for the names of tables. Each template is rendered once for each naming."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ LOCK_TIMEOUT = 5.0
 """Seconds that a write waits for a lock. After that, the caller gets StoreBusy."""
 
 SERVER_LOCK_TIMEOUT = f"{LOCK_TIMEOUT * 1000:.0f}ms"
-"""The same as a value of PostgreSQL's `lock_timeout`."""
+"""`LOCK_TIMEOUT` as a value of PostgreSQL's `lock_timeout`."""
 
 NO_LIMIT = "LIMIT (SELECT CAST(NULL AS bigint))"
-"""Limits nothing. PostgreSQL's planner then prefers an index that has the rows in order, so a reader can stop early."""
+"""A LIMIT clause without a limit. It makes PostgreSQL prefer an index in the right order, so a scan can stop early."""
 
 COMMIT_WITHOUT_SYNC = """CASE WHEN NOT CAST(:is_callers_connection AS boolean)
       THEN set_config('synchronous_commit', 'off', true) END"""
-"""An expression, in SQL for PostgreSQL. The statement releases its locks without waiting for the disk.
+"""An SQL expression for PostgreSQL that lets its statement commit, and release its locks, without waiting for fsync.
 
 A crash of the server can undo the statement, so use it only for changes that the next call would make again. It has no
 effect on later statements, or on a caller's connection.
@@ -58,7 +58,7 @@ class Statement:
         self.text = cleandoc(text)
 
     def clause(self, names: Names) -> TextClause:
-        """The statement with a naming's names, for SQLAlchemy."""
+        """Return the statement as a SQLAlchemy clause, with the names of the tables filled in."""
         return text(names.render(self.text))
 
     def __repr__(self) -> str:
@@ -66,7 +66,7 @@ class Statement:
 
 
 BATCH_ROWS = 100
-"""Rows in one statement on SQLite. More are hardly faster, and each number of rows is another statement to prepare."""
+"""The most rows in one statement on SQLite. More are hardly faster, and each row count is prepared separately."""
 
 
 class BatchStatement(dict[int, Statement]):
@@ -86,7 +86,7 @@ READ_SCHEMA_VERSION = Statement("PRAGMA schema_version")
 
 
 class SQLTexts(dict[Statement, str]):
-    """The statements of a store in one naming, for SQLite, whose driver takes parameters such as `:key`."""
+    """A cache of a store's rendered SQL for one naming, for SQLite, whose driver takes parameters such as `:key`."""
 
     __slots__ = ("_quoted",)
 
@@ -99,7 +99,7 @@ class SQLTexts(dict[Statement, str]):
 
 
 class _QuotedNames(dict[str, str]):
-    """The quoted name of each table and index, once it was used."""
+    """A cache of the quoted names of tables and indexes, which is filled on first use."""
 
     def __init__(self, names: Names) -> None:
         self._names = names
@@ -110,9 +110,9 @@ class _QuotedNames(dict[str, str]):
 
 
 class ServerSQLTexts(dict[Statement, tuple[str, tuple[str, ...] | None]]):
-    """The same for a server's driver.
+    """A cache of a store's rendered SQL for one naming, in the parameter style of a PostgreSQL driver.
 
-    With each text come the names of its parameters, if the driver takes them by position.
+    Each value is the SQL and, if the driver takes parameters by position, the names of the parameters in order.
     """
 
     __slots__ = ("_dialect", "_names")
@@ -122,7 +122,7 @@ class ServerSQLTexts(dict[Statement, tuple[str, tuple[str, ...] | None]]):
         self._dialect = dialect
 
     def of(self, names: Names) -> ServerSQLTexts:
-        """Return the statements of another store for the same driver."""
+        """Return the cache of another store's SQL for the same driver."""
         return server_sql_texts(names, self._dialect)
 
     def __missing__(self, statement: Statement) -> tuple[str, tuple[str, ...] | None]:
@@ -137,7 +137,7 @@ class ServerSQLTexts(dict[Statement, tuple[str, tuple[str, ...] | None]]):
 
 @cache
 def sql_texts(names: Names) -> SQLTexts:
-    """The statements of a store in one naming. All repositories with this naming share them."""
+    """Return the cache of a store's SQL for SQLite. All repositories with this naming share them."""
     return SQLTexts(names)
 
 
@@ -145,13 +145,16 @@ _server_texts: dict[tuple[Names, str], ServerSQLTexts] = {}
 
 
 def server_sql_texts(names: Names, dialect: Dialect) -> ServerSQLTexts:
-    """The statements of a store in one naming, for the driver of a dialect."""
+    """Return the cache of a store's SQL for the PostgreSQL driver of a dialect."""
     found = _server_texts.get((names, dialect.driver))
     return found or _server_texts.setdefault((names, dialect.driver), ServerSQLTexts(names, dialect))
 
 
 class AckInsert(NamedTuple):
-    """An INSERT … SELECT of another store, which joins the statement of an ack on PostgreSQL. It has no open names."""
+    """An INSERT … SELECT into another store that runs as a part of an ack's statement on PostgreSQL.
+
+    The names of the tables in `insert` are already filled in.
+    """
 
     insert: str
     binds: dict[str, Any]
@@ -159,5 +162,8 @@ class AckInsert(NamedTuple):
 
 @cache
 def ack_and_insert(acked: str, insert: str) -> Statement:
-    """Return a statement that has the row of `acked`: a WITH clause with a query of this name."""
+    """Return one statement that acks a message and, if the ack succeeds, runs `insert`.
+
+    `acked`: a WITH clause that defines the query `acked`. The statement returns the row of this query.
+    """
     return Statement(f"{cleandoc(acked)},\nrider AS ({insert} FROM acked)\nSELECT * FROM acked")

@@ -1,4 +1,4 @@
-"""Reads what a user passes as a place or as the name of a file. No error quotes it: it can contain a password."""
+"""Parses the paths and URLs that users pass. No error quotes a URL, because it can contain a password."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def read_target(target: Target) -> str | URL:
 
 
 def read_file_name(file: str | os.PathLike[str], field: str = "file") -> str:
-    """Return the path of a file or directory that is no target, such as an export. InvalidInput for a URL."""
+    """Return the path of a file or directory that is not a store, such as an export. InvalidInput for a URL."""
     path = os.fspath(file) if isinstance(file, os.PathLike) else file
     if not isinstance(path, str):
         raise InvalidType.of(field, file, "a path (str or os.PathLike)")
@@ -103,7 +103,7 @@ def expand(path: str, field: str) -> str:
 
 
 def _absolute(path: str) -> str:
-    """Return an absolute path without `..`. After a symbolic link, this is the parent of the link's target."""
+    """Return an absolute path without `..`. After a symbolic link, `..` means the parent of the link's target."""
     parts, as_text = PurePath(path).parts, os.path.abspath(path)
     if os.pardir not in parts:
         return as_text
@@ -115,7 +115,10 @@ def _absolute(path: str) -> str:
 
 
 def _choose_path(field: str, path: str, meant: str, literal: str) -> str:
-    """Return what a path means, unless an earlier release has taken it for `literal` and stored data there."""
+    """Return `meant`, the correct reading of a path, or `literal` if an earlier release has stored data there.
+
+    InvalidInput if both contain data.
+    """
     if not _has_data(literal) or os.path.realpath(literal) == os.path.realpath(meant):
         return meant
     if _has_data(meant):
@@ -138,7 +141,7 @@ def _has_data(path: str) -> bool:
 
 
 def _exists_up_to(path: str, position: int) -> bool:
-    """Whether the file or directory exists whose name contains the character before a position."""
+    """Whether a path exists when it is cut after the component that contains the character before `position`."""
     return os.path.lexists(os.path.expanduser(path[:position] + re.split(r"[/\\]", path[position:])[0]))
 
 
@@ -158,7 +161,7 @@ def _describe_mistake(target: object, text: str) -> str:
 
 
 def _earlier_store(path: str) -> str:
-    """Return a sentence if a release has taken this text for a path."""
+    """Return advice for an error message if an earlier release took this text for a path and stored data there."""
     if not _has_data(path):
         return ""
     start = re.split(r"(?<=[:=/])", path)[0]

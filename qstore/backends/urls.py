@@ -30,7 +30,7 @@ _DRIVERS = {
     "psycopg2": "psycopg",
     "asyncpg": "asyncpg",
 }
-"""For the driver in the URL of an application, the one that qstore uses. Sync engines always use psycopg."""
+"""Maps the driver in an application's URL to the driver that qstore uses. Sync engines always use psycopg."""
 
 
 def is_directory(target: Target) -> bool:
@@ -40,7 +40,7 @@ def is_directory(target: Target) -> bool:
 
 
 def file_name(store: str, name: str | None = None) -> str:
-    """Return the name of a store's file in a data directory. `name`: that of a queue."""
+    """Return the name of a store's file in a data directory. `name`: the name of a queue."""
     return f"{store}.sqlite" if name is None else f"{check_queue_name('name', name)}.{store}.sqlite"
 
 
@@ -50,7 +50,7 @@ def of_store(
     """Return the URL of a store's database. A path can name a file, or a directory with a file for each store.
 
     If nothing exists at the path, it names a directory if it ends with a slash or has no suffix. `pooled`: connect
-    through PgBouncer. `name`: that of a queue.
+    through PgBouncer. `name`: the name of a queue.
     """
     file = file_name(store, name)
     if pooled:

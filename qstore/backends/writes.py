@@ -10,18 +10,18 @@ HAS_WRITTEN = "SELECT pg_current_xact_id_if_assigned() IS NOT NULL"
 
 
 class Writes:
-    """The writes of a transaction that begins now."""
+    """Tracks whether a transaction writes. Create the object when the transaction begins."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._changes = total_changes(connection) if connection.dialect.name == "sqlite" else None
 
     def assume(self) -> None:
-        """Note that the transaction has begun earlier, and can have written."""
+        """Note that the transaction began before this object was created, so it may already have written."""
         self._changes = None
 
     def exist(self) -> bool:
-        """Whether a commit would change the database. True if that is not known. On PostgreSQL, this is a statement."""
+        """Whether a commit would change the database. True if unknown. On PostgreSQL, the check runs a statement."""
         connection = self._connection
         match connection.dialect.name:
             case "sqlite":

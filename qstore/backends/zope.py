@@ -1,6 +1,6 @@
 """Sessions that zope.sqlalchemy manages, as in most Pyramid applications.
 
-It commits a session only if it knows of a write, and by itself it notices only those of the ORM.
+zope.sqlalchemy commits a session only if it knows of a write, and by itself it notices only the writes of the ORM.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ MODULE = "zope.sqlalchemy.datamanager"
 def _session_of(connection: Connection) -> Session | None:
     """Return the managed session that uses a connection, for callers that pass `session.connection()`.
 
-    Neither package has a public way to it, and a listener would change all sessions when qstore is imported.
+    This reads private attributes: neither SQLAlchemy nor zope.sqlalchemy has a public way from a connection to its
+    session, and a listener would change all sessions when qstore is imported.
     """
     for reference in sys.modules[MODULE]._SESSION_STATE.keyrefs():
         session: Session | None = reference()
@@ -32,7 +33,7 @@ def _session_of(connection: Connection) -> Session | None:
 def _registration(session: Session) -> Any:
     """Return the result of `zope.sqlalchemy.register` that applies to a session, or None."""
     if MODULE in sys.modules:
-        for listener in session.dispatch.after_flush:
+        for listener in session.dispatch.after_flush:  # undocumented, but the only way to list the listeners
             if isinstance(owner := getattr(listener, "__self__", None), sys.modules[MODULE].ZopeTransactionEvents):
                 return owner
     return None
@@ -63,7 +64,10 @@ def follow_transaction(manager: Any, session: Session) -> None:
 
 
 def announce_write(bind: Connection | Session | scoped_session[Any]) -> None:
-    """Tell zope.sqlalchemy that it has to commit a session, if it manages it. InvalidInput if it is read-only."""
+    """Mark a session as changed, so that zope.sqlalchemy commits it. InvalidInput if the session is read-only.
+
+    This does nothing for a session that zope.sqlalchemy does not manage.
+    """
     if MODULE not in sys.modules:
         return
     if isinstance(bind, Connection):

@@ -28,7 +28,7 @@ else:
 
 
 def is_async(bind: object) -> bool:
-    """Whether a bind is an async one of SQLAlchemy."""
+    """Whether a bind is an engine, connection, session or sessionmaker of SQLAlchemy's asyncio extension."""
     # Importing the module is slow, and needs the extra `async`. As long as it is not imported, no such object exists.
     asyncio_module = sys.modules.get("sqlalchemy.ext.asyncio")
     return asyncio_module is not None and isinstance(
@@ -50,7 +50,7 @@ def is_scoped_session(bind: object) -> bool:
 
 
 def sync_bind(bind: AsyncBind, write: ClauseElement = WRITE) -> Engine | Connection | Session:
-    """The sync engine, connection or session inside an async one.
+    """Return the sync engine, connection or session that an async bind wraps.
 
     For a sessionmaker, this is the engine on which its sessions run the statement `write`.
     """

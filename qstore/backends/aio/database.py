@@ -42,14 +42,14 @@ READ_THREADS = 4
 
 
 def open_database(bind: AsyncBind | Database, naming: Naming | None, store: str, clock: Clock | None) -> Any:
-    """The database of a new async repository. `open` passes it in place of the bind."""
+    """Return the `Database` for a new async repository. `open` passes a finished `Database` in place of a bind."""
     if isinstance(bind, Database):
         return bind
     return async_database_for(bind, context_for(sync_bind(bind), naming, store, clock))
 
 
 def async_database_for(bind: AsyncBind, context: StoreContext) -> Any:
-    """The database that runs a store's operations for an async repository."""
+    """Return the `Database` that runs a store's operations on an async engine, connection or session."""
     if not is_scoped_session(bind) and isinstance(sync := sync_bind(bind, context.write_to_store), Engine):
         return async_engine_database(sync, context)
     if context.clock is not None:
@@ -60,7 +60,7 @@ def async_database_for(bind: AsyncBind, context: StoreContext) -> Any:
 def async_engine_database(
     engine: Engine, context: StoreContext
 ) -> AsyncSQLiteDatabase | GreenletDatabase | ThreadDatabase:
-    """The same for the sync engine inside an async one."""
+    """Return the async `Database` of a store on an engine. `engine`: the `sync_engine` of the async engine."""
     if opened_path(engine) is not None:
         return async_file_database(engine, context)
     return GreenletDatabase(engine_database(engine, context))
@@ -69,7 +69,7 @@ def async_engine_database(
 def async_file_database(
     engine: Engine, context: StoreContext
 ) -> AsyncSQLiteDatabase | GreenletDatabase | ThreadDatabase:
-    """The same for a file that qstore opened."""
+    """Return the async `Database` of a store in a file that qstore opened."""
     database = engine_database(engine, context)
     if isinstance(database, SQLiteDatabase):
         return AsyncSQLiteDatabase(database)
@@ -77,7 +77,10 @@ def async_file_database(
 
 
 def join_async(database: Database, bind: AsyncBind) -> Database:
-    """The same store in the caller's async transaction. InvalidInput if this transaction is on another database."""
+    """Return a `Database` for the same store that runs its operations in the caller's async transaction.
+
+    InvalidInput if this transaction is on another database.
+    """
     join(database, cast(Any, sync_bind(bind)))
     return CallerSessionDatabase(lambda: cast(Any, sync_bind(bind)), database.context)
 
@@ -314,7 +317,7 @@ _executors: dict[int, ThreadPoolExecutor] = {}
 
 
 def _read_threads() -> ThreadPoolExecutor:
-    """The threads of this process that read. A forked child needs its own."""
+    """Return the thread pool that runs reads in this process. A forked child gets a new pool."""
     process = os.getpid()
     return _executors.get(process) or _executors.setdefault(
         process, ThreadPoolExecutor(READ_THREADS, thread_name_prefix="qstore-read")

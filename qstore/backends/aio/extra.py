@@ -11,7 +11,7 @@ from qstore.errors import BackendUnsupported
 
 @contextmanager
 def asynchronous_extra() -> Iterator[None]:
-    """Import what the async half needs."""
+    """Import greenlet, and raise an ImportError inside as a BackendUnsupported that names the extra `async`."""
     try:
         import_module("greenlet")  # which SQLAlchemy asks for only when it is used
         yield

@@ -115,8 +115,8 @@ _background: set[asyncio.Future[Any]] = set()
 def run_in_background(work: Coroutine[Any, Any, R], tasks: set[asyncio.Future[Any]] | None = None) -> asyncio.Task[R]:
     """Start a task that continues if its caller is cancelled, also at the end of `asyncio.run`.
 
-    `tasks` contains it until it has ended, because an event loop keeps only weak references to its tasks. If nothing
-    awaits the task, its error is ignored.
+    The set `tasks` holds the task until it has ended, because an event loop keeps only weak references to its tasks. If
+    nothing awaits the task, its error is ignored.
     """
     tasks = _background if tasks is None else tasks
     task = _Uncancellable(work, loop=asyncio.get_running_loop())
@@ -140,7 +140,7 @@ async def wait_for(running: asyncio.Future[Any]) -> None:
 
 
 async def finish_if_cancelled(work: Coroutine[Any, Any, R]) -> R:
-    """Await something that cannot be interrupted. A cancelled task waits until it is finished."""
+    """Await a coroutine that must not be interrupted. If the caller is cancelled, wait for its end and then raise."""
     running = run_in_background(work)
     try:
         return await asyncio.shield(running)

@@ -47,7 +47,7 @@ class Database(ABC):
     """Whether the operations run in the transactions of the caller's session or connection."""
 
     can_change_dialect = False
-    """Whether each call can be on another database, as with a `scoped_session` of Flask-SQLAlchemy."""
+    """Whether each operation can be on another database, as with a `scoped_session` of Flask-SQLAlchemy."""
 
     @property
     @abstractmethod
@@ -72,8 +72,8 @@ class Database(ABC):
     ) -> R:
         """Run an operation that writes. On SQLite, take the write lock first.
 
-        `undo`: called if the operation was committed, but the caller was cancelled and cannot receive its result. It
-        can return a claimed message to the queue.
+        `undo`: called if the operation was committed, but the caller was cancelled and cannot receive its result. The
+        function can return a claimed message to the queue.
         """
 
     def write_at_once(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
@@ -81,11 +81,11 @@ class Database(ABC):
         return self.write(operation, *args)
 
     def delete_row(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
-        """As `write_at_once`, for an operation whose only change is one statement. It needs no savepoint."""
+        """As `write_at_once`, for an operation that changes data in only one statement, and so needs no savepoint."""
         return self.write(operation, *args)
 
     def for_store(self, context: StoreContext) -> Self:
-        """Return the database of another store, which runs its operations on the same connections."""
+        """Return a copy of this object that runs the operations of another store on the same connections."""
         other = copy(self)
         other.context = context
         return other
@@ -101,26 +101,27 @@ class Database(ABC):
         """Run an operation that takes messages. If there are none, wait for them."""
 
     def watch(self, wait: Wait, notify: Callable[[], object], pause: float) -> None:  # noqa: ARG002  it needs an engine
-        """Return at once, and let the watcher call a function when there may be messages, but not within `pause`.
+        """Let the watcher call `notify` once, when messages may be available. This does not block.
 
-        That call ends the watch. So does the end of `wait.endable`, which calls the function too.
+        The first `pause` seconds are a backoff without notifications. Ending `wait.endable` also calls `notify`, and
+        ends the watch.
         """
         raise waiting_in_transaction_error(wait)
 
     def end_waiting(self) -> None:
-        """Let the calls that wait for messages return without one. The repository was closed."""
+        """Let the calls that wait for messages return without a message, because the repository was closed."""
         self._is_closed = True
 
     def dispose(self) -> None:  # noqa: B027  only a database on an engine has connections
         """Close the connections of an engine that the repository owns. An async driver needs a greenlet."""
 
-    def end_silent_calls(self, seconds: float) -> int:  # noqa: ARG002  only a server can be silent
+    def end_silent_calls(self, seconds: float) -> int:  # noqa: ARG002  only a server can hang
         """Break the connections on which a statement has had no answer for some seconds. Returns their number."""
         return 0
 
 
 class ClosedDatabase(Database):
-    """The database of a closed repository."""
+    """Replaces the database of a closed repository. Each operation raises a QstoreError."""
 
     dialect = "sqlite"
 
@@ -167,7 +168,7 @@ class EngineDatabase(Database):
     @property
     @abstractmethod
     def watcher(self) -> Watcher:
-        """Wakes the calls that wait for messages in this database."""
+        """The watcher that wakes the calls that wait for messages in this database."""
 
     @override
     def take(
@@ -209,7 +210,7 @@ class EngineDatabase(Database):
         self.watcher.add(call)
 
     def waiting_call(self, wait: Wait, notify: Callable[[], object]) -> WaitingCall:
-        """Return a call that waits for messages."""
+        """Create the `WaitingCall` by which the watcher tracks a claim or receive that waits for messages."""
         self._has_waited = True
         return WaitingCall(wait, self.context, lambda: self._is_closed, notify)
 
@@ -226,7 +227,7 @@ class EngineDatabase(Database):
         self._engine.dispose()
 
     def _close_idle(self) -> None:
-        """Close the connection of an operation that has ended after `dispose`. It is in the old pool or the new one."""
+        """Close the connection of an operation that has ended after `dispose`, in the old pool or in the new pool."""
         for pool in (*self._disposed, self._engine.pool):
             pool.dispose()
 
@@ -252,7 +253,7 @@ class EngineDatabase(Database):
         can_reconnect = engine.name == "postgresql" or (opened_path(engine) and not is_read_only(engine))
         if isinstance(translated, BackendUnsupported) and can_reconnect:
             # A connection stays read-only if the file or the server was read-only when it was opened, for example
-            # because the name of the server led to a replica during a failover. The next call opens another one.
+            # because the name of the server led to a replica during a failover. The next call connects again.
             engine.dispose()
         raise translated from error
 

@@ -32,7 +32,7 @@ class EngineWatcher(Watcher):
 
     @classmethod
     def of(cls, engine: Engine) -> Self:
-        """Return the watcher of an engine. All its stores share it."""
+        """Return the watcher that all stores on an engine share."""
         return cast("Self", cls._of_engines.get(engine) or cls._of_engines.setdefault(engine, cls(engine)))
 
     @override
@@ -69,7 +69,7 @@ class EngineWatcher(Watcher):
     def watch(self, calls: WaitingCalls) -> bool:
         if not self._is_async:
             return super().watch(calls)
-        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # psycopg needs this one on Windows
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # psycopg needs this loop on Windows
             return runner.run(greenlet_spawn(super().watch, calls))
 
     _connection: Connection
@@ -78,7 +78,7 @@ class EngineWatcher(Watcher):
 def with_new_pool(engine: Engine) -> Engine:
     """Return an engine with the same settings and a pool of its own. It connects when it is first used."""
     pool = engine.pool.recreate()
-    if type(engine) is not Engine:  # one from `execution_options` changes the pool of the engine that it was made from
+    if type(engine) is not Engine:  # a copy from `execution_options` would change the pool of its original
         return Engine(pool, engine.dialect, engine.url, execution_options=engine.get_execution_options())
     similar = copy(engine)  # keeps the event listeners of the engine
     similar.pool = pool

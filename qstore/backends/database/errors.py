@@ -77,7 +77,7 @@ def sqlstate(error: BaseException) -> str | None:
 
 
 def search_path_advice(error: BaseException, schema: str | None) -> str:
-    """Return a sentence for the message if PostgreSQL has not found a table whose name has no schema."""
+    """Return advice for an error message if PostgreSQL has not found a table whose name has no schema."""
     if schema is not None or sqlstate(error) != "42P01":
         return ""
     return " If your session changes search_path, pass the schema of the store as schema= to mount() or Naming()."

@@ -38,7 +38,7 @@ class Sockets:
         event.listen(pool, "connect", self._connected)
 
     def close_in_child(self) -> None:
-        """Close the sockets in the child, without a message to the server.
+        """Close the sockets in a forked child, without a message to the server.
 
         Each file descriptor then refers to /dev/null, so that the driver finds a dead connection.
         """

@@ -1,4 +1,4 @@
-"""What a database contains of a store. Another application's database, or another format, is refused."""
+"""Compares the tables in a database with a store's format. Refuses other formats and other applications' files."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ MARKER = "format marker"
 
 @dataclass(frozen=True, slots=True)
 class StoreState:
-    """What a database contains of a store. Names are in lower case."""
+    """The parts of a store that a database has or lacks. Names are in lower case."""
 
     tables: frozenset[str]
     """The format's own tables that exist, as the format names them."""
     missing: frozenset[str]
-    """The format's own tables that are missing, and `MARKER`."""
+    """The format's own tables that are missing. It also contains `MARKER` if the format marker is missing."""
     missing_extras: frozenset[str]
     """The indexes, triggers, side tables and added columns that are missing."""
     noted: str | None
@@ -48,11 +48,11 @@ class StoreState:
     lacking: tuple[Revision, ...]
     """The revisions up to the newest one that lack a table or column. The store works without their features."""
     format: Format
-    """The format that the marker names, or else that of the columns. The default one if the store does not exist."""
+    """The format that the marker names, or else the format that the columns match. Without a store, the default."""
 
     @property
     def revision(self) -> str | None:
-        """The revision in the version table. If that has another format, the marker is right and decides."""
+        """The revision in the version table, or the newest revision of `format` if the table names another format."""
         noted = revisions_by_id().get(self.noted or "")
         return self.noted if noted is None or noted.format is self.format else newest(noted.store, self.format).id
 
@@ -95,7 +95,9 @@ def find_other_names(connection: Connection, names: Names) -> list[str]:
 
 
 def find_earlier_naming(connection: Connection, naming: Naming, store: str) -> Naming | None:
-    """Return other names under which the first release created a store that the version table of a naming has.
+    """Return the naming under which the first release created this store, if it differs from `naming`.
+
+    None if the version table of `naming` has no revision of the store.
 
     On PostgreSQL, that release used no prefix by default, and ignored a `schema_translate_map`.
     """
@@ -111,16 +113,16 @@ def find_earlier_naming(connection: Connection, naming: Naming, store: str) -> N
 
 
 def inspect_store(connection: Connection, naming: Naming, store: str, *, target: str | None = None) -> StoreState:
-    """Return what a database contains of a store.
+    """Find out which tables, indexes, triggers and revisions of a store a database has.
 
-    FormatError if a table has other columns than the format's, if the format marker is another one, or if a native file
-    belongs to another application. `target`: the name of the database in the error.
+    FormatError if a table has other columns than the format's, if the marker names an unknown format, or if a native
+    file belongs to another application. `target`: the name of the database in the error.
     """
     return _Inspection(connection, naming, store, target).run()
 
 
 def inspect_activity(connection: Connection, naming: Naming) -> StoreState | None:
-    """Return what a database contains of the activity store. None if it cannot have one.
+    """As `inspect_store`, for the activity store. None if the database cannot have an activity store.
 
     Another program can have added a table such as `workers` to the file of a queue. The queue works all the same.
     """
@@ -137,7 +139,7 @@ def has_native_queue(connection: Connection) -> bool:
 
 
 def existing_columns(connection: Connection, naming: Naming, revision: Revision) -> set[tuple[str, str]]:
-    """Return those columns of a revision that exist, each with its table."""
+    """Return (table, column) for each column that a revision adds and that the database already has."""
     found = _Inspection(connection, naming, revision.store, None)
     return {(table, column.name) for table, column in revision.columns if column.name in found.columns(table)}
 
@@ -191,7 +193,7 @@ class _Inspection:
         )
 
     def find_format(self, marker: object) -> Format:
-        """The format that the marker names, or else the one that has the columns of the tables."""
+        """Return the format that the marker names, or else the format whose columns the tables have."""
         formats = formats_of(self.names.store)
         if marker is not None and marker not in formats:
             raise self.refusal("the store has another format", str(marker))
@@ -238,7 +240,7 @@ class _Inspection:
             raise self.refusal("the database stores text in an encoding other than UTF-8", encoding)
 
     def columns(self, table: str) -> set[str]:
-        """The columns of a table; none if it does not exist."""
+        """Return the names of a table's columns. The set is empty if the table does not exist."""
         name = self.names.naming.name(self.names.store, table)
         if self.is_sqlite:  # SQLite ignores the case of names, SQLAlchemy does not.
             name = next((each for each in (*self.tables, *self.views) if each.lower() == name.lower()), name)
@@ -296,7 +298,7 @@ class _Inspection:
             )
 
     def objects(self, tables: set[str]) -> set[tuple[str, str]]:
-        """The tables, indexes and triggers that exist, each with its table."""
+        """Return (name, table) for each table, index and trigger that exists."""
         if self.is_sqlite:
             rows = self.connection.exec_driver_sql("SELECT lower(name), lower(tbl_name) FROM sqlite_master")
             return {(name, table) for name, table in rows}

@@ -1,4 +1,4 @@
-"""Create what is missing of a store, and rebuild its side tables from its messages."""
+"""Creates the missing tables, indexes and triggers of a store, and rebuilds its side tables from its messages."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _log = logging.getLogger("qstore.migrate")
 def create_missing(connection: Connection, naming: Naming, store: str) -> frozenset[str]:
     """Create all tables, indexes, triggers and columns of a format that are missing. Returns their names.
 
-    What the revision `*.v1.1` has left is removed first.
+    Obsolete objects of the revision `*.v1.1` are dropped first.
     """
     state = inspect_store(connection, naming, store)
     names, schema = naming.of(store), state.format.schemas[connection.dialect.name]
@@ -58,7 +58,7 @@ def lost_revisions(state: StoreState) -> list[Revision]:
 
 
 def correct_version_table(connection: Connection, naming: Naming, store: str) -> StoreState:
-    """Record the revision of the store's format, if the version table has that of another. Returns the state before."""
+    """Correct the version table if its revision belongs to another format. Returns the state before the change."""
     state = inspect_store(connection, naming, store)
     if state.revision != state.noted:
         versions = table(naming.version_table, column("version_num"), schema=naming.schema)
@@ -69,7 +69,7 @@ def correct_version_table(connection: Connection, naming: Naming, store: str) ->
 
 
 def refuse_second_store(connection: Connection, naming: Naming, store: str) -> None:
-    """FormatError if a store that is about to be created exists under the names that the first release gave it."""
+    """Raise FormatError if a store that is about to be created exists under the names of the first release."""
     if (earlier := find_earlier_naming(connection, naming, store)) is None:
         return
     remedy = (
@@ -88,7 +88,7 @@ def refuse_second_store(connection: Connection, naming: Naming, store: str) -> N
 def repair_store(connection: Connection, naming: Naming, store: str) -> list[str]:
     """Create what is missing, and rebuild the side tables if they differ from the messages. Returns what was done.
 
-    Also correct what another program or an incomplete restore has left out.
+    Also restore data that another program or an incomplete restore has left out.
     """
     done = []
     if (state := correct_version_table(connection, naming, store)).exists:
@@ -111,7 +111,7 @@ def repair_store(connection: Connection, naming: Naming, store: str) -> list[str
 
 
 def count_differences(connection: Connection, naming: Naming, store: str) -> str | None:
-    """In how many groups or messages the side tables differ from the messages, or None. This reads all messages."""
+    """Describe for how many groups or messages the side tables are wrong, or return None. This reads all messages."""
     query = ALL_FORMATS[store].schemas[connection.dialect.name].differences
     if query is None:
         return None

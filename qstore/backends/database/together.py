@@ -1,4 +1,4 @@
-"""Lets a write of one store and the calls of another store in the same database share qstore's own transaction."""
+"""Wrappers of a `Database`, with which operations of several stores can share a transaction that qstore begins."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class _OnDatabase(Database):
 
 
 class FollowedDatabase(_OnDatabase):
-    """Calls a function after each write, before the commit. If it fails, the write is undone."""
+    """Calls the function `then` after each write, before the commit. If the function fails, the write is undone."""
 
     def __init__(self, database: Database, then: Callable[[Transaction], object]) -> None:
         super().__init__(database)
@@ -83,7 +83,10 @@ class AwaitingDatabase(_OnDatabase):
 
 
 class GuestDatabase(_OnDatabase):
-    """Runs the operations of a store in the transaction of another store. Their results are never awaited."""
+    """Runs the operations of a store (the guest) in an open transaction of another store (the host).
+
+    The results are plain values and are never awaited, also for an async store.
+    """
 
     def __init__(self, database: Database, host: Transaction, *, is_optional: bool) -> None:
         super().__init__(database)

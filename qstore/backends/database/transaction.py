@@ -36,9 +36,9 @@ def max_payload_of(naming: Naming) -> int | None:
 
 
 class StoreContext:
-    """The names of a store's tables, its SQL and its clock. All transactions of a store share it.
+    """The names of a store's tables, its SQL and its clock. All transactions of a store share this object.
 
-    Mounted stores keep it, so that it is cheap to create a repository for each call.
+    Mounted stores cache their context, so that it is cheap to create a repository for each call.
     """
 
     __slots__ = (
@@ -65,7 +65,7 @@ class StoreContext:
             raise InvalidType.of("clock", clock, "a callable that returns epoch seconds")
         self.naming = naming
         self.names = naming.of(store)
-        """The names in the schema of the engine or connection. A `schema_translate_map` can change it."""
+        """The names of the tables, in the schema that results from the bind's `schema_translate_map`."""
         self.max_payload = max_payload_of(naming)
         """The limit for the payloads of a localqueue, if `mount` has set one."""
         self.clock = clock
@@ -80,16 +80,16 @@ class StoreContext:
         self.writes = 0
         """About how many writes the localkv has made."""
         self.locked_due = 0
-        """On PostgreSQL: not 0 if an open transaction seems to have locked messages whose delay is over. A hint."""
+        """A hint on PostgreSQL: not 0 if an open transaction seems to have locked messages whose delay is over."""
         self.activity: StoreContext | None = None
         """The context of a queue's activity store, once it was used."""
         self.pruned_up_to: dict[str, Any] = {}
-        """In the activity store: for each queue, the old failure after which `prune` goes on. A hint."""
+        """In the activity store: for each queue, the position in the old failures at which `prune` resumes. A hint."""
         self.found: dict[tuple[object, str | None], Any] = {}
-        """What was last found of the activity store, by `Transaction.database_key` and schema."""
+        """The cached result of the last inspection of the activity store, by `Transaction.database_key` and schema."""
 
     def on(self, bind: Engine | Connection) -> StoreContext:
-        """Return the context of the store on an engine or connection, whose `schema_translate_map` can move it."""
+        """Return the context of the store on an engine or connection, with its `schema_translate_map` applied."""
         naming = self.naming.translated(bind.get_execution_options())
         if naming.schema == self.names.naming.schema:
             return self
@@ -105,7 +105,7 @@ class StoreContext:
         self.checked_dialect = self.activity = None
 
     def _write_to_store(self) -> Delete:
-        """Return a DELETE on the store. A session with several engines or a replica chooses the engine by it."""
+        """Return a DELETE on the store for `Session.get_bind`, which chooses the engine by it. It never runs."""
         naming, store = self.names.naming, self.names.store
         writes: dict[str | None, Delete] = (
             {} if naming.metadata is None else naming.metadata.info.get("qstore_writes", {})
@@ -157,14 +157,15 @@ class Transaction(ABC):
 
     @property
     def database_key(self) -> object:
-        """Tells the engines apart that share a context. None for the connections that qstore has opened."""
+        """A value that differs between engines that share a context. None for connections that qstore has opened."""
         return None
 
     @abstractmethod
     def for_guest(self, context: StoreContext, *, is_optional: bool = False) -> Transaction:
-        """Return this transaction for another store in the same database. On PostgreSQL, only inside `atomic`.
+        """Return a `Transaction` in which another store of the same database (the guest) joins this transaction.
 
-        `is_optional`: the rest of the transaction hardly waits for locks, because the caller can do without it.
+        On PostgreSQL, call it only inside `atomic`. `is_optional`: the caller can do without the guest's writes, so the
+        rest of the transaction waits only briefly for locks.
         """
 
     def notify_in_send(self) -> str:
@@ -175,11 +176,11 @@ class Transaction(ABC):
         """Notify no waiting process of this operation, because it makes no message available."""
 
     def storable(self, text: str) -> str:
-        """Return a text for people in a form that the encoding of the database can store."""
+        """Escape the characters of a descriptive text, such as a reason, if the database's encoding may lack them."""
         return text
 
     def free_locks(self) -> None:  # noqa: B027  only PostgreSQL has locks of rows
-        """Free the rows that `atomic` keeps locked, before waiting for others. Nothing may be changed yet."""
+        """Release the row locks of an `atomic` block before waiting for other locks. Call it only before any change."""
 
     def atomic(self) -> AbstractContextManager[None]:
         """Run several statements in one transaction. On PostgreSQL, each statement otherwise commits by itself."""
@@ -217,7 +218,7 @@ class Transaction(ABC):
         """Run a statement whose parameters are `?`. Returns its rows, if it has any."""
 
     def require_schema(self, fmt: Format) -> None:
-        """FormatError if a table, index or trigger of a store is missing (SQLite)."""
+        """Raise FormatError if a table, index or trigger of a store is missing (SQLite)."""
         missing = fmt.schemas["sqlite"].objects(self.context.names) - {tuple(row) for row in self.rows(SCHEMA)}
         if missing:
             raise FormatError(

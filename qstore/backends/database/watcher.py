@@ -1,7 +1,7 @@
 """Wakes the calls that wait for messages.
 
-A call that waits sleeps in its own thread or task. One background thread for each database finds out when messages are
-available, and wakes as many calls. Each of them then claims a message as if it had just been called.
+Here, a call is a `claim` or `receive` with `wait=`. It sleeps in its own thread or task. One background thread for each
+database polls for messages, and wakes one call for each message. A woken call then tries to claim a message.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ from qstore.backends.database.transaction import Row, StoreContext
 from qstore.naming import Names
 
 MAX_QUEUES = 100
-"""Queues in one statement. Both databases limit the columns of a result."""
+"""The most queues that one statement polls. Both databases limit the columns of a result."""
 
 Available = tuple[int, float | None]
 """How many messages can be taken now, and the seconds until the next one becomes available by time."""
 
 CountAvailable = Callable[..., Available]
-"""An operation that reads this for a store. It counts up to a limit, its first argument after the transaction."""
+"""An operation that returns `Available` for a store. Its first argument after the transaction limits the count."""
 
 LONGEST_PAUSE = 0.25
-"""Seconds without being woken for a call that was repeatedly woken in vain."""
+"""The longest backoff, in seconds, before waking a call that has repeatedly been woken and found no message."""
 
 CLAIM_TIME = 0.1
 """Seconds after which another call is woken, if a woken call has neither returned nor waits again."""
 
 RETRY = 0.005
-"""Seconds after which the thread looks again while woken calls claim messages."""
+"""Seconds after which the thread polls again while woken calls claim messages."""
 
 SHORTEST_BACKOFF, LONGEST_BACKOFF = 0.002, 0.015
-"""After a look that woke no call, the thread rests. Each rest is twice as long, within these limits of seconds."""
+"""The limits, in seconds, of the thread's exponential backoff after a poll that woke no call."""
 
 ERROR_PAUSE = 0.5
 """Seconds until the thread connects again after an error."""
@@ -52,18 +52,18 @@ ERROR_PAUSE = 0.5
 
 @dataclass(frozen=True, slots=True)
 class FirstDue:
-    """An SQL expression without parameters: when a queue has its next message, or NULL if it has none in sight.
+    """An SQL expression without parameters: when a queue's next message is available, or NULL if it has none.
 
     The time may be too early, but never too late.
     """
 
     sql: str
     is_relative: bool
-    """Whether it gives the seconds from now. Otherwise, it gives the epoch seconds of the store's clock."""
+    """Whether the expression gives the seconds from now. Otherwise, it gives the epoch seconds of the store's clock."""
 
 
 def seconds_until_due(queues: Sequence[tuple[StoreContext, FirstDue]], select: Callable[[str], Row]) -> list[float]:
-    """Return for each queue the seconds in which it has no message. `select`: runs a statement and returns its row.
+    """Return the seconds until the next message of each queue is due. `select`: runs a statement and returns its row.
 
     One statement covers many queues, so that idle queues cost next to nothing.
     """
@@ -82,13 +82,13 @@ def _statement(queues: tuple[tuple[Names, str], ...]) -> str:
 
 
 class EndableWait(float):
-    """A value for the argument `wait` of one call. With it, another thread can follow the call, and end it early."""
+    """The seconds for the argument `wait` of one call, as an object through which another thread can end the wait."""
 
     call: WaitingCall | None = None
-    """The call, once it has found no message."""
+    """The waiting call. None until the call has found the queue empty."""
     is_ended = False
     begins_asleep = False
-    """Whether the watcher looks first, because the caller has just emptied the queue. Only for calls of lists."""
+    """Whether the call waits before its first claim, as the queue was just emptied. Only for calls of many messages."""
 
     def end(self) -> None:
         """Let the call return without a message, unless it is just taking one. This does not block."""
@@ -124,12 +124,12 @@ class WaitingCall:
     notify: Callable[[], object]
     """Wakes the call. It can be called more than once."""
     is_known: bool = False
-    """Whether the watcher has the call."""
+    """Whether the call is registered with the watcher."""
     is_finished: bool = False
     woken_at: float | None = None
     """When the call was woken. None while it sleeps."""
     pause: float = 0.0
-    """Seconds for which it is not woken again, because it was woken in vain."""
+    """The backoff: seconds for which the call is not woken again, after it was woken and found no message."""
     paused_until: float = 0.0
     ends: float = field(init=False)
     empty_at: float = field(init=False)
@@ -153,14 +153,14 @@ class WaitingCall:
         return max(self.ends - time.monotonic(), 0)
 
     def wake(self) -> None:
-        """Let the call claim a message."""
+        """Wake the call, so that it tries to claim a message, and double its backoff."""
         self.woken_at = time.monotonic()
         self.pause = min(max(2 * self.pause, 0.001), LONGEST_PAUSE)
         self.notify()
 
 
 WaitingCalls = dict[object, list[WaitingCall]]
-"""Calls that wait for the same messages have the same key."""
+"""The waiting calls, grouped by the messages that they wait for."""
 
 
 class Watcher(ABC):
@@ -170,9 +170,9 @@ class Watcher(ABC):
     """
 
     slow_poll: float
-    """Seconds between two looks at the messages if nothing announces a change."""
+    """Seconds between two polls if nothing announces a change."""
     linger: float
-    """Seconds for which the thread waits for the next call."""
+    """Seconds for which the thread keeps its connection open after the last waiting call has ended."""
     counts_in_one_statement = True
     """Whether counting a queue's messages is as cheap as `first_due`, so that a single queue is counted at once."""
 
@@ -199,18 +199,18 @@ class Watcher(ABC):
 
     @abstractmethod
     def read(self, context: StoreContext, operation: CountAvailable, *args: Any) -> Available:
-        """Run an operation on this connection."""
+        """Run an operation on the connection that `connect` has opened."""
 
     @abstractmethod
     def select(self, sql: str) -> Row:
-        """Run a statement without parameters on this connection. Returns its only row."""
+        """Run a statement without parameters on the connection that `connect` has opened. Returns its only row."""
 
     @abstractmethod
     def wait_for_change(self, timeout: float) -> None:
         """Wait until the database may have changed or `wake` was called, at most for some seconds."""
 
     def add(self, call: WaitingCall) -> None:
-        """Wake a call when a message may be available. The call has just found none, and sleeps now."""
+        """Register a call that has just found no message, so that it is woken when a message may be available."""
         call.paused_until = time.monotonic() + call.pause
         call.woken_at = None
         if not call.is_known:
@@ -225,7 +225,7 @@ class Watcher(ABC):
         self.wake()
 
     def wake(self) -> None:
-        """End `wait_for_change`. A writer calls it if `has_calls`, because messages may be available."""
+        """Interrupt `wait_for_change`. If `has_calls`, writers call this after a commit, which may add messages."""
         release(self._change)
 
     def stop(self) -> None:
@@ -268,7 +268,7 @@ class Watcher(ABC):
             return True
 
     def watch(self, calls: WaitingCalls) -> bool:
-        """Wake calls until none is left. Returns False then, and True after an error."""
+        """Poll and wake calls until no call waits. Returns True if an error has ended the loop, otherwise False."""
         self._update(calls)
         if not calls:
             return False
@@ -310,7 +310,7 @@ class Watcher(ABC):
         self.has_calls = bool(calls)  # from now on, changes are announced
 
     def _poll(self, calls: WaitingCalls) -> float:
-        """Wake as many calls as there are messages. Returns the seconds after which to look again."""
+        """Wake as many calls as there are messages. Returns the seconds after which to poll again."""
         if all(call.woken_at is not None for call in chain(*calls.values())):  # there is no call to wake
             return RETRY
         pause, is_woken = self.slow_poll, False
@@ -326,13 +326,13 @@ class Watcher(ABC):
                 pause = min(pause, max(next_in, 0.001))
         if is_woken:
             self._backoff = SHORTEST_BACKOFF
-        else:  # publishers should not have to share the CPU with looks in vain
+        else:  # publishers should not have to share the CPU with empty polls
             self.back_off(self._backoff)
             self._backoff = min(2 * self._backoff, LONGEST_BACKOFF)
         return pause
 
     def back_off(self, seconds: float) -> None:
-        """Notice no change for some time, after a look that woke no call."""
+        """Sleep after a poll that woke no call. Announced changes do not interrupt the sleep."""
         time.sleep(seconds)
 
     def _count(self, calls: WaitingCalls) -> Iterator[tuple[list[WaitingCall], Available]]:
@@ -361,7 +361,7 @@ def release(lock: threading.Lock) -> None:
 
 
 def _wake(calls: list[WaitingCall], count: int) -> bool:
-    """Wake calls for some messages, not counting calls that were woken just now. Returns whether there were any."""
+    """Wake up to `count` calls, less the calls that were woken just now. Returns whether any call was woken."""
     now = time.monotonic()
     count -= sum(call.woken_at is not None and now < call.woken_at + CLAIM_TIME for call in calls)
     sleeping = [call for call in calls if call.woken_at is None and call.paused_until <= now]

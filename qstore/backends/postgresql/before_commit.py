@@ -20,7 +20,7 @@ _pending: WeakKeyDictionary[Transaction, list[Write]] = WeakKeyDictionary()
 
 
 def run_before_commit(connection: Connection, write: Write) -> None:
-    """Run a write when the caller commits, or now with AUTOCOMMIT. It must not refer to the connection."""
+    """Run `write` when the caller commits, or now with AUTOCOMMIT. `write` must hold no reference to the connection."""
     if commits_each_statement(connection):
         _attempt(connection, write)
     elif (transaction := connection.get_transaction()) is not None:
@@ -29,7 +29,7 @@ def run_before_commit(connection: Connection, write: Write) -> None:
 
 
 def expect_writes(connection: Connection) -> None:
-    """Listen to the commit. Call this beforehand if an earlier listener of the commit uses a store."""
+    """Add the commit listener that runs the pending writes. Call this early if another commit listener uses a store."""
     listen(connection, "commit", _run_pending)  # SQLAlchemy adds the same function only once
 
 
@@ -45,7 +45,7 @@ def _run_pending(connection: Connection) -> None:
 
 
 def _attempt(connection: Connection, write: Write) -> bool:
-    """Returns whether the write has succeeded. Only the loss of the connection concerns the caller."""
+    """Run a write, and return whether it has succeeded. Its error is raised only if the connection was lost."""
     try:
         write(connection)
     except ERRORS:

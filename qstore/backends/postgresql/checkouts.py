@@ -1,4 +1,4 @@
-"""Follows the connections of an application's engine, to break those on which no answer will ever come.
+"""Tracks the connections of an application's engine, so that a worker can close those that hang after a failover.
 
 qstore's own statements have a time limit. The application's statements can be slow, so their connection is broken only
 if the server that a new connection reaches does not have its session.
@@ -24,7 +24,7 @@ SESSIONS = "SELECT pg_backend_pid(), ARRAY(SELECT pid FROM pg_stat_activity)"
 
 
 class Use(Enum):
-    """What a connection is used for. It is the key of the time at which the use has begun, in the pool's `info`."""
+    """Whose statements a connection runs. In a pool entry's `info`, each member maps to the start time of this use."""
 
     APPLICATION = auto()
     QSTORE = auto()
@@ -33,12 +33,12 @@ class Use(Enum):
 IS_BROKEN = "qstore_is_broken"
 
 use_of_connections: ContextVar[Use | None] = ContextVar("qstore_use", default=None)
-"""The use of the connections that this context takes from a pool. None: they are not watched."""
+"""The `Use` of the connections that the current thread or task checks out. With None, they are not monitored."""
 
 
 @contextmanager
 def used_for(use: Use) -> Iterator[None]:
-    """Set the use of the connections that are taken in a block."""
+    """Set the `Use` of the connections that are checked out inside a block."""
     token = use_of_connections.set(use)
     try:
         yield
@@ -48,7 +48,7 @@ def used_for(use: Use) -> Iterator[None]:
 
 @contextmanager
 def borrowed(connection: Connection) -> Iterator[None]:
-    """Give qstore's statements their time limit on a connection of the application."""
+    """Apply the time limit of qstore's statements to a connection of the application during a block."""
     info = connection.info
     info[Use.QSTORE] = monotonic()
     try:
@@ -58,7 +58,7 @@ def borrowed(connection: Connection) -> Iterator[None]:
 
 
 class Checkouts:
-    """The connections in the pool of an engine, and in the pools that are later made from it."""
+    """Tracks the connections in the pool of an engine, and in the pools that are later recreated from that pool."""
 
     _of_dialects: WeakKeyDictionary[Dialect, Checkouts] = WeakKeyDictionary()  # noqa: RUF012  shared on purpose
 
@@ -67,7 +67,7 @@ class Checkouts:
 
     @classmethod
     def of(cls, engine: Engine) -> Checkouts:
-        """Return those of an engine. The first call begins to follow them."""
+        """Return the `Checkouts` of an engine. The first call adds the listeners that track its connections."""
         if (found := cls._of_dialects.get(engine.dialect)) is None:
             found = cls._of_dialects[engine.dialect] = cls()
             event.listen(engine.pool, "checkout", found._check_out)
@@ -75,11 +75,11 @@ class Checkouts:
         return found
 
     def has_use_since(self, time: float) -> bool:
-        """Whether a connection has been in use since a monotonic time."""
+        """Whether any monitored connection has been checked out ever since `time`, a value of `time.monotonic`."""
         return any(each.info.get(use, time + 1) <= time for each in self._open() for use in Use)
 
     def end_silent(self, used_since: float) -> int:
-        """Break the connections that qstore has used since a time. Returns their number. This does not block."""
+        """Break the connections that qstore has held since `used_since`. Returns their number, and does not block."""
         silent = [each for each in self._open() if each.info.get(Use.QSTORE, used_since + 1) <= used_since]
         for entry in silent:
             _break(entry)
@@ -121,7 +121,7 @@ def _break(entry: ConnectionPoolEntry) -> None:
 
 
 def _session_of(driver: Any) -> int | None:
-    """Return the id that the server has sent to the driver. None if the connection is closed."""
+    """Return the process id of a connection's session on the server. None if the connection is closed."""
     if hasattr(driver, "get_server_pid"):  # asyncpg
         return None if driver.is_closed() else int(driver.get_server_pid())
     return None if driver.closed else int(driver.info.backend_pid)

@@ -12,13 +12,13 @@ from weakref import WeakSet
 from sqlalchemy import Dialect, Engine, event
 
 ONE_HOST, EACH_HOST = 30, 5
-"""Seconds for connecting, unless the application has a limit of its own."""
+"""The default connect timeouts in seconds: for a URL with one host, and for each of several hosts."""
 
 _limited: WeakSet[Dialect] = WeakSet()
 
 
 def limit_connecting(engine: Engine) -> None:
-    """Apply the limits to the later connections of an engine, and of all engines that were made from it."""
+    """Apply the default connect timeouts to new connections of an engine, and of all engines derived from it."""
     if engine.dialect not in _limited:
         _limited.add(engine.dialect)
         event.listen(engine.dialect, "do_connect", _Connecting().connect)
@@ -27,7 +27,7 @@ def limit_connecting(engine: Engine) -> None:
 class _Connecting:
     def __init__(self) -> None:
         self._primary: tuple[Any, Any] | None = None
-        """The host and port of the last connection. Otherwise, each connection would wait for the old primary."""
+        """The host and port that answered last. It is tried first, so that no connection waits for the old primary."""
 
     def connect(self, dialect: Dialect, _entry: object, arguments: list[Any], named: dict[str, Any]) -> Any:
         servers = _servers(named)

@@ -68,7 +68,7 @@ class PostgreSQLDatabase(EngineDatabase):
         return ended
 
     def _wait_for_new_connections(self) -> None:
-        """Wait until the calls on broken connections have failed. Only then does the pool replace the older ones."""
+        """Wait until the calls on broken connections have failed. Only then does the pool replace its connections."""
         while time.monotonic() < self._renewing_until and any(each.was_silent for each in self._running.copy()):
             sleep(self._engine.dialect, 0.001)
 

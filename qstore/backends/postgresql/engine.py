@@ -43,7 +43,7 @@ _PLANNER_SETTINGS = {"enable_seqscan": "off", "jit": "off", "plan_cache_mode": "
 def create(url: URL, *, read_only: bool, for_store: bool = False) -> Engine:
     """Create an engine with psycopg, whichever driver the URL names. It connects when it is first used.
 
-    `for_store`: only qstore uses it. Then the planner gets settings that suit the statements of the stores.
+    `for_store`: only qstore uses the engine. Then the planner gets settings that suit the statements of the stores.
     """
     url = for_psycopg(url)
     arguments = _engine_arguments(url, read_only=read_only, for_store=for_store)
@@ -109,7 +109,7 @@ def _connect_args(url: URL, *, read_only: bool, for_store: bool) -> dict[str, An
 
 
 def _set_read_only_after_connecting(engine: Engine, url: URL) -> None:
-    """Let the driver choose its server first. With a read-only session, it would take a primary for a standby."""
+    """Make sessions read-only only after connecting. Otherwise the driver would mistake a primary for a standby."""
     if is_pooled(url) or not chooses_server_by_access(url):
         return
 
@@ -122,7 +122,7 @@ def _set_read_only_after_connecting(engine: Engine, url: URL) -> None:
 
 
 def check_driver(dialect: Dialect) -> None:
-    """Refuse pg8000 where qstore needs more of a driver than to run statements in the caller's transaction."""
+    """Raise BackendUnsupported for pg8000, with which qstore can only run statements in the caller's transaction."""
     if dialect.driver == "pg8000":
         raise BackendUnsupported(
             "expected the driver psycopg, psycopg2 or asyncpg, found pg8000, with which qstore can only join your"
@@ -133,7 +133,7 @@ def check_driver(dialect: Dialect) -> None:
 
 @contextmanager
 def connected(engine: Engine) -> Iterator[Connection]:
-    """Open a connection. On PostgreSQL, the server has not closed it.
+    """Check out a connection. On PostgreSQL, pooled connections that the server has closed are replaced first.
 
     StoreBusy if a server cannot be reached, but could be reached before. BackendUnsupported if the encoding of the
     database is SQL_ASCII, or the driver is pg8000.
@@ -250,8 +250,9 @@ def _end_manual_transactions(connection: Connection) -> None:
 
 
 def _sql_ascii_error(engine: Engine, error: TypeError) -> BackendUnsupported:
-    # With SQL_ASCII, psycopg returns bytes for text. SQLAlchemy then fails when it parses the server's version with
-    # a function of `re`. Other errors come from the driver, for example for an option in the URL.
+    # With SQL_ASCII, psycopg returns bytes for text. SQLAlchemy then fails when it parses the server's version with a
+    # function of `re`. Other errors come from the driver, for example for an option in the URL. The TypeError has no
+    # code, so only the name of SQLAlchemy's private method in the traceback tells the two apart.
     functions = [frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)]
     if functions[-2:-1] != ["_get_server_version_info"]:
         raise error

@@ -21,15 +21,16 @@ class Identity(NamedTuple):
 
 
 def identity_of(connection: Connection) -> Identity:
-    """Read the present settings."""
+    """Read the present role and `search_path` of a connection."""
     return Identity(*connection.exec_driver_sql(READ).one())
 
 
 @contextmanager
 def acting_as(connection: Connection, wanted: Identity, *, keeps_path: bool = False) -> Iterator[bool]:
-    """Use other settings in a block, and give whether they differ. Deferred triggers then see the earlier ones again.
+    """Switch to the role and `search_path` of `wanted` for a block. Yields whether they differ from the present ones.
 
-    `keeps_path`: the wanted `search_path` comes after the present one. After an error, roll back.
+    Afterwards the earlier settings are restored, so that deferred triggers see them. After an error, the caller has to
+    roll back. `keeps_path`: append the wanted `search_path` to the present one.
     """
     if (found := identity_of(connection)) == wanted:
         yield False

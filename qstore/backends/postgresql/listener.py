@@ -1,4 +1,4 @@
-"""Wakes calls that wait for messages in a PostgreSQL database. `notifier` describes how it learns of them."""
+"""Wakes calls that wait for messages in a PostgreSQL database. `notifier` describes the notifications."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ from qstore.backends.postgresql.silence import shut_down
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 
 POLL_INTERVAL = 0.05
-"""Seconds between two looks at the messages without notifications."""
+"""Seconds between two polls where LISTEN is not available."""
 
 MAX_EMPTY_NOTIFICATIONS = 3
-"""After so many notifications without a message, such as those of other queues, the thread rests between looks."""
+"""After so many notifications without a message, such as those of other queues, the thread backs off between polls."""
 
 
 class Listener(EngineWatcher):
-    """Looks for messages after each notification, and otherwise every two seconds: other programs send none.
+    """Polls for messages after each notification, and otherwise every two seconds: other programs do not notify.
 
-    Through PgBouncer and under gevent, it only polls.
+    Through PgBouncer and under gevent, it does not use LISTEN, and polls every `POLL_INTERVAL`.
     """
 
     slow_poll = 2.0
@@ -46,9 +46,9 @@ class Listener(EngineWatcher):
     _sent_at: float | None = None
     """When the statement that is running was sent."""
     _was_notified = False
-    """Whether a notification has come since the last look that woke no call."""
+    """Whether a notification has come since the last poll that woke no call."""
     _has_new_notification = False
-    """The same since the last wait. One can come with the answer to a statement."""
+    """Whether a notification has come since the last wait. It can arrive together with the result of a statement."""
     _empty_notifications = 0
 
     def __init__(self, engine: Engine) -> None:
@@ -60,14 +60,14 @@ class Listener(EngineWatcher):
     def wake(self) -> None:
         super().wake()
         if (interrupt := self._interrupt) is not None:
-            with suppress(RuntimeError, OSError):  # the thread has ended, or has enough reasons to wake up
+            with suppress(RuntimeError, OSError):  # the thread has ended, or its wake-up socket is already full
                 interrupt()
 
     @override
     @contextmanager
     def connect(self) -> Iterator[None]:
         with super().connect(), ExitStack() as stack:
-            # Publishers notice within a second that this process listens. Until then, look often.
+            # Publishers notice within a second that this process listens. Until then, poll often.
             self._notified_at = time.monotonic() + CHECK_INTERVAL
             self._driver = self._connection.connection.driver_connection
             # With psycopg, applications that connect through PgBouncer turn prepared statements off.
@@ -116,7 +116,10 @@ class Listener(EngineWatcher):
             self._sent_at = None
 
     def reconnect(self, if_sent_before: float | None) -> None:
-        """Break the connection, so that the thread opens another. With a time: only if an older statement runs."""
+        """Break the connection, so that the thread connects again.
+
+        `if_sent_before`: do so only if the running statement was sent before this time.
+        """
         sent_at = self._sent_at
         if if_sent_before is None or (sent_at is not None and sent_at <= if_sent_before):
             shut_down(self._driver)
@@ -163,7 +166,7 @@ class Listener(EngineWatcher):
         if self._only_polls:
             super().wait_for_change(min(timeout, POLL_INTERVAL))
             return
-        # Look again soon after a notification: not every message has one of its own.
+        # Poll again soon after a notification, because not every send notifies.
         timeout = min(timeout, max((time.monotonic() - self._notified_at) / 2, 1.2 * NOTIFY_INTERVAL))
         if self._is_asyncpg:
             await_only(self._wait_in_loop(timeout))

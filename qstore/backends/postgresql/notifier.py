@@ -1,13 +1,13 @@
 """Tells waiting processes that there are new messages, with PostgreSQL's NOTIFY.
 
 NOTIFY takes a lock on the whole server until its transaction has committed. If each of 16 senders notified, they would
-reach a tenth of their rate. So a send notifies only if its transaction gets an advisory lock, for which nobody waits.
-This happens inside the statement that writes the message.
+reach a tenth of their rate. So a send notifies only if its transaction gets an advisory lock without waiting. The
+statement that writes the message tries to take this lock.
 
 A caller's transaction can keep that lock for long, or roll back. So each process also notifies five times a second
 without the lock. Other operations that make messages available notify in a statement of their own, at intervals.
 
-A notification is only a hint to look for messages. A process that was notified looks again soon, and so finds the
+A notification is only a hint to poll for messages. A process that was notified polls again soon, and so finds the
 messages that had no notification of their own. If no process listens, no notifications are sent.
 """
 
@@ -29,7 +29,7 @@ NOTIFY_INTERVAL, TRANSACTION_NOTIFY_INTERVAL = 0.01, 0.2
 """Seconds between two notifications without the lock: after a commit of qstore, and in transactions of the caller."""
 
 CHECK_INTERVAL = 1.0
-"""Seconds after which a process checks again whether another one listens."""
+"""Seconds after which a process checks again whether another process listens."""
 
 # A process that listens holds a shared advisory lock, which other processes can see.
 HOLD_LOCK = "SELECT pg_advisory_lock_shared(1903391333, 0)"
@@ -41,11 +41,14 @@ IS_HELD = """
 
 NOTIFY = f"SELECT pg_notify('{CHANNEL}', '')"
 
-# This commit need not wait for the disk: if the server crashes, the listeners look for messages anyway.
+# This commit need not wait for the disk: if the server crashes, the listeners poll for messages anyway.
 NOTIFY_AND_COMMIT = f"SELECT set_config('synchronous_commit', 'off', true), pg_notify('{CHANNEL}', '')"
 
 When = Literal["never", "always", "in turn of transactions", "in turn of statements"]
-"""When a send notifies. Statements that commit by themselves have their own lock, which nobody can keep for long."""
+"""When a send notifies. "In turn" means only if it gets an advisory lock without waiting.
+
+Statements that commit by themselves use a separate lock, so that a long transaction cannot keep them from notifying.
+"""
 
 NOTIFY_IN_SEND = f"""({NOTIFY} WHERE CASE CAST(:notify AS text)
       WHEN 'in turn of transactions' THEN pg_try_advisory_xact_lock(1903391333, 1)

@@ -13,18 +13,18 @@ from sqlalchemy import URL
 from qstore.errors import InvalidInput, short_repr
 
 PARAMETER = "pgbouncer"
-"""The parameter of a URL by which any function recognizes PgBouncer: `postgresql://…/app?pgbouncer=true`."""
+"""The query parameter that marks a URL as one of PgBouncer: `postgresql://…/app?pgbouncer=true`."""
 
 
 def pooled_url(url: URL) -> URL:
-    """Return the URL with the parameter. InvalidInput for a file."""
+    """Return the URL with `pgbouncer=true` added. InvalidInput for a file."""
     if url.get_backend_name() != "postgresql":
         raise InvalidInput("pooled", f"expected the URL of PgBouncer, found {short_repr(url.database)}")
     return url.update_query_dict({PARAMETER: "true"})
 
 
 def is_pooled(url: URL) -> bool:
-    """Whether a URL has the parameter."""
+    """Whether a URL has `pgbouncer=true`."""
     value = url.query.get(PARAMETER, "false")
     if value not in ("true", "false"):
         raise InvalidInput(
@@ -34,7 +34,7 @@ def is_pooled(url: URL) -> bool:
 
 
 def without_parameter(url: URL) -> URL:
-    """Return the URL for the driver, which does not know the parameter."""
+    """Return the URL without the parameter `pgbouncer`, which the driver would refuse."""
     return url.difference_update_query([PARAMETER])
 
 
@@ -59,7 +59,7 @@ def pooled_engine_arguments(url: URL, *, read_only: bool) -> dict[str, Any]:
 def load_array_types(connection: Any, _record: object) -> None:
     """Let asyncpg read the types of arrays from the server, in a transaction.
 
-    It turns `jit` off meanwhile. Without a transaction, it could restore the setting in another session.
+    asyncpg turns `jit` off meanwhile. Without a transaction, it could restore the setting in another session.
     """
     cursor = connection.cursor()
     cursor.execute("SELECT CAST(NULL AS int[]), CAST(NULL AS bigint[]), CAST(NULL AS float8[]), CAST(NULL AS bytea[])")

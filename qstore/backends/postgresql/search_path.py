@@ -33,9 +33,9 @@ ORDER BY 1, 2 DESC
 
 
 def refuse_hidden_stores(engine: Engine, url: URL) -> None:
-    """Let the first connection raise a FormatError if PGOPTIONS leads away from a store.
+    """Let the first connection raise a FormatError if the `search_path` in PGOPTIONS hides a store.
 
-    That is a store of which the chosen schema has no counterpart, or one that has rows.
+    A hidden store counts only if it has rows, or if the chosen schema has no table of the same name.
     """
     if not re.search("search[_-]path", inherited_options(url), re.IGNORECASE):
         return
@@ -61,7 +61,7 @@ def refuse_hidden_stores(engine: Engine, url: URL) -> None:
 
 
 def _find_hidden(connection: Any) -> tuple[str, str] | None:
-    """Return the schema and the full name of a table."""
+    """Return the schema and the full name of a store's table that the `search_path` hides, or None."""
     cursor = connection.cursor()
     try:
         cursor.execute(_HIDDEN)

@@ -1,6 +1,7 @@
 """Runs statements on a connection of psycopg.
 
-It calls libpq, as psycopg's cursors do. With a cursor, a short statement would take twice as much CPU time.
+This module calls libpq as psycopg's cursors do, and so needs psycopg's undocumented module `generators`. With a cursor,
+a short statement would take twice as much CPU time.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ PARAMETERS_BY_NUMBER: Any = postgresql.asyncpg.dialect()  # type: ignore[no-unty
 """A dialect with parameters such as `$1`, which libpq also expects."""
 
 MAX_PREPARED = 100
-"""The number of statements that the server keeps for a connection, each with its plan. Then it forgets the oldest."""
+"""The most prepared statements for one connection, each with its plan. Beyond that, the oldest is deallocated."""
 
 SUCCESSFUL = ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK
 

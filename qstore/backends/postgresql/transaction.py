@@ -22,7 +22,7 @@ from qstore.formats import ALL_FORMATS
 _LIMIT_WAITS = Statement(f"SELECT {LIMIT_LOCK_WAIT}")
 
 _SHORTEN_WAITS = "SET LOCAL lock_timeout = '100ms'"
-"""For optional rows. Their table can be locked, for example by VACUUM FULL, which must not hold up a queue."""
+"""A short lock timeout for optional writes. A lock on their table, as by VACUUM FULL, must not hold up a queue."""
 
 
 class PostgreSQLTransaction(ConnectionTransaction):
@@ -161,7 +161,10 @@ class PostgreSQLTransaction(ConnectionTransaction):
 
 
 class _Guest(PostgreSQLTransaction):
-    """Another store in a transaction of qstore's own. It must not end the transaction, and cleans up after it."""
+    """Runs the statements of another store (the guest) inside a transaction that qstore began (the host).
+
+    The guest must not end the transaction. Its clean-up runs after the host has committed.
+    """
 
     __slots__ = ("_host",)
 

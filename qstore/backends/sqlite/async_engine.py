@@ -15,7 +15,7 @@ from qstore.backends.sqlite.file import StoreFile
 
 
 def create(file: StoreFile) -> AsyncEngine:
-    """An async engine on a file."""
+    """Create an async engine on a file."""
     engine = create_async_engine(
         URL.create(file.async_driver, database=file.path),
         async_creator=partial(threaded_connection, file.connect),
@@ -27,7 +27,7 @@ def create(file: StoreFile) -> AsyncEngine:
 
 
 def threaded_connection(connect: Callable[[], Any], *_: Any, **__: Any) -> aiosqlite.Connection:
-    """A connection in a thread of its own."""
+    """Return an aiosqlite connection that calls `connect` in a daemon thread of its own."""
     connection = aiosqlite.Connection(connect, 64)
     # aiosqlite has no public name for the thread. If it is no daemon, a program that does not close its engine never
     # ends. Before aiosqlite 0.22 the connection is the thread.

@@ -1,4 +1,4 @@
-"""Runs whole operations in the threads of an application's aiosqlite engine: one trip each, not one per statement."""
+"""Runs each operation in one trip to the thread of an aiosqlite connection, in place of trips for each statement."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ R = TypeVar("R")
 
 
 class _Connections:
-    """Connections that an engine has opened. They stay outside its pool, whose checkout and reset are trips too."""
+    """Connections that are detached from an engine's pool, because a checkout and a reset each cost a thread switch."""
 
     def __init__(self) -> None:
         self._idle: list[tuple[PoolProxiedConnection, Any]] = []
         self.writing = threading.Lock()
-        """Held by the thread that writes. The others then go on at once, and need not poll SQLite."""
+        """Held by the thread that writes. Other threads wait for this lock, and so need not poll SQLite's lock."""
 
     def run(self, engine: Engine, function: Callable[[sqlite3.Cursor], R]) -> R:
         """Call a function in the thread of a connection, and roll back what the function has not committed.
@@ -150,7 +150,7 @@ def _connect(engine: Engine) -> tuple[PoolProxiedConnection, Any]:
 
 
 def _take_write_lock(cursor: sqlite3.Cursor, timeout: int, deadline: float) -> None:
-    """Ask for the lock every millisecond. While SQLite itself waits, the call could not be cancelled."""
+    """Poll for the write lock every millisecond, because a wait inside SQLite could not be cancelled."""
     statement = TAKE_WRITE_LOCK if cursor.connection.in_transaction else "BEGIN IMMEDIATE"
     cursor.execute("PRAGMA busy_timeout = 0")
     try:

@@ -13,16 +13,16 @@ from qstore.errors import InvalidInput
 
 
 def create(path: str, *, read_only: bool, durability: Durability, fair: bool, exists: bool = False) -> Engine:
-    """An engine on one file, given by its absolute path. The file is opened with the first connection.
+    """Create an engine on one file, given by its absolute path. The file is opened with the first connection.
 
-    With `exists` it is the file that exists now, and no other file is ever created in its place.
+    `exists`: use only the file that exists now, and never create another file at its path.
     """
     check_version(lambda: path)
     return engine_on(shared_file(path, read_only=read_only, durability=durability, fair=fair, exists=exists))
 
 
 def engine_on(file: StoreFile, *, pool: type[Pool] = QueuePool) -> Engine:
-    """An engine on a file."""
+    """Create an engine whose connections `file` opens."""
     engine = create_engine(
         URL.create(file.driver, database=file.path),
         creator=file.connect,
@@ -42,7 +42,7 @@ def prepare(engine: Engine, file: StoreFile) -> None:
 
 
 def refuse_memory(database: str | None) -> None:
-    """Refuse a database in memory: each connection would have its own."""
+    """Raise InvalidInput for a database in memory, because each connection would have a separate database."""
     if not database or database == ":memory:" or database.startswith("file:"):
         raise InvalidInput(
             "target",
@@ -52,7 +52,7 @@ def refuse_memory(database: str | None) -> None:
 
 
 def _begin_before_savepoint(connection: Connection, _name: str) -> None:
-    """Begin a transaction first. Otherwise the end of the savepoint would commit it.
+    """Begin a transaction before a savepoint. Otherwise the end of the savepoint would commit.
 
     Python's driver begins a transaction only before the first INSERT, UPDATE or DELETE.
     """

@@ -44,8 +44,10 @@ CLOCK_TICK = 0.1
 """Seconds within which two changes of a directory can get the same time. The kernel rounds it to at most 10 ms."""
 
 LAST_CHANGE = "st_ctime_ns" if os.name == "posix" else "st_mtime_ns"
-"""When a directory was changed. Programs that restore a backup can set `st_mtime`. On Windows, `st_ctime` is the time
-of its creation."""
+"""The `os.stat` field with a directory's time of change.
+
+Programs that restore a backup can set `st_mtime`. On Windows, `st_ctime` is the time of its creation.
+"""
 
 
 class FileConnection(sqlite3.Connection):
@@ -94,11 +96,11 @@ class StoreFile:
         self._identity: FileIdentity | None = None
         self._is_lost = False
         self._checked: tuple[object, object] | None = None
-        """The time of the directory and the identity of the log when both files were last in place."""
+        """The directory's time of change and the log's identity at the last successful check of the file."""
         self._connections: WeakSet[Any] = WeakSet()
 
     def connect(self, *, timeout: float = BUSY_TIMEOUT) -> Any:
-        """Open a connection. With `timeout=0` it is one of qstore's own, which begins no transaction by itself."""
+        """Open a connection. With `timeout=0`, it neither waits for locks nor begins transactions by itself."""
         self.check()
         refuse_other_files(self.path)
         if self.read_only and not os.path.exists(self.path):
@@ -136,7 +138,7 @@ class StoreFile:
         )
 
     def identify(self) -> None:
-        """Accept the file that exists now, and no other file later."""
+        """Remember the inode of the file that exists now. `check` then refuses any other file at this path."""
         self._identity = _identities(self.path)[0]
         self._is_lost = self._identity is None
 
@@ -147,7 +149,7 @@ class StoreFile:
     def check(self, connection: Any = None) -> None:
         """Raise an error if the file was deleted, replaced or emptied, or if a fork makes it unusable here.
 
-        It only looks at the paths. Opening the file would make SQLite lose its locks on it.
+        This only calls `os.stat`. Opening the file would make SQLite lose its locks on it.
         """
         # If a file is deleted, replaced or renamed, the time of its directory changes. This saves looking at the files.
         # It does not change if a program empties a file, or renames a directory further up.
@@ -166,7 +168,7 @@ class StoreFile:
         # The first connection checks the path itself, and raises an error that names the problem.
         file, log = _identities(self.path) if self._identity or used_by_parent else (None, None)
         if is_empty or self._identity not in (None, file):
-            self._is_lost = True  # forever: a new file may get the old file's number
+            self._is_lost = True  # forever: a new file may get the old file's inode
         if connection is not None and log != connection.log:
             self._is_lost = True
             keep_forever(connection)  # closing it would write the orphaned log into the file
@@ -178,9 +180,9 @@ class StoreFile:
                 " of yours, or in another thread), so this process cannot use SQLite on the file. Fork while no"
                 " connection is in use, or start the process with the multiprocessing method spawn or forkserver"
             )
-        self.next_check = time.monotonic() + CHECK_INTERVAL  # not earlier: all reads of a lost file get the error
+        self.next_check = time.monotonic() + CHECK_INTERVAL  # last, so that each read of a lost file fails
         is_settled = abs(time.time() - changed / 1e9) > CLOCK_TICK
-        if connection is not None and is_settled and not os.path.islink(self.path):  # a link: other directories count
+        if connection is not None and is_settled and not os.path.islink(self.path):  # a link's target is elsewhere
             self._checked = changed, connection.log
 
     def close(self) -> None:
@@ -223,7 +225,7 @@ class StoreFile:
             self.watcher.reset()  # otherwise `close` would wait for its thread, which only the parent has
 
     def _leave_to_parent(self, connection: Any) -> bool:
-        """Never collect a connection in this process. Returns True if the file cannot be used here."""
+        """Keep an open connection from being garbage-collected. Returns True if the file cannot be used here."""
         if connection.is_open:
             keep_forever(connection)
         return bool(connection.is_open)
@@ -268,9 +270,9 @@ _files: WeakValueDictionary[tuple[object, ...], StoreFile] = WeakValueDictionary
 
 
 def shared_file(path: str, *, read_only: bool, durability: Durability, fair: bool, exists: bool) -> StoreFile:
-    """The file of all engines in this process that use it with the same settings.
+    """Return the `StoreFile` that all engines of this process share for this path and these settings.
 
-    With `exists` it is the file that exists now, and no other file is ever created in its place.
+    `exists`: use only the file that exists now, and never create another file at its path.
     """
     check_choice("durability", durability, CHECKPOINT)
     key = path, bool(read_only), durability, bool(fair)
@@ -295,7 +297,7 @@ def _identities(path: str) -> tuple[FileIdentity | None, FileIdentity | None]:
 
 
 def keep_forever(connection: object) -> None:
-    """Never collect a connection in this process."""
+    """Keep a connection from being garbage-collected, and so closed, in this process."""
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(connection))  # Python has no other way to never collect an object
 
 

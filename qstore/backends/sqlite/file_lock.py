@@ -33,7 +33,7 @@ PATIENCE = 1.0
 """Seconds to wait until the other backend closes the file. It may have opened the file only for a short read."""
 
 RETRY_INTERVAL = 0.002
-"""Seconds between two attempts."""
+"""Seconds between two attempts to take the lock."""
 
 NEW_LOCK_DELAY = 0.05
 """Seconds to wait after the lock file was created. A process that saw no lock file has opened the store by then."""
@@ -54,8 +54,8 @@ class FileLock:
     def open(self, opening: Callable[[], Any]) -> Any:
         """Open the file with turso. Returns the result of `opening`.
 
-        If no other process has the file open, this process takes the lock exclusively, removes what a killed process
-        left, and creates the file if it does not exist. So two processes never do this at the same time.
+        If no other process has the file open, this process takes the lock exclusively, removes the `-tshm` that a
+        killed process left, and creates the file if it does not exist. So two processes never do this at the same time.
         """
         if self._is_new:
             time.sleep(NEW_LOCK_DELAY)
@@ -247,5 +247,5 @@ def _refuse_journal(path: str) -> None:
 
 def uri(path: str, mode: str) -> str:
     """Return the SQLite URI of a path. Special characters are escaped."""
-    host = "//" if path.startswith("/") else ""  # an empty one: otherwise, a path like //a/b would name the host a
+    host = "//" if path.startswith("/") else ""  # an empty host: otherwise, a path like //a/b would name the host a
     return f"file:{host}{quote(path)}?{mode}"

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 FileIdentity = tuple[int, int]
-"""Inode and device."""
+"""The inode and the device of a file."""
 
 used_by_parent: set[FileIdentity] = set()
 """Files on which the parent of this process had a connection in use when it forked."""
@@ -21,7 +21,7 @@ _short_connections: list[str] = []
 
 @contextmanager
 def short_connection(path: str) -> Iterator[None]:
-    """Enclose a connection that belongs to no engine, so that a forked child knows about it."""
+    """Register a connection without an engine during a block, so that a child forked meanwhile avoids the file."""
     _short_connections.append(path)
     try:
         yield
@@ -30,7 +30,7 @@ def short_connection(path: str) -> Iterator[None]:
 
 
 def leave_file_to_parent(path: str) -> None:
-    """Do not use the file at this path in this child."""
+    """Mark the file at this path as unusable in this forked child."""
     with suppress(OSError):
         used_by_parent.add(os.stat(path)[1:3])
 

@@ -34,11 +34,11 @@ from qstore.backends.sqlite.file import StoreFile
 from qstore.backends.sqlite.write_lock import WriteLock
 
 MAX_IDLE = 8
-"""Connections that stay open while no operation uses them."""
+"""The most connections that stay open while no operation uses them."""
 
 
 MAX_BATCH = 500
-"""Writes that share a commit."""
+"""The most writes that share a commit."""
 
 THREAD_IDLE_SECONDS = 0.1
 """Seconds without a write after which the background thread ends."""
@@ -49,7 +49,7 @@ START_INTERVAL = 1.0
 
 @dataclass(slots=True, eq=False)
 class PendingWrite:
-    """An operation, and its result or error."""
+    """A write that a caller has submitted: its operation and arguments, and later its result or error."""
 
     context: StoreContext
     operation: Callable[..., Any]
@@ -89,7 +89,8 @@ class PendingWrite:
 def finish_writes(writes: list[PendingWrite], error: BaseException | None = None) -> None:
     """Wake the callers. They must not wait forever, even if there is no memory at the moment.
 
-    `error`: the transaction has failed. It replaces the errors of the writes, which could come from undone changes.
+    `error`: the transaction has failed. This error replaces the errors of the writes, which could come from undone
+    changes.
     """
     while True:
         try:
@@ -183,7 +184,7 @@ class GroupCommit:
         self.lock.close()
 
     def acquire(self) -> sqlite3.Cursor:
-        """Take a connection, as its only cursor. No other thread uses it until it is released."""
+        """Take a connection, and return its only cursor. No other thread uses the connection until `release`."""
         try:
             return self.idle.pop()
         except IndexError:
@@ -191,7 +192,7 @@ class GroupCommit:
             return self.file.connect(timeout=0).cursor()  # type: ignore[no-any-return]  # turso has its own class
 
     def release(self, cursor: sqlite3.Cursor) -> None:
-        """Give a connection back. It is in no transaction, and its statements are finished."""
+        """Return a connection from `acquire`. It must be in no transaction, and its statements must be finished."""
         if len(self.idle) < self.max_idle:
             self.idle.append(cursor)
         else:
@@ -269,7 +270,7 @@ class GroupCommit:
             _thread.start_new_thread(self._write_queued, ())
 
     def _start_again(self) -> None:
-        """The same for a caller that has waited for long: a new thread ends at once if there is no memory for it."""
+        """Retry `_start` for a caller that has waited for long. Without free memory, a new thread ends at once."""
         with suppress(MemoryError, RuntimeError):
             self._start()
 
@@ -279,7 +280,7 @@ class GroupCommit:
             self._start_again()
 
     def _write_queued(self) -> None:
-        """The background thread. It ends when the queue has been empty for a while."""
+        """Run the queued writes in the background thread, which ends when the queue has been empty for a while."""
         waiting: deque[PendingWrite] = deque()
         while not self._queue.empty() and self._background.acquire(blocking=False):
             try:

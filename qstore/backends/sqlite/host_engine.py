@@ -27,7 +27,7 @@ Ts = TypeVarTuple("Ts")
 R = TypeVar("R")
 
 _completed: WeakKeyDictionary[Engine, set[Names]] = WeakKeyDictionary()
-"""The stores that each engine has written to. Their triggers existed then."""
+"""For each engine, the stores whose triggers and side tables `_complete_once` has already checked."""
 
 
 class HostEngineDatabase(EngineDatabase):

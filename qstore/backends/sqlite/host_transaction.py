@@ -95,7 +95,7 @@ def _roll_back_driver(connection: Connection) -> None:
 
 
 _frequent_attempts = WriteLock("", fair=False)
-"""Asks SQLite for the write lock every millisecond. It uses no file, because the processes form no queue."""
+"""Polls for SQLite's write lock every millisecond. Without `fair`, it needs no `-waiting` file, and so no path."""
 
 _begun: WeakSet[Transaction] = WeakSet()
 """Transactions that `_begin_below_savepoints` has handled. The end of a savepoint does not commit them."""
@@ -172,7 +172,7 @@ def _execute_in_one_trip(connection: Connection, sql: str) -> None:
 def rolled_back_if_commit_fails(connection: Connection) -> Iterator[None]:
     """Roll back if a commit fails, because of a deferred constraint or a reader.
 
-    SQLAlchemy takes the transaction for ended then. The next user of the connection would commit it.
+    SQLAlchemy then assumes that the transaction has ended, so the next user of the connection would commit it.
     """
     driver: Any = connection.connection.dbapi_connection
     try:
@@ -185,7 +185,7 @@ def rolled_back_if_commit_fails(connection: Connection) -> Iterator[None]:
 
 @contextmanager
 def busy_timeout(connection: Connection, milliseconds: int) -> Iterator[tuple[Any, float]]:
-    """Change how long SQLite waits for a lock on this connection. Gives a cursor, and the normal timeout in seconds."""
+    """Change how long SQLite waits for a lock on this connection. Yields a cursor and the old timeout in seconds."""
     # On the driver's connection: SQLAlchemy would begin a transaction first.
     cursor: Any = connection.connection.cursor()
     try:
@@ -233,7 +233,7 @@ _waiting: WeakKeyDictionary[Engine, list[Connection]] = WeakKeyDictionary()
 
 
 def _poll_for_write_lock(connection: Connection, statement: str) -> None:
-    """Wait for the lock in the event loop. In SQLite, the driver's thread would wait, and could not be cancelled.
+    """Poll for the write lock from the event loop. A wait inside SQLite, in the driver's thread, cannot be cancelled.
 
     Under gevent, a wait in SQLite would also stop the greenlet that has the lock.
 
@@ -270,7 +270,7 @@ def _poll_for_write_lock(connection: Connection, statement: str) -> None:
 
 
 def _try_lock(statement: str, cursor: sqlite3.Cursor) -> bool:
-    """Ask once for the write lock, without waiting. Returns False if another connection is in the way.
+    """Ask once for the write lock, without waiting. Returns False if another connection has the lock.
 
     This runs in aiosqlite's thread. Through SQLAlchemy, the same statements take eleven trips to that thread.
     """
@@ -296,10 +296,10 @@ def savepoint_can_commit(connection: Connection) -> bool:
 
 
 def _begin_below_savepoints(connection: Connection) -> None:
-    """Put a transaction below the open savepoints, so that their end does not commit and a rollback undoes the write.
+    """Begin a transaction around the open savepoints, so that their end does not commit and a rollback still works.
 
     This ends the savepoints and opens them again, which is possible only while nothing is written. After a write there
-    is either a transaction below them, or the driver commits the application's rows together with those of qstore.
+    is either a transaction around them, or the driver commits the application's rows together with those of qstore.
     """
     transaction = connection.get_transaction()
     if transaction is None or transaction in _begun or _has_written(connection):
@@ -322,7 +322,7 @@ def _begin_below_savepoints(connection: Connection) -> None:
 
 
 def _savepoint_names(connection: Connection) -> list[str]:
-    """The names of the open savepoints, the outermost first. Neither SQLite nor SQLAlchemy has a public way to them."""
+    """The names of the open savepoints, the outermost first. Only private attributes of SQLAlchemy have them."""
     names: list[str] = []
     nested: Any = connection.get_nested_transaction()
     while nested is not None:
@@ -351,7 +351,7 @@ class _BackupStopped(Exception):
 
 
 def _refuses_backup(connection: Connection) -> bool:
-    """Try to copy one page of each attached database."""
+    """Whether SQLite reports SQLITE_BUSY when a backup copies one page of any attached database."""
 
     def stop(status: int, _remaining: int, _total: int) -> None:
         raise _BackupStopped(status)

@@ -1,4 +1,4 @@
-"""Look at a SQLite file before qstore opens it, without changing the file or its write-ahead log."""
+"""Inspects a SQLite file before qstore opens it, without changing the file or its write-ahead log."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _SMALLEST_PAGE = 512
 
 
 def check_version(target: Callable[[], str]) -> None:
-    """FormatError if the SQLite library is too old."""
+    """Raise FormatError if the SQLite library is too old."""
     if sqlite3.sqlite_version_info < OLDEST_SQLITE:
         raise FormatError(
             "this Python's SQLite library is too old",
@@ -49,7 +49,7 @@ def on_turso(url: URL) -> bool:
 
 
 def refuse_other_files(path: str) -> None:
-    """FormatError for a directory, or for a file that is too short to be a database. Does not open the file."""
+    """Raise FormatError for a directory, or a file that is too short to be a database. Does not open the file."""
     try:
         found = os.stat(path)
     except OSError:

@@ -27,7 +27,7 @@ SHORTEST_INTERVAL, LONGEST_INTERVAL = 0.001, 0.018
 class DataVersionWatcher(Watcher):
     """Polls a number that SQLite changes with each commit of another connection."""
 
-    slow_poll = 0.5  # a clock can jump at any time, and this is as long as a message then waits
+    slow_poll = 0.5  # if the clock jumps, a message that becomes due waits at most this long
     linger = 0.1
     counts_in_one_statement = False
     _version: Any = None

@@ -1,4 +1,4 @@
-"""The turso connection to a file. All users in a process share this one connection and take turns.
+"""The turso connection to a file. All DB-API connections of a process (its users) share it, one at a time.
 
 turso can crash the process if it opens a second connection to the same file, if two threads use a connection at the
 same time, or if a forked child uses the connection of its parent.
@@ -134,7 +134,7 @@ class SharedConnection:
                 self._settings[name] = value
 
     def _overwrite_failed_commit(self) -> None:
-        """Write to the log at the place of a commit that failed.
+        """Overwrite a failed commit in the write-ahead log with a harmless write.
 
         If the sync of the log failed, the log contains the whole commit. No connection sees it, but turso would apply
         it when the file is opened again.
@@ -205,7 +205,7 @@ _open_in_parent: set[str] = set()
 
 
 def open_shared(path: str) -> SharedConnection:
-    """Return a file, and open it if it is not open yet. Call `close_shared` once for each call."""
+    """Return the shared connection to a file, and open it if necessary. Pair each call with `close_shared`."""
     path = os.path.realpath(path)
     if path in _open_in_parent:
         raise _forked_error(path)

@@ -140,7 +140,7 @@ class Connection:
             self.close()
 
     def interrupt(self) -> None:
-        """Do nothing: the running statement can belong to another connection, because they share one."""
+        """Do nothing: the running statement can belong to another connection, because all share one in turso."""
 
     def __enter__(self) -> Connection:
         return self

@@ -49,7 +49,7 @@ class TursoDialect(Turso, SQLiteDialect_pysqlite):  # type: ignore[misc]  # SQLA
 
     @classmethod
     def get_pool_class(cls, _url: URL) -> Any:
-        """Use a connection pool, also for files. Pooled connections cost nothing, because they share one."""
+        """Use a connection pool, also for files. Pooled connections cost nothing: they share one turso connection."""
         return QueuePool
 
     def create_connect_args(self, url: URL) -> Any:

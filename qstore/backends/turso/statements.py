@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 MAX_STATEMENTS = 100
-"""Size of the cache."""
+"""The number of prepared statements that the cache keeps."""
 
 MAX_SCHEMA_CHANGES = 10
 """How often a statement is prepared again after a schema change. SQLite does this by itself."""
