@@ -29,11 +29,13 @@ NULL. A table that was converted by hand can have NULL in the column, which coun
 
 
 class OtherFormat(Exception):
-    """An operation has changed nothing, because `is_v2` was wrong."""
+    """A write has changed nothing, because it assumed the wrong format: its argument `is_v2` was wrong."""
 
 
 class LocalKvOperations(Protocol):
-    """The operations. They do not commit. `ttl` is in milliseconds.
+    """The operations of the localkv on one kind of database. They do not commit. A key is live unless it is expired.
+
+    `ttl` is in milliseconds.
 
     `is_v2`: whether the store is expected to have versions. If this is wrong, the operation changes nothing. It raises
     OtherFormat, or an error that `is_of_other_format` recognizes.
@@ -52,7 +54,7 @@ class LocalKvOperations(Protocol):
         """Return the value of a key, or None if it does not exist or is expired."""
 
     def get_many(self, tx: Transaction, keys: Sequence[str]) -> dict[str, bytes]:
-        """Return the values of the live ones of these keys."""
+        """Return the values of the given keys that exist and are not expired."""
 
     def exists(self, tx: Transaction, key: str) -> bool:
         """Whether a key exists and is not expired."""

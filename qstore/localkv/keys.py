@@ -1,4 +1,4 @@
-"""Deletes the keys that many calls have in the localkv, with one statement."""
+"""Deletes many keys of the localkv with one statement, each only if it has a given value."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from qstore.localkv.tokens import Position, make_cursor
 def read_page(
     tx: Transaction, operations: LocalKvOperations, prefix: str, start: Position | None, limit: int
 ) -> ScanPage:
-    """Return the page at a position, or the first one. InvalidInput if the position is one of the other format."""
+    """Return the page at a position, or the first one. InvalidInput if the position belongs to the other format."""
     is_v2 = isinstance(start, bytes)
     if start is not None and is_v2 != operations.has_versions(tx):
         expected, found = ("localkv.v1", "localkv.v2") if is_v2 else ("localkv.v2", "localkv.v1")

@@ -75,7 +75,7 @@ _OVERWRITE = f"""
 
 
 def _write(text: str, result: str = "1") -> tuple[Statement, Statement]:
-    """Return a conditional write for `_run`. It selects whether the store has versions, and a written row's result."""
+    """Return a conditional write for `_run`. Its row says whether the store is v2, and has `result` if it wrote."""
     return variants(f"""
     WITH written AS ({text}
     RETURNING {result} AS result)
@@ -180,7 +180,7 @@ def has_versions(tx: Transaction) -> bool:
 
 
 def is_of_other_format(error: Exception, is_v2: bool) -> bool:
-    """Whether a statement has failed because `is_v2` was wrong. Those of v1 do not fail."""
+    """Whether a statement has failed because `is_v2` was wrong. On v2, a statement of v1 changes no row instead."""
     return is_v2 and sqlstate(error) == UNDEFINED_COLUMN
 
 
@@ -201,7 +201,7 @@ def get_entry(tx: Transaction, key: str) -> Entry | None:
 
 
 def get_many(tx: Transaction, keys: Sequence[str]) -> dict[str, bytes]:
-    """Return the values of the live ones of these keys."""
+    """Return the values of the given keys that exist and are not expired."""
     rows = tx.rows(GET_MANY, keys=list(keys))
     return {key: bytes(value) for key, value in rows}
 
@@ -300,7 +300,7 @@ def scan(tx: Transaction, prefix: str, offset: int, limit: int) -> Items:
 def scan_after(tx: Transaction, prefix: str, after: bytes, limit: int) -> Items:
     """Return the items whose keys start with a prefix and come after the key `after`, sorted by key."""
     end = first_after(prefix) or NO_END
-    text = check_text("cursor", after.decode(errors="surrogateescape"), or_empty=True)  # it can be one of a file
+    text = check_text("cursor", after.decode(errors="surrogateescape"), or_empty=True)  # it can come from SQLite
     rows = tx.rows(SCAN_AFTER, after=text, end=end, limit=limit)
     return [(key.encode(), bytes(value)) for key, value in rows]
 

@@ -35,7 +35,7 @@ from qstore.validation import (
 R = TypeVar("R")
 
 LONGEST_KEY = 512
-"""Bytes of UTF-8."""
+"""The most bytes of UTF-8 in a key."""
 
 LARGEST_VALUE = 16 * 1024 * 1024
 LARGEST_PORTABLE_VALUE = 24_576
@@ -263,7 +263,7 @@ class LocalKvRepository(Repository[LocalKvOperations]):
             part = self._next_part(prefix, part)
 
     def _next_part(self, prefix: str, last: Items) -> Items:
-        """Return the items after the last ones that were read."""
+        """Return the next batch of items for `iter_prefix`. `last`: the previous batch, which is empty at the start."""
         if not last:
             return self._database.read(self._operations.scan, prefix, 0, 1)
         # Read about one megabyte at a time, so that large values do not use much memory.

@@ -132,7 +132,7 @@ def get_entry(tx: Transaction, key: str) -> Entry | None:
 
 
 def get_many(tx: Transaction, keys: Sequence[str]) -> dict[str, bytes]:
-    """Return the values of the live ones of these keys."""
+    """Return the values of the given keys that exist and are not expired."""
     rows = tx.rows(GET_MANY, keys=json.dumps(keys), now=milliseconds(tx.now()))
     return {key.decode(): value for key, value in rows}
 
@@ -244,7 +244,10 @@ def _put_if(
 
 
 def _sweep(tx: Transaction, units: int) -> None:
-    """Delete the expired keys among the next ones. Large values count more: the expiry is stored behind them."""
+    """Delete the expired keys among the next `units` rows after the last sweep.
+
+    A row with a large value counts as several, because SQLite stores the expiry behind the value.
+    """
     start = tx.row(SWEEP_START)
     after = last = 0 if start is None else start[0]
     for rowid, size in tx.rows(SWEEP_SIZES, after=after, limit=units):

@@ -75,7 +75,10 @@ def _encode(fields: dict[str, object]) -> str:
 
 
 def _decode(encoded: str, layout: str) -> dict[str, Any]:
-    """Return the fields of a token or cursor. It has none if it is unreadable, or if its field `layout` is not 1."""
+    """Return the fields of a token or cursor.
+
+    Empty if it is unreadable, or if the field that `layout` names is not 1.
+    """
     if _ENCODED.fullmatch(encoded):
         with suppress(ValueError, RecursionError):
             fields = json.loads(urlsafe_b64decode(encoded + "==").decode())

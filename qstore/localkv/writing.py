@@ -1,8 +1,8 @@
 """Runs each write in the format that the store has at that moment: `localkv.v1`, or `localkv.v2` with its versions.
 
-A statement of the other format changes nothing. So a write tries the format of the previous one, and asks no question
-first. The column `version` decides, and not the marker: a native store can lack the marker after `create_all`, and a
-caller's snapshot on PostgreSQL can show an old one.
+A statement of the other format changes nothing. So a write assumes the format that the previous write has found, and
+needs no query first. The column `version` decides, and not the marker: a native store can lack the marker after
+`create_all`, and a caller's snapshot on PostgreSQL can show an old one.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ Receipt = tuple[int, str]
 
 
 class LocalQueueOperations(Protocol):
-    """The operations. They do not commit. Durations are in milliseconds."""
+    """The operations of the localqueue on one kind of database. They do not commit. Durations are in milliseconds."""
 
     FIRST_DUE: FirstDue
 
@@ -31,13 +31,13 @@ class LocalQueueOperations(Protocol):
         """Deliver the first visible messages, each with a new receipt."""
 
     def count_available(self, tx: Transaction, at_most: int) -> Available:
-        """Count the visible messages, and find out when there will be another one."""
+        """Count the visible messages, and return the seconds until the next message is due."""
 
     def ack(self, tx: Transaction, receipt: Receipt) -> None:
         """Remove a message, if it still has this receipt."""
 
     def ack_many(self, tx: Transaction, receipts: Sequence[Receipt]) -> None:
-        """Remove messages, if they still have these receipts. If one was delivered again, remove none."""
+        """Remove messages, if they still have these receipts. If any message was delivered again, remove none."""
 
     def ack_strictly(self, tx: Transaction, receipt: Receipt) -> None:
         """Remove a message. StaleReceipt unless it has this receipt and was not given back."""
@@ -58,33 +58,36 @@ class LocalQueueOperations(Protocol):
         """Move a message to the dead letters, if it still has this receipt."""
 
     def redrive(self, tx: Transaction, ids: Sequence[int] | None) -> int:
-        """Return dead letters to the queue, or all of them (None). Returns their number."""
+        """Return the given dead letters, or all for None, to the queue. Returns their number."""
 
     def delete_dead_letters(self, tx: Transaction, ids: Sequence[int] | None) -> int:
-        """Delete dead letters, or all of them (None). Returns their number."""
+        """Delete the given dead letters, or all for None. Returns their number."""
 
     def give_back_many(self, tx: Transaction, messages: Sequence[ReceivedMessage]) -> list[int]:
         """Undo receives, and return their ids. Skip stale receipts, and rows that another transaction has locked."""
 
     def postpone_many(self, tx: Transaction, delays: Sequence[tuple[ReceivedMessage, int]]) -> None:
-        """Undo receives of this transaction, each with a delay above 0."""
+        """Undo receives that this transaction has made, and delay each message by its own delay, which is above 0."""
 
     def undo_receive(
         self, tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0, strict: bool = False
     ) -> None:
-        """Return messages to the queue as if they had not been received. `strict`: StaleReceipt if one is lost."""
+        """Return messages to the queue as if they had not been received.
+
+        `strict`: StaleReceipt if a receipt is stale.
+        """
 
     def peek(self, tx: Transaction, ids: Ranges, limit: int) -> list[QueuedMessage]:
-        """Read the first messages with these ids."""
+        """Read up to `limit` messages whose ids are in the ranges `ids`, in ascending order."""
 
     def release(self, tx: Transaction, id: int) -> bool:
         """Make a message visible now, whichever worker has it. Returns whether it exists."""
 
     def make_due(self, tx: Transaction, ids: Sequence[int]) -> int:
-        """Make those of these messages available now that are delayed. Returns their number."""
+        """End the delay of the given messages. Returns how many of them were delayed."""
 
     def rewrite(self, tx: Transaction, id: int, payload_type: str, payload_data: str) -> bool:
-        """Change a message that waits for its first delivery. Returns whether there was one."""
+        """Replace the payload of a message that waits for its first delivery. Returns whether it was replaced."""
 
     def delay_until(self, tx: Transaction, id: int, visible_at: int) -> None:
         """Let a message that waits for its first delivery become due at a time in epoch milliseconds."""
@@ -107,7 +110,7 @@ def gone_error(id: int | None, operation: str) -> StaleReceipt:
 
 
 def not_held_error(id: int, operation: str, *, exists: bool) -> StaleReceipt:
-    """Return the error of a strict operation."""
+    """Return the error for a strict operation on a message that is gone, was returned or was delivered again."""
     if not exists:
         return gone_error(id, operation)
     return StaleReceipt(

@@ -58,7 +58,7 @@ def receive(tx: Transaction, max_messages: int, visibility_timeout: int) -> list
 
 
 def count_available(tx: Transaction, at_most: int) -> Available:
-    """Count the visible messages, and find out when there will be another one."""
+    """Count the visible messages, and return the seconds until the next message is due."""
     [(count, next_in)] = tx.rows(statements.COUNT_AVAILABLE, at_most=at_most)
     if next_in is None:
         return count, None
@@ -74,7 +74,7 @@ def ack(tx: Transaction, receipt: Receipt) -> None:
 
 
 def ack_many(tx: Transaction, receipts: Sequence[Receipt]) -> None:
-    """Remove messages, if they still have these receipts. If one was delivered again, remove none."""
+    """Remove messages, if they still have these receipts. If any message was delivered again, remove none."""
     tx.skip_notification()
     rows = tx.rows(statements.ACK_MANY, ids=[id for id, _ in receipts], receipts=[uuid for _, uuid in receipts])
     for id, is_valid in rows:
@@ -94,7 +94,7 @@ def ack_strictly(tx: Transaction, receipt: Receipt) -> None:
 
 
 def ack_with_insert(tx: Transaction, receipt: Receipt, extra: AckInsert) -> None:
-    """As `ack_strictly`. If it succeeds, the same statement writes to another store."""
+    """As `ack_strictly`. If the ack succeeds, the same statement runs the INSERT `extra`."""
     tx.skip_notification()
     id, uuid = receipt
     if tx.row(ack_and_insert(statements.ACKED, extra.insert), **extra.binds, id=id, receipt=uuid) is None:
@@ -152,17 +152,17 @@ def dead_letter(tx: Transaction, receipt: Receipt, reason: str, must_exist: bool
 
 
 def redrive(tx: Transaction, ids: Sequence[int] | None) -> int:
-    """Return dead letters to the queue, or all of them (None). Returns their number."""
+    """Return the given dead letters, or all for None, to the queue. Returns their number."""
     return tx.change(statements.REDRIVE, **chosen(ids))
 
 
 def delete_dead_letters(tx: Transaction, ids: Sequence[int] | None) -> int:
-    """Delete dead letters, or all of them (None). Returns their number."""
+    """Delete the given dead letters, or all for None. Returns their number."""
     return tx.change(statements.DELETE_DEAD_LETTERS, **chosen(ids))
 
 
 def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0, strict: bool = False) -> None:
-    """Return messages to the queue as if they had not been received. `strict`: StaleReceipt for a lost message."""
+    """Return messages to the queue as if they had not been received. `strict`: StaleReceipt if a receipt is stale."""
     for message in sorted(messages, key=lambda message: message.id):
         is_returned = tx.change(
             statements.UNDO_RECEIVE,
@@ -189,12 +189,12 @@ def give_back_many(tx: Transaction, messages: Sequence[ReceivedMessage]) -> list
 
 
 def postpone_many(tx: Transaction, delays: Sequence[tuple[ReceivedMessage, int]]) -> None:
-    """Undo receives of this transaction, each with a delay above 0."""
+    """Undo receives that this transaction has made, and delay each message by its own delay, which is above 0."""
     tx.change(statements.POSTPONE_MANY, ids=[it.id for it, _ in delays], delays=[delay for _, delay in delays])
 
 
 def peek(tx: Transaction, ids: Ranges, limit: int) -> list[QueuedMessage]:
-    """Read the first messages with these ids."""
+    """Read up to `limit` messages whose ids are in the ranges `ids`, in ascending order."""
     return [queued_message(*row) for row in read_on_server(tx, statements.PEEK, ids, limit)]
 
 
@@ -204,12 +204,12 @@ def release(tx: Transaction, id: int) -> bool:
 
 
 def make_due(tx: Transaction, ids: Sequence[int]) -> int:
-    """Make those of these messages available now that are delayed. Returns their number."""
+    """End the delay of the given messages. Returns how many of them were delayed."""
     return tx.change(statements.MAKE_DUE, **chosen(ids))
 
 
 def rewrite(tx: Transaction, id: int, payload_type: str, payload_data: str) -> bool:
-    """Change a message that waits for its first delivery. Returns whether there was one."""
+    """Replace the payload of a message that waits for its first delivery. Returns whether it was replaced."""
     return tx.change(statements.REWRITE, id=id, payload_type=payload_type, payload_data=payload_data) > 0
 
 
@@ -251,7 +251,7 @@ def _receive_expired(tx: Transaction, binds: Mapping[str, int]) -> Sequence[Row]
 def _receive_lapsed(
     tx: Transaction, binds: Mapping[str, int], at_most: int = statements.MAX_RELEASED - 1
 ) -> Sequence[Row]:
-    """Run RECEIVE_LAPSED. If it sees 1 to `at_most` expired timeouts, the next receive begins with it."""
+    """Run RECEIVE_LAPSED. If it sees 1 to `at_most` expired timeouts, the next receive tries this statement first."""
     rows = tx.rows(statements.RECEIVE_LAPSED, **binds)
     lapsed = rows[0][-1] if rows else 0
     tx.context.locked_due = lapsed if lapsed <= at_most else 0
@@ -259,7 +259,7 @@ def _receive_lapsed(
 
 
 def _raise_if_stale(tx: Transaction, id: int, operation: str, *, or_gone: bool = False) -> None:
-    """Raise StaleReceipt if the message still exists, because it then has another receipt. `or_gone`: also if not."""
+    """After a receipt has matched no row, raise StaleReceipt if the message exists. `or_gone`: also if it is gone."""
     if _exists(tx, id):
         raise stale_receipt_error(id, operation)
     if or_gone:

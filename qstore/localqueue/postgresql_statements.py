@@ -84,7 +84,7 @@ RECEIVE_LAPSED = Statement(f"""
 
 # Makes messages ready whose visibility timeout has expired, at most 1,000 per call. `seen`: whether a message is
 # available. Another receiver can have made the expired ones ready after RECEIVE had found none. If it is doing so now,
-# the advisory lock lets this one wait. Otherwise, this one would skip the locked messages and return none.
+# the advisory lock makes this statement wait. Otherwise, it would skip the locked messages and return none.
 #
 # `is_outdated`: a message has become ready since the snapshot. The statement stops at this message and changes nothing.
 # MAKE_AVAILABLE in `transport/postgresql_claims.py` explains why.

@@ -50,7 +50,7 @@ class ReceivedMessage:
 
 
 def queued_message(id: int, attempts: int, is_in_flight: bool, payload_type: bytes, data: bytes) -> QueuedMessage:
-    """Return a stored message for `peek`."""
+    """Convert the columns of a row to the `QueuedMessage` that `peek` returns."""
     return QueuedMessage(id, None, attempts, bool(is_in_flight), partial(_decode_payload, id, payload_type, data))
 
 

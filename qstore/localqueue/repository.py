@@ -28,7 +28,7 @@ from qstore.serialization import check_size, dump_json, dump_model
 from qstore.validation import HIGHEST_INTEGER, Seconds, check_int, check_list, check_text, seconds, ttl_milliseconds
 
 LARGEST_PAYLOAD = 65_536
-"""Bytes of UTF-8, as stored."""
+"""The default limit for a stored payload, in bytes of UTF-8."""
 
 MOST_MESSAGES = 1000
 
@@ -253,7 +253,7 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         return self._database.write(self._operations.undo_receive, [message], _milliseconds("delay", delay), True)
 
     def _give_back_many(self, messages: Sequence[ReceivedMessage]) -> list[int]:
-        """For workers: give messages back in one transaction, and return their ids. Skip stale and locked ones."""
+        """For workers: give messages back in one transaction, and return their ids. Skip stale or locked messages."""
         return self._database.write(self._operations.give_back_many, messages)
 
     def _delete_locked(self, ids: Sequence[int]) -> None:
@@ -261,7 +261,7 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         return self._database.write(self._operations.delete_locked, ids)
 
     def _postpone_many(self, delays: Sequence[tuple[ReceivedMessage, float]]) -> None:
-        """Undo receives of this transaction, each with a delay above 0."""
+        """Undo receives that this transaction has made, and delay each message by its own delay, which is above 0."""
         checked = [(message, _milliseconds("delay", delay)) for message, delay in delays]
         return self._database.write(self._operations.postpone_many, checked)
 
@@ -302,7 +302,7 @@ def _valid_receipt(message: ReceivedMessage | str, operation: str) -> Receipt:
 
 
 def _receipt(message: ReceivedMessage | str) -> Receipt | None:
-    """Split the receipt handle of a message into its two parts. None if it has not the form of a receipt handle."""
+    """Split the receipt handle of a message into its two parts. None if the handle is malformed."""
     handle = message.receipt_handle if isinstance(message, ReceivedMessage) else message
     if not isinstance(handle, str):
         raise InvalidType.of("message", message, "a received message or its receipt_handle")

@@ -71,7 +71,7 @@ def _deliver_many(tx: Transaction, ids: Sequence[int], visible_at: int) -> list[
 
 
 def count_available(tx: Transaction, at_most: int) -> Available:
-    """Count the visible messages, and find out when there will be another one."""
+    """Count the visible messages, and return the seconds until the next message is due."""
     now = milliseconds(tx.now())
     if any(tx.rows(statements.NEEDS_REFRESH, now=now)[0]):
         return 1, None  # the next receive updates `redeliveries`
@@ -88,7 +88,7 @@ def ack(tx: Transaction, receipt: Receipt) -> None:
 
 
 def ack_many(tx: Transaction, receipts: Sequence[Receipt]) -> None:
-    """Remove messages, if they still have these receipts. If one was delivered again, remove none."""
+    """Remove messages, if they still have these receipts. If any message was delivered again, remove none."""
     removed = {row[0]: row[1] for row in tx.batch(statements.ACK_MANY, [(id,) for id, _ in receipts])}
     for id, uuid in receipts:
         if id in removed and removed[id] != uuid.encode():
@@ -144,18 +144,18 @@ def dead_letter(tx: Transaction, receipt: Receipt, reason: str, must_exist: bool
 
 
 def redrive(tx: Transaction, ids: Sequence[int] | None) -> int:
-    """Return dead letters to the queue, or all of them (None). Returns their number."""
+    """Return the given dead letters, or all for None, to the queue. Returns their number."""
     redriven = tx.rows(statements.REDRIVE[ids is not None], **listed(ids), now=milliseconds(tx.now()))
     return delete_dead_letters(tx, [id for (id,) in redriven])
 
 
 def delete_dead_letters(tx: Transaction, ids: Sequence[int] | None) -> int:
-    """Delete dead letters, or all of them (None). Returns their number."""
+    """Delete the given dead letters, or all for None. Returns their number."""
     return tx.change(statements.DELETE_DEAD_LETTERS[ids is not None], **listed(ids))
 
 
 def undo_receive(tx: Transaction, messages: Sequence[ReceivedMessage], delay: int = 0, strict: bool = False) -> None:
-    """Return messages to the queue as if they had not been received. `strict`: StaleReceipt for a lost message."""
+    """Return messages to the queue as if they had not been received. `strict`: StaleReceipt if a receipt is stale."""
     for message in messages:
         if not _give_back(tx, message, delay) and strict:
             _raise_if_stale(tx, message.id, "return", or_gone=True)
@@ -167,13 +167,13 @@ def give_back_many(tx: Transaction, messages: Sequence[ReceivedMessage]) -> list
 
 
 def postpone_many(tx: Transaction, delays: Sequence[tuple[ReceivedMessage, int]]) -> None:
-    """Undo receives of this transaction, each with a delay above 0."""
+    """Undo receives that this transaction has made, and delay each message by its own delay, which is above 0."""
     for message, delay in delays:
         undo_receive(tx, [message], delay)
 
 
 def peek(tx: Transaction, ids: Ranges, limit: int) -> list[QueuedMessage]:
-    """Read the first messages with these ids."""
+    """Read up to `limit` messages whose ids are in the ranges `ids`, in ascending order."""
     return [queued_message(*row) for row in read_on_sqlite(tx, statements.PEEK, ids, limit, milliseconds(tx.now()))]
 
 
@@ -186,12 +186,12 @@ def release(tx: Transaction, id: int) -> bool:
 
 
 def make_due(tx: Transaction, ids: Sequence[int]) -> int:
-    """Make those of these messages available now that are delayed. Returns their number."""
+    """End the delay of the given messages. Returns how many of them were delayed."""
     return tx.change(statements.MAKE_DUE, **listed(ids), now=milliseconds(tx.now()))
 
 
 def rewrite(tx: Transaction, id: int, payload_type: str, payload_data: str) -> bool:
-    """Change a message that waits for its first delivery. Returns whether there was one."""
+    """Replace the payload of a message that waits for its first delivery. Returns whether it was replaced."""
     return tx.change(statements.REWRITE, id=id, payload_type=payload_type, payload_data=payload_data) > 0
 
 
@@ -270,7 +270,7 @@ def _mark_given_back(tx: Transaction, id: int) -> None:
 
 
 def _raise_if_stale(tx: Transaction, id: int, operation: str, *, or_gone: bool = False) -> None:
-    """Raise StaleReceipt if the message still exists, because it then has another receipt. `or_gone`: also if not."""
+    """After a receipt has matched no row, raise StaleReceipt if the message exists. `or_gone`: also if it is gone."""
     if tx.row(statements.EXISTS, id=id) is not None:
         raise stale_receipt_error(id, operation)
     if or_gone:

@@ -138,7 +138,7 @@ MARK_STILL_EXPIRED = Statement(
 FORGET_GIVEN_BACK = Statement("DELETE FROM {given_back} WHERE id = :id")
 
 # A message can be acked after a nack, and other programs can receive it. Then its row remains. Each nack adds a row and
-# removes up to two of these.
+# removes up to two outdated rows.
 FORGET_OUTDATED = Statement("""
     DELETE FROM {given_back} WHERE id IN (SELECT id FROM {given_back} ORDER BY id LIMIT 2)
       AND NOT EXISTS (

@@ -1,1 +1,1 @@
-"""What the transport and the localqueue share."""
+"""Code that the transport and the localqueue share."""

@@ -1,4 +1,8 @@
-"""What the cancellation of a call needs from a queue: it locks messages, and leaves a stub for one that runs."""
+"""The operations on a queue that cancel calls: locking their messages, and replacing messages with stubs.
+
+A stub is a placeholder message in the transport. It replaces the message of a cancelled call whose task still runs, so
+that the next message of the group does not start before this task has ended.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +15,16 @@ from qstore.backends.sql import LIMIT_LOCK_WAIT, Statement
 from qstore.queues.ids import IN_LIST, chosen, is_chosen, listed
 
 STUB = {"cancelled": True}
-"""The event that keeps the place of a cancelled call in its group while its task still runs."""
+"""The event of a stub: the placeholder that blocks the group of a cancelled call while its task still runs."""
 
 STUB_HOLDER = "cancelled:"
-"""Comes before the worker's id in the lease of a stub. So the lease of the task is no longer valid."""
+"""The prefix of the worker id in the lease of a stub. It makes the lease of the running task invalid."""
 
 
 class Locked(NamedTuple):
-    """A message or a dead letter, as it is stored. `attempts`: only of a dead letter.
+    """The stored columns of a message or a dead letter that `lock` has locked.
 
-    `due_at`: only of a message in the localqueue, in epoch seconds.
+    `attempts` is set only for a dead letter. `due_at`, in epoch seconds, is set only for a message in the localqueue.
     """
 
     id: int

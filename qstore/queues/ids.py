@@ -12,11 +12,11 @@ LOWEST_ID = -HIGHEST_INTEGER - 1
 """qstore's ids begin at 1, but another program can write any integer of 64 bits."""
 
 IN_LIST = "IN (SELECT value FROM json_each(:ids))"
-"""Compares a column, in SQL for SQLite, with the ids of `listed`. Scattered ids then need only one statement."""
+"""An IN clause for SQLite with the ids that `listed` binds, so that scattered ids need only one statement."""
 
 
 def check_id(field: str, id: int) -> int:
-    """Check the id of a message. `field`: its name in the queue."""
+    """Check the id of a message. `field`: the name of the argument, for the error."""
     return check_int(field, id, at_least=LOWEST_ID, at_most=HIGHEST_INTEGER)
 
 

@@ -1,4 +1,4 @@
-"""Ends a lease that has expired for good. Until another worker claims the message, its worker could still renew it."""
+"""Revokes an expired lease. Otherwise its worker could still renew it until another worker claims the message."""
 
 from __future__ import annotations
 

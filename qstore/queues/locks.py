@@ -22,7 +22,7 @@ class MessageState(NamedTuple):
 
 
 def _select_state(dialect: str, seconds: str, milliseconds: str) -> dict[str, Statement]:
-    """Return a statement for each queue, by the column with its ids."""
+    """Return the statement that reads a message's state for each kind of queue, keyed by its id column."""
     columns = {
         "seq": f"{states.in_transport(seconds)}, {states.attempts(states.ENDED_ATTEMPTS[dialect])}",
         "id": f"{states.in_localqueue(milliseconds, states.GIVEN_BACK[dialect].attempt)}, attempt",
@@ -65,7 +65,10 @@ def lock_message(tx: Transaction, dialect: str, key: str, id: int) -> MessageSta
 
 
 def lock_dead_letters(tx: Transaction, dialect: str, key: str, ids: Sequence[int], dead_by: float) -> list[int]:
-    """Lock and return those dead letters that were already dead at an epoch second. Call this in `tx.atomic()`."""
+    """Lock the dead letters that were already dead at `dead_by` (epoch seconds), and return their ids.
+
+    Call this in `tx.atomic()`.
+    """
     dead_by *= 1 if key == "seq" else 1000
     if dialect == "postgresql":
         return [id for (id,) in tx.rows(_DEAD_ON_SERVER[key], **chosen(ids), dead_by=dead_by)]

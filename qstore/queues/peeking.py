@@ -23,7 +23,7 @@ _UNLOCKED_ON_SERVER = Statement(_UNLOCKED.replace(":now", f"(SELECT {SERVER_NOW}
 
 _VISIBLE_IN_FILE = Statement(f"SELECT count(*) FROM (SELECT 1 FROM {{messages}} WHERE visible_at <= :now {_LIMIT})")
 
-# Each part has an index.
+# Each part of the UNION can use an index.
 _VISIBLE_ON_SERVER = Statement(f"""
     SELECT count(*) FROM (
       SELECT 1 FROM {{messages}} WHERE ready AND visible_at <= (SELECT {SERVER_MILLISECONDS})
@@ -42,7 +42,10 @@ def check_peek(ids: Iterable[int] | None, after: int | None, limit: int) -> tupl
 def read_on_sqlite(
     tx: Transaction, forms: tuple[Statement, Statement], ids: Ranges, limit: int, now: float
 ) -> Sequence[Row]:
-    """Run a statement of `range_or_list`. Several ranges come from a list of ids, so they are not too long to list."""
+    """Read the messages with these ids on SQLite. `forms`: the two statements from `range_or_list`.
+
+    Several ranges always come from a list of ids, so expanding them into a list again is cheap.
+    """
     if len(ids) == 1:
         return tx.rows(forms[0], first=ids[0][0], last=ids[0][1], limit=limit, now=now)
     return tx.rows(
@@ -51,7 +54,7 @@ def read_on_sqlite(
 
 
 def messages_in_ranges(id: str) -> str:
-    """Return the query, in SQL for PostgreSQL, for the messages that `read_on_server` reads. `id`: their column."""
+    """Return the query, in SQL for PostgreSQL, for the messages that `read_on_server` reads. `id`: the id column."""
     return f"""SELECT m.* FROM unnest(CAST(:firsts AS bigint[]), CAST(:lasts AS bigint[])) AS r (first, last)
        CROSS JOIN LATERAL (
         SELECT * FROM {{messages}} WHERE {id} BETWEEN r.first AND r.last
@@ -68,14 +71,14 @@ def read_on_server(tx: Transaction, statement: Statement, ids: Ranges, limit: in
 
 
 def count_unlocked(tx: Transaction, dialect: str, at_most: int) -> int:
-    """Count in the transport."""
+    """Count the messages of the transport that are neither in flight nor delayed, up to `at_most`."""
     if dialect == "postgresql":
         return int(tx.rows(_UNLOCKED_ON_SERVER, at_most=at_most)[0][0])
     return int(tx.rows(_UNLOCKED_IN_FILE, at_most=at_most, now=tx.now())[0][0])
 
 
 def count_visible(tx: Transaction, dialect: str, at_most: int) -> int:
-    """Count in the localqueue."""
+    """Count the messages of the localqueue that are neither in flight nor delayed, up to `at_most`."""
     if dialect == "postgresql":
         return int(tx.rows(_VISIBLE_ON_SERVER, at_most=at_most)[0][0])
     return int(tx.rows(_VISIBLE_IN_FILE, at_most=at_most, now=milliseconds(tx.now()))[0][0])

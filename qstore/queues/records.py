@@ -1,4 +1,4 @@
-"""What `peek` returns."""
+"""The record that `peek` returns for a message."""
 
 from __future__ import annotations
 

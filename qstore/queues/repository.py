@@ -80,7 +80,7 @@ class QueueRepository(Repository[OperationsT]):
         return self._database.read(self._count_ready, self._database.dialect, at_most)
 
     def _change_if(self, name: Literal["release", "delete"], id: int, expected: MessageState) -> MessageState | None:
-        """Run an operation only if the message has this state. Returns the state that it had, or None if it is gone."""
+        """Release or delete a message only if its state is `expected`. Returns its state, or None if it is gone."""
 
         def change(tx: Transaction) -> MessageState | None:
             with tx.atomic():
@@ -91,7 +91,7 @@ class QueueRepository(Repository[OperationsT]):
         return self._database.write(change)
 
     def _change_dead(self, name: Literal["redrive", "delete_dead_letters"], ids: Sequence[int], dead_by: float) -> int:
-        """Run an operation on those dead letters that were already dead at an epoch second. Returns their number."""
+        """Redrive or delete the dead letters that were dead by `dead_by` (epoch seconds). Returns their number."""
 
         def change(tx: Transaction) -> int:
             with tx.atomic():
@@ -117,7 +117,7 @@ class QueueRepository(Repository[OperationsT]):
 
     @staticmethod
     def _attempt_insert(tx: Transaction, attempt: Attempt) -> AckInsert:
-        """Return the part of an ack's statement that records an attempt."""
+        """Return the INSERT that records an attempt in the activity store, as a part of an ack's statement."""
         return operations.ack_insert(tx, context_beside(tx.context), records.of_attempt(attempt))
 
     def _to_prune(self) -> pruning.Queue:

@@ -1,4 +1,4 @@
-"""The state of a message, as SQL for both databases. The stores, `calls` and `explore` take it from here.
+"""The state of a message, as SQL for both databases. The stores, `calls` and `explore` all use these expressions.
 
 The arguments are SQL expressions, and `now` is in the time unit of the store. Claims and checks of leases have
 conditions of their own, which suit their indexes.
@@ -16,28 +16,28 @@ IS_STUCK = "(locked_by IS NOT NULL AND lock_expiry IS NULL)"
 
 
 def in_transport(now: str, locked_by: str = "locked_by", lock_expiry: str = "lock_expiry") -> str:
-    """Return the state of a message without regard to its group: `ready`, `in flight`, `delayed` or `stuck`."""
+    """Return SQL for a transport message's state, ignoring its group: `ready`, `in flight`, `delayed` or `stuck`."""
     return f"""CASE WHEN {locked_by} IS NULL THEN 'ready' WHEN {lock_expiry} IS NULL THEN 'stuck'
       WHEN {lock_expiry} < {now} THEN 'ready' WHEN {locked_by} = '{PARKED}' THEN 'delayed' ELSE 'in flight' END"""
 
 
 def is_held(now: str) -> str:
-    """Return whether `in_transport` is `in flight` or `delayed`. Unlike a CASE, a planner can estimate this."""
+    """Return SQL for whether a transport message is in flight or delayed. Unlike a CASE, a planner can estimate it."""
     return f"(locked_by IS NOT NULL AND lock_expiry >= {now})"
 
 
 def is_backlog(now: str) -> str:
-    """Return whether `in_transport` is neither `in flight` nor `delayed`."""
+    """Return SQL for whether a transport message is neither in flight nor delayed."""
     return f"(locked_by IS NULL OR lock_expiry IS NULL OR lock_expiry < {now})"
 
 
 def has_worker(locked_by: str = "locked_by") -> str:
-    """Return whether a message of the transport has the lock of a worker, which can have expired."""
+    """Return SQL for whether a transport message has a worker's lease, even an expired one."""
     return f"({locked_by} IS NOT NULL AND {locked_by} <> '{PARKED}')"
 
 
 def attempts(ended: str, locked_by: str = "locked_by") -> str:
-    """Return the number of deliveries of a message in the transport. `ended`: the number of those that have ended."""
+    """Return SQL for the number of deliveries of a transport message. `ended`: how many deliveries have ended."""
     return f"{ended} + CASE WHEN {has_worker(locked_by)} THEN 1 ELSE 0 END"
 
 
@@ -49,12 +49,12 @@ ENDED_ATTEMPTS = {
 
 
 class GivenBack(NamedTuple):
-    """Records that a worker has given a message of the localqueue back."""
+    """Describes where a database records that a worker has returned a message to the localqueue."""
 
     stored_in: str
     """The table or column, which a store of another program lacks."""
     attempt: str
-    """The number of deliveries that the message `m` had then, with either sign. NULL if nothing is recorded."""
+    """SQL for the delivery count of the message `m` when it was returned, possibly negated. NULL without a record."""
 
 
 GIVEN_BACK = {
@@ -66,6 +66,9 @@ GIVEN_BACK = {
 def in_localqueue(
     now: str, given_back: str, visible_at: str = "visible_at", receipt: str = "receipt_handle", attempt: str = "attempt"
 ) -> str:
-    """Return the state of a message: `ready`, `in flight` or `delayed`. `given_back`: see `GivenBack.attempt`."""
+    """Return SQL for the state of a localqueue message: `ready`, `in flight` or `delayed`.
+
+    `given_back`: the SQL in `GivenBack.attempt`.
+    """
     return f"""CASE WHEN {visible_at} <= {now} THEN 'ready' WHEN {receipt} IS NULL THEN 'delayed'
       WHEN abs({given_back}) = {attempt} THEN 'delayed' ELSE 'in flight' END"""

@@ -1,4 +1,4 @@
-"""For a worker whose queues share threads: which queues have messages, and waiting for several queues at once."""
+"""Polls and watches several queues at once, for a worker whose queues share threads."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _statement = lru_cache(maxsize=32)(Statement)
 
 
 def seconds_until_messages(repositories: Sequence[Repository[Any] | AsyncRepository]) -> list[float]:
-    """Return the seconds for which each queue of one database has no message, with one statement.
+    """Return the seconds until the next message of each queue is due. One statement covers all queues of a database.
 
     A time can be too early, but never too late. For async repositories, await the result.
     """
@@ -35,7 +35,7 @@ def watch(
     pause: float,
     *args: int,
 ) -> None:
-    """Call a function when a queue may have a message, as `Database.watch` does. `args`: those of `count_available`."""
+    """Call a function when a queue may have a message, as `Database.watch` does. `args` go to `count_available`."""
     queue = _sync_of(repository)
     operations = queue._operations
     queue._database.watch(Wait(wait, operations.count_available, operations.FIRST_DUE, args, wait), notify, pause)

@@ -117,6 +117,7 @@ class Comparison:
             (name, declared[name].annotation, vars(sent).get(name), vars(arrived).get(name)) for name in names
         ):
             return loss
+        # pydantic documents `__pydantic_private__`, and has no other way to list the values of private attributes.
         if loss := self._of_attributes(sent.__pydantic_private__ or {}, arrived.__pydantic_private__ or {}):
             return replace(_PRIVATE, path=loss.path[:1])
         return None
@@ -146,7 +147,7 @@ class Comparison:
         return self._first((key, child, arrived[keys.get(key, key)]) for key, child in sent.items())
 
     def _pairs(self, sent: Set[Any], arrived: Set[Any]) -> dict[Any, Any] | None:
-        """Find the counterpart of each member that `==` does not find. None if one has no counterpart."""
+        """Map each member of `sent` that `arrived` lacks to an equivalent member there. None if a member has none."""
         if len(sent) != len(arrived):
             return None
         pairs, left = {}, [member for member in arrived if member not in sent]
@@ -165,7 +166,7 @@ class Comparison:
 
 
 def _can_have_any(annotation: object) -> bool:
-    """Whether a type leaves a part of its values open. A type that is only named here counts as open."""
+    """Whether a type contains `Any`. A forward reference, alias, TypeVar or TypedDict is assumed to contain it."""
     if arguments := get_args(annotation):
         return get_origin(annotation) is not Literal and any(map(_can_have_any, arguments))
     is_named = isinstance(annotation, (str, TypeVar)) or is_typeddict(annotation) or hasattr(annotation, "__value__")
@@ -178,6 +179,7 @@ def _is_untyped(field: Any, inherited: object) -> bool:
 
 def _class_of(model: BaseModel) -> type:
     """Return the class without its type arguments: `Box(…)` is equal to `Box[int](…)`."""
+    # pydantic documents this attribute. `typing.get_origin` does not work on generic models.
     return model.__pydantic_generic_metadata__["origin"] or type(model)
 
 

@@ -26,7 +26,7 @@ def read(raw: bytes | str, adapter: TypeAdapter[T]) -> T:
     """Return the value that a receiver gets for this JSON, or raise pydantic's ValidationError."""
     # Fields are stored under their names, not under their aliases. Other programs can use either.
     value: Any = adapter.validator.validate_json(raw, by_alias=True, by_name=True)  # faster than the adapter's method
-    if extra := getattr(value, "__pydantic_extra__", None):
+    if extra := getattr(value, "__pydantic_extra__", None):  # documented, and faster than the property `model_extra`
         for name in type(value).model_computed_fields:  # the JSON has them, but they are no additional fields
             extra.pop(name, None)
     result: T = value

@@ -17,14 +17,14 @@ from qstore.errors import InvalidInput, short_repr
 from qstore.scalars import plain_number
 
 MASK = "**********"
-"""What pydantic writes for a secret."""
+"""The text that pydantic writes in place of a secret."""
 
 SECRETS = (Secret, SecretStr, SecretBytes)
 
 
 @dataclass(frozen=True)
 class Loss:
-    """What would not arrive, where it is in the value, and what the sender can do."""
+    """Describes a part of a value that JSON would lose or change: the problem, the path to the part, and a remedy."""
 
     problem: str
     remedy: str
@@ -32,7 +32,7 @@ class Loss:
     kind: type[InvalidInput] = InvalidInput
 
     def under(self, key: object) -> Loss:
-        """Return the same loss, seen from the value that has it under `key`."""
+        """Return this loss with `key` put in front of its path, for the enclosing value."""
         return replace(self, path=(key, *self.path))
 
     def error(self, field: str) -> InvalidInput:
@@ -55,7 +55,7 @@ _SAME_KEYS = Loss("expected keys that differ as text, found two that become the 
 
 
 def not_finite(number: float) -> Loss:
-    """Return the loss of NaN or infinity."""
+    """Return the `Loss` that describes NaN or infinity."""
     return Loss(f"expected finite numbers, as JSON requires, found {number}", "Send None or text instead")
 
 

@@ -1,4 +1,8 @@
-"""Converts values to JSON with pydantic, and refuses those that would arrive changed."""
+"""Converts values to JSON with pydantic, and refuses those that would arrive changed.
+
+pydantic documents the attributes `__pydantic_…__` that are used here. They are faster than its methods and properties,
+and unlike `model_dump`, the serializer is not affected by a subclass that overrides a method.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from qstore.serialization.plain import check_size
 T = TypeVar("T")
 
 LARGEST_JSON = 2**30
-"""Bytes. No database accepts more in one value."""
+"""The most bytes in a JSON text. No database accepts more in one value."""
 
 _TOO_DEEP = Loss(
     "expected a value that can be read back from JSON, found one that is nested too deeply",
@@ -80,7 +84,7 @@ def dump_model(field: str, model: BaseModel, *, at_most: int) -> str:
 def _to_json(
     field: str, value: Any, adapter: TypeAdapter[Any] | None, is_plain_model: bool, *, round_trip: bool = False
 ) -> str:
-    """For a model, do what `model_dump_json()` does, as the file formats require."""
+    """Convert a value to JSON. For a model, the result is that of `model_dump_json()`, as the file formats require."""
     try:
         if is_plain_model:  # takes half the time of the method
             dumped: bytes = value.__pydantic_serializer__.to_json(

@@ -10,7 +10,7 @@ from qstore.scalars import plain_number
 from qstore.serialization.losses import SURROGATE, Loss, has_surrogate, not_finite
 
 MOST_VALUES, MOST_BYTES = 1_000_000, 128 * 2**20
-"""A value that is known to be too large is measured exactly up to here. More would take too much time or memory."""
+"""The limits up to which an oversized value is measured exactly. More would take too much time or memory."""
 
 _ENCODER = json.JSONEncoder(
     ensure_ascii=False, allow_nan=False, check_circular=False, separators=(",", ":"), default=plain_number
@@ -48,7 +48,7 @@ def check_size(field: str, text: str, at_most: int) -> str:
 
 
 class _TypeCheck:
-    """Checks the types in a value. It counts what it has seen, so that it can stop in one that is far too large."""
+    """Checks the types in a value. It also counts items and bytes, so that it stops early in a far too large value."""
 
     def __init__(self, field: str, at_most: int) -> None:
         self._field = field

@@ -1,4 +1,4 @@
-"""What a database provides for the transport. The modules `sqlite` and `postgresql` have these functions."""
+"""The operations of the transport. The modules `sqlite` and `postgresql` implement these functions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from qstore.transport.records import EventT, Lease
 
 
 class TransportOperations(Protocol):
-    """The operations. Times are epoch seconds. None of them commits."""
+    """The operations of the transport on one kind of database. They do not commit. Times are epoch seconds."""
 
     FIRST_DUE: FirstDue
 
@@ -34,7 +34,7 @@ class TransportOperations(Protocol):
         """Lease the first message of the group that was claimed longest ago, among groups with nothing in flight."""
 
     def count_available(self, tx: Transaction, at_most: int, min_priority: int) -> Available:
-        """Count the groups of which a message can be claimed, and find out when there will be another one."""
+        """Count the groups that have a message to claim, and return the seconds until the next message is due."""
 
     def claim_many(
         self,
@@ -45,10 +45,10 @@ class TransportOperations(Protocol):
         min_priority: int,
         adapter: TypeAdapter[EventT],
     ) -> list[Lease[EventT]]:
-        """Lease the first message of several groups, as that many claims would."""
+        """Lease the first message of several groups, as `max_groups` calls of `claim` would."""
 
     def postpone_many(self, tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
-        """Undo claims of this transaction, each with a delay above 0."""
+        """Undo claims that this transaction has made, and delay each message by its own delay, which is above 0."""
 
     def undo_claim(self, tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
         """Undo a claim. The delivery does not count as an attempt. `strict`: StaleLease as in `ack`."""
@@ -66,33 +66,33 @@ class TransportOperations(Protocol):
         """Remove all messages, or none if a lease is stale. `strict`: also none if a message is gone."""
 
     def nack(self, tx: Transaction, lease: Lease[EventT], delay: float) -> None:
-        """Free a message, or park it until the delay has passed."""
+        """Make a message available again, at once or after the delay."""
 
     def extend(self, tx: Transaction, lease: Lease[EventT], visibility: float) -> Lease[EventT]:
-        """Hold a message for `visibility` seconds from now. Returns the new lease."""
+        """Extend a lease to `visibility` seconds from now. Returns the new lease."""
 
     def dead_letter(self, tx: Transaction, lease: Lease[EventT], reason: str) -> None:
         """Move a message to the dead letters. Its group continues with the next message."""
 
     def redrive(self, tx: Transaction, seqs: Sequence[int] | None) -> int:
-        """Return dead letters to their groups, or all of them (None). Returns their number."""
+        """Return the given dead letters, or all for None, to their groups. Returns their number."""
 
     def delete_dead_letters(self, tx: Transaction, seqs: Sequence[int] | None) -> int:
-        """Delete dead letters, or all of them (None). Returns their number."""
+        """Delete the given dead letters, or all for None. Returns their number."""
 
     def peek(
         self, tx: Transaction, ids: Ranges, limit: int, adapter: TypeAdapter[EventT]
     ) -> list[QueuedMessage[EventT]]:
-        """Read the first messages with these seqs."""
+        """Read up to `limit` messages whose seqs are in the ranges `ids`, in ascending order."""
 
     def release(self, tx: Transaction, seq: int) -> bool:
         """Make a message available now, whichever worker has it. Returns whether it exists."""
 
     def make_due(self, tx: Transaction, seqs: Sequence[int]) -> int:
-        """Make those of these messages available now that are delayed. Returns their number."""
+        """End the delay of the given messages. Returns how many of them were delayed."""
 
     def rewrite(self, tx: Transaction, seq: int, event: str) -> bool:
-        """Change a message that waits for its first delivery. Returns whether there was one."""
+        """Replace the payload of a message that waits for its first delivery. Returns whether it was replaced."""
 
     def delete(self, tx: Transaction, seq: int) -> bool:
         """Remove a message, whichever worker has it. Returns whether it existed."""
@@ -102,15 +102,15 @@ class TransportOperations(Protocol):
 
 
 def gone_error(lease: Lease[EventT], operation: str) -> StaleLease:
-    """The error for a lease on a message that no longer exists."""
+    """Return the error for a lease on a message that no longer exists."""
     subject = "the lease of message" if operation == "extend" else "message"
     return StaleLease(f"cannot {operation} {subject} {lease.seq}: the message is gone", seq=lease.seq, is_gone=True)
 
 
 def overtaken_error(lease: Lease[EventT], operation: str) -> StaleLease:
-    """The error for a lease that expired before another message of its group was claimed.
+    """Return the error for a lease that expired before another message of its group was claimed.
 
-    This needs a redriven message, which comes before the one with the lease.
+    This happens only after a redrive has put a message before the leased message.
     """
     return StaleLease(
         f"cannot {operation} message {lease.seq}: its lease has expired, and another message of its group was claimed"
@@ -122,7 +122,7 @@ def overtaken_error(lease: Lease[EventT], operation: str) -> StaleLease:
 def stale_error(
     lease: Lease[EventT], operation: str, locked_by: str | None, until: float | None, ended: int | None = None
 ) -> StaleLease:
-    """The error for a message that does not carry this lease.
+    """Return the error for a message whose stored lease differs from `lease`.
 
     `ended`: if the same worker id has the message, how many of its deliveries have ended. This number tells a lease
     that was extended from one of another delivery.

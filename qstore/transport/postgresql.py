@@ -3,7 +3,8 @@
 Each operation is one statement. Claims and acks lock the row of a group, and publishers take its advisory lock. So
 claims and acks do not wait for publishers. Times are epoch seconds of the server's clock.
 
-A group that has no messages keeps its row for a while, and so its turn. `postgresql_tidy` deletes it.
+A group that has no messages keeps its row for a while, and so its position in the round robin of the groups.
+`postgresql_tidy` deletes the row.
 """
 
 from __future__ import annotations
@@ -37,14 +38,14 @@ MAX_REPEATS = 20
 """How often a claim or publish is repeated because its group was changed at the same time."""
 
 MAX_LOCKS = 1000
-"""Groups that a redrive locks one by one. PostgreSQL has memory for a limited number of locks."""
+"""The most groups that a redrive locks one by one. PostgreSQL has memory for a limited number of locks."""
 
 PAUSE = Statement("SELECT pg_sleep(0.002)")
 
 FIRST_DUE = FirstDue(claims.FIRST_DUE, is_relative=True)
 
 SHORT_WAIT = 0.02
-"""Seconds."""
+"""Seconds that `ack_unless_locked` waits for a locked group. A claim holds its lock for a shorter time."""
 
 
 def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:
@@ -72,7 +73,7 @@ def claim(
 def claim_many(
     tx: Transaction, max_groups: int, worker_id: str, visibility: float, min_priority: int, adapter: TypeAdapter[EventT]
 ) -> list[Lease[EventT]]:
-    """Lease the first message of several groups, as that many claims would."""
+    """Lease the first message of several groups, as `max_groups` calls of `claim` would."""
     tx.skip_notification()
     is_one = max_groups == 1
     statement = claims.CLAIMS[min_priority] if is_one else claims.claim_statement(max_groups, min_priority)
@@ -130,13 +131,13 @@ def give_back_many(tx: Transaction, leases: Sequence[Lease[EventT]]) -> list[int
 
 
 def postpone_many(tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
-    """Undo claims of this transaction, each with a delay above 0."""
+    """Undo claims that this transaction has made, and delay each message by its own delay, which is above 0."""
     group_ids = [lease.group_id for lease, _ in delays]
     tx.change(statements.POSTPONE_MANY, group_ids=group_ids, delays=[delay for _, delay in delays])
 
 
 def count_available(tx: Transaction, at_most: int, min_priority: int) -> Available:
-    """Count the groups of which a message can be claimed, and find out when there will be another one."""
+    """Count the groups that have a message to claim, and return the seconds until the next message is due."""
     statement = claims.COUNT_PRIORITIES if min_priority else claims.COUNT_AVAILABLE
     [(count, next_in, has_foreign)] = tx.rows(statement, at_most=at_most, min_priority=min_priority)
     if has_foreign:
@@ -144,12 +145,12 @@ def count_available(tx: Transaction, at_most: int, min_priority: int) -> Availab
         [(count, next_in, has_foreign)] = tx.rows(statement, at_most=at_most, min_priority=min_priority)
     if next_in is not None and next_in < 0:  # a claim makes a message available whose delay is over
         return 1, None
-    # If publishers have locked the groups of these messages, look again soon.
+    # If publishers have locked the groups of these messages, poll again soon.
     return count, 0.05 if has_foreign and not count else next_in
 
 
 def ack(tx: Transaction, lease: Lease[EventT]) -> None:
-    """Remove a message. Its group keeps its turn, also if this was the last message."""
+    """Remove a message. Its group keeps its position in the round robin, also if this was the last message."""
     if not (rows := tx.rows(statements.ACK, **_lease_binds(lease))):
         check_message_is_gone(tx, lease, "ack")
     _notify_of_next_messages(tx, rows)
@@ -157,7 +158,7 @@ def ack(tx: Transaction, lease: Lease[EventT]) -> None:
 
 
 def ack_strictly(tx: Transaction, lease: Lease[EventT], extra: AckInsert | None = None) -> None:
-    """As `ack`, but StaleLease also if the message is gone. With `extra`, it also writes to another store."""
+    """As `ack`, but StaleLease also if the message is gone. `extra`: an INSERT for the same statement."""
     statement = statements.ACK_EXISTING if extra is None else ack_and_insert(statements.ACKED, extra.insert)
     if not (rows := tx.rows(statement, **(extra.binds if extra else {}) | _lease_binds(lease))):
         check_message_is_gone(tx, lease, "ack")
@@ -198,7 +199,7 @@ def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = Fa
 
 
 def ack_unless_locked(tx: Transaction, leases: Sequence[Lease[EventT]]) -> None:
-    """As a strict `ack_many`, but RowLocked if another transaction keeps a group for longer than a claim does."""
+    """As a strict `ack_many`, but RowLocked if another transaction locks a group for longer than a claim does."""
     try:
         ack_many(tx, leases, strict=True, wait=SHORT_WAIT)
     except StoreBusy as error:
@@ -229,7 +230,7 @@ def dead_letter(tx: Transaction, lease: Lease[EventT], reason: str) -> None:
 
 
 def redrive(tx: Transaction, seqs: Sequence[int] | None) -> int:
-    """Return dead letters to their groups, or all of them (None). Returns their number."""
+    """Return the given dead letters, or all for None, to their groups. Returns their number."""
     with tx.atomic():
         found = tx.rows(dead_letters.FIND_DEAD_LETTERS, **chosen(seqs))
         if not found:
@@ -246,12 +247,12 @@ def redrive(tx: Transaction, seqs: Sequence[int] | None) -> int:
 
 
 def delete_dead_letters(tx: Transaction, seqs: Sequence[int] | None) -> int:
-    """Delete dead letters, or all of them (None). Returns their number."""
+    """Delete the given dead letters, or all for None. Returns their number."""
     return tx.change(dead_letters.DELETE_DEAD_LETTERS, **chosen(seqs))
 
 
 def peek(tx: Transaction, ids: Ranges, limit: int, adapter: TypeAdapter[EventT]) -> list[QueuedMessage[EventT]]:
-    """Read the first messages with these seqs."""
+    """Read up to `limit` messages whose seqs are in the ranges `ids`, in ascending order."""
     return [queued_message(row, adapter) for row in read_on_server(tx, statements.PEEK, ids, limit)]
 
 
@@ -261,12 +262,12 @@ def release(tx: Transaction, seq: int) -> bool:
 
 
 def make_due(tx: Transaction, seqs: Sequence[int]) -> int:
-    """Make those of these messages available now that are delayed. Returns their number."""
+    """End the delay of the given messages. Returns how many of them were delayed."""
     return tx.change(statements.MAKE_DUE, **chosen(seqs))
 
 
 def rewrite(tx: Transaction, seq: int, event: str) -> bool:
-    """Change a message that waits for its first delivery. Returns whether there was one."""
+    """Replace the payload of a message that waits for its first delivery. Returns whether it was replaced."""
     return tx.change(statements.REWRITE, seq=seq, event=event) > 0
 
 

@@ -24,7 +24,7 @@ _IN_FUTURE = """SELECT ctid AS row, group_id, priority FROM {groups}
 
 
 def _lock_due(min_priority: str) -> str:
-    """Return the query that locks these groups one by one, and skips those that another transaction has locked."""
+    """Return the query that locks the groups of MAKE_AVAILABLE one by one, and skips groups that are locked."""
     return f"""SELECT d.group_id, g.row <> d.row AS is_changed
         FROM (({_DELAY_IS_OVER} {NO_LIMIT}) UNION ALL ({_IN_FUTURE} {NO_LIMIT})) AS d
        CROSS JOIN LATERAL (

@@ -23,7 +23,7 @@ HAVE_LEASES = """((head, holder, until) IN (SELECT * FROM unnest(
 
 HAVE_SAME_LEASE = """(head IN (SELECT unnest(CAST(:seqs AS bigint[])))) IS TRUE
          AND holder = CAST(:worker_id AS text) AND until = CAST(:lock_expiry AS double precision)"""
-"""The same for messages that were claimed together: they have the same worker and the same lease expiry."""
+"""As `HAVE_LEASES`, for messages that were claimed together: they have the same worker and the same lease expiry."""
 
 HOLDERS = Statement(
     "SELECT seq, locked_by, float8send(lock_expiry) FROM {messages} WHERE seq = ANY (CAST(:seqs AS bigint[]))"
@@ -74,7 +74,7 @@ def check_message_is_gone(tx: Transaction, lease: Lease[EventT], operation: str)
 
 
 def _check_snapshot(tx: Transaction, group_ids: Iterable[str]) -> None:
-    """StoreBusy if a group has changed since the snapshot of the caller's transaction."""
+    """Raise StoreBusy if a group has changed since the snapshot of the caller's transaction."""
     for group_id in group_ids:
         if tx.row(FIND_GROUP, group_id=group_id) is None:
             tx.change(INSERT_GROUP_ID, group_id=group_id)

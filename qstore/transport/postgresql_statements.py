@@ -20,7 +20,7 @@ from qstore.queues.peeking import messages_in_ranges
 from qstore.transport.postgresql_leases import HAS_LEASE, HAVE_LEASES, HAVE_SAME_LEASE
 
 LOCK_KEY = "hashtextextended(i.group_id, CAST(CAST('{messages}' AS regclass) AS bigint))"
-"""The number of a group's advisory lock. Publishers of a group take turns: they hold this lock until they commit."""
+"""The number of a group's advisory lock. Publishers hold it until they commit, so they wait for each other."""
 
 # Takes the lock with a limited wait, also in a caller's transaction, and then restores the caller's `lock_timeout`.
 # PostgreSQL evaluates the three expressions from left to right.
@@ -144,7 +144,7 @@ ACK_MANY = _ack_many(HAVE_LEASES)
 
 ACK_MANY_EXISTING = _ack_many(f"{HAVE_LEASES} AND {_HAS_MESSAGE}")
 
-# The same for messages that were claimed together.
+# As ACK_MANY, for messages that were claimed together.
 ACK_SAME_LEASE = _ack_many(HAVE_SAME_LEASE)
 
 # Parameters for nack: :new_holder and :hold are NULL. For nack with a delay: '__parked__' and the delay. For extend:

@@ -1,12 +1,13 @@
 """Deletes the rows of groups without messages, and adds missing ones, on PostgreSQL.
 
-An ack never deletes its group. So a group keeps its row, and with it its turn, until `tidy` finds that the turn makes
-no difference: because no group is waiting that was claimed before, or because ten minutes have passed. `tidy` also
-finds messages that another program has inserted, and groups that another program has deleted.
+An ack never deletes its group. So a group keeps its row, and with it its turn: its position in the round robin of
+claims. `tidy` deletes the row once the turn makes no difference, because no waiting group was claimed earlier, or
+because ten minutes have passed. `tidy` also finds messages that another program has inserted, and groups that another
+program has deleted.
 
-It runs after some claims, but never in a caller's transaction. If all claims of a repository are in such transactions,
-it runs after some acks. Workers choose these calls at random: if they counted their calls instead, many workers would
-do it at the same time.
+`tidy` runs after some claims, but never in a caller's transaction. If all claims of a repository are in such
+transactions, it runs after some acks. Workers choose these calls at random: if they counted their calls instead, many
+workers would do it at the same time.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ MAX_GROUPS = 500
 """About how many groups one call of `tidy` handles."""
 
 TIDY_CHANCE = 0.005
-"""How often `tidy` runs for each message."""
+"""The probability, for each claimed or acked message, that `tidy` runs."""
 
 VACUUM_CHANCE = 0.02
-"""How often a VACUUM follows: about once in 10,000 messages."""
+"""The probability that a VACUUM follows `tidy`: about once in 10,000 messages."""
 
 
 def _sample(table: str, alias: str) -> str:
@@ -114,14 +115,14 @@ REPAIRS = ADD_MISSING, ADD_MISSING_IDS, MARK_MESSAGES
 
 
 def tidy_after_claim(tx: Transaction, messages: int) -> None:
-    """Run `tidy` sometimes, in proportion to the messages. Their acks may all be in transactions of the caller."""
+    """Run `tidy` after some claims, in proportion to their messages. Acks in a caller's transaction cannot run it."""
     if tx.is_own:
         tx.context.tidies_after_claims = True
         tidy_sometimes(tx, TIDY_CHANCE * messages)
 
 
 def tidy_after_ack(tx: Transaction, messages: int) -> None:
-    """The same after an ack, unless the claims do it."""
+    """Run `tidy` after some acks, in proportion to their messages, unless it already runs after claims."""
     if not tx.context.tidies_after_claims:
         tidy_sometimes(tx, TIDY_CHANCE * messages)
 
@@ -140,7 +141,7 @@ def _tidy_and_vacuum(tx: Transaction) -> None:
 
 
 def tidy(tx: Transaction) -> None:
-    """Delete groups without messages whose turn makes no difference, and add missing ones."""
+    """Delete empty groups whose position in the round robin no longer matters, and add missing groups."""
     for _ in range(20):
         found = tx.rows(FIND)
         if found:

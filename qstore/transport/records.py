@@ -69,7 +69,7 @@ class Lease(Generic[EventT]):
 
 
 def queued_message(row: Sequence[Any], adapter: TypeAdapter[EventT]) -> QueuedMessage[EventT]:
-    """Return a stored message for `peek`."""
+    """Convert a row to the `QueuedMessage` that `peek` returns."""
     seq, group_id, attempts, is_in_flight, event = row
     group = group_id.decode(errors="surrogateescape")
     return QueuedMessage(seq, group, attempts, bool(is_in_flight), partial(decode, seq, event, adapter))

@@ -30,10 +30,10 @@ from qstore.transport.records import Event, EventT, Lease
 from qstore.validation import HIGHEST_INTEGER, Seconds, adapter_for, check_int, check_list, check_text, seconds
 
 LONGEST_ID = 1024
-"""Bytes of UTF-8 in a group id or worker id."""
+"""The most bytes of UTF-8 in a group id or worker id."""
 
 MAX_GROUPS = 1000
-"""Messages that one call can claim."""
+"""The most messages that one call can claim."""
 
 LOWEST_PRIORITY, HIGHEST_PRIORITY = 0, 4
 
@@ -256,7 +256,7 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         return self._database.write(self._operations.undo_claim, _check_lease(lease), seconds("delay", delay), True)
 
     def _give_back_many(self, leases: Sequence[Lease[EventT]]) -> list[int]:
-        """For workers: give messages back in one transaction, and return their seqs. Skip stale and locked ones."""
+        """For workers: give messages back in one transaction, and return their seqs. Skip stale or locked messages."""
         return self._database.write(self._operations.give_back_many, leases)
 
     def _delete_locked(self, seqs: Sequence[int]) -> None:
@@ -264,7 +264,7 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         return self._database.write(self._operations.delete_locked, seqs)
 
     def _postpone_many(self, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
-        """Undo claims of this transaction, each with a delay above 0."""
+        """Undo claims that this transaction has made, and delay each message by its own delay, which is above 0."""
         return self._database.write(self._operations.postpone_many, delays)
 
     def _ack_unless_locked(self, leases: Sequence[Lease[EventT]]) -> None:

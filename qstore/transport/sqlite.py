@@ -82,7 +82,7 @@ def claim_many(
     min_priority: int,
     adapter: TypeAdapter[EventT],
 ) -> list[Lease[EventT]]:
-    """Lease the first message of several groups, as that many claims would."""
+    """Lease the first message of several groups, as `max_groups` calls of `claim` would."""
     leases = list[Lease[EventT]]()
     now = tx.now()  # the same for all: otherwise a short lease could expire before the last message is claimed
     while len(leases) < max_groups:
@@ -106,13 +106,13 @@ def give_back_many(tx: Transaction, leases: Sequence[Lease[EventT]]) -> list[int
 
 
 def postpone_many(tx: Transaction, delays: Sequence[tuple[Lease[EventT], float]]) -> None:
-    """Undo claims of this transaction, each with a delay above 0."""
+    """Undo claims that this transaction has made, and delay each message by its own delay, which is above 0."""
     for lease, delay in delays:
         undo_claim(tx, lease, delay)
 
 
 def count_available(tx: Transaction, at_most: int, min_priority: int) -> Available:
-    """Count the groups of which a message can be claimed, and find out when there will be another one."""
+    """Count the groups that have a message to claim, and return the seconds until the next message is due."""
     now = tx.now()
     if any(tx.rows(statements.NEEDS_REFRESH, now=now)[0]):
         return 1, None  # the next claim updates `group_schedule`
@@ -148,7 +148,7 @@ def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = Fa
 
 
 def nack(tx: Transaction, lease: Lease[EventT], delay: float) -> None:
-    """Free a message, or park it until the delay has passed."""
+    """Make a message available again, at once or after the delay."""
     until = tx.now() + delay if delay > 0 else None
     if _update_lease(tx, lease, None if until is None else PARKED, until):
         _set_attempts(tx, lease, lease.attempt)
@@ -157,7 +157,7 @@ def nack(tx: Transaction, lease: Lease[EventT], delay: float) -> None:
 
 
 def extend(tx: Transaction, lease: Lease[EventT], visibility: float) -> Lease[EventT]:
-    """Hold a message for `visibility` seconds from now. Returns the new lease."""
+    """Extend a lease to `visibility` seconds from now. Returns the new lease."""
     now = tx.now()
     lock_expiry = now + visibility
     if lease.lock_expiry < now and tx.row(statements.OTHER_IN_FLIGHT, seq=lease.seq, now=now) is not None:
@@ -179,19 +179,19 @@ def dead_letter(tx: Transaction, lease: Lease[EventT], reason: str) -> None:
 
 
 def redrive(tx: Transaction, seqs: Sequence[int] | None) -> int:
-    """Return dead letters to their groups, or all of them (None). Returns their number."""
+    """Return the given dead letters, or all for None, to their groups. Returns their number."""
     is_list, binds = seqs is not None, listed(seqs)
     tx.change(statements.REDRIVE_GROUPS[is_list], **binds, now=tx.now())
     return delete_dead_letters(tx, [seq for (seq,) in tx.rows(statements.REDRIVE[is_list], **binds)])
 
 
 def delete_dead_letters(tx: Transaction, seqs: Sequence[int] | None) -> int:
-    """Delete dead letters, or all of them (None). Returns their number."""
+    """Delete the given dead letters, or all for None. Returns their number."""
     return tx.change(statements.DELETE_DEAD_LETTERS[seqs is not None], **listed(seqs))
 
 
 def peek(tx: Transaction, ids: Ranges, limit: int, adapter: TypeAdapter[EventT]) -> list[QueuedMessage[EventT]]:
-    """Read the first messages with these seqs."""
+    """Read up to `limit` messages whose seqs are in the ranges `ids`, in ascending order."""
     return [queued_message(row, adapter) for row in read_on_sqlite(tx, statements.PEEK, ids, limit, tx.now())]
 
 
@@ -203,12 +203,12 @@ def release(tx: Transaction, seq: int) -> bool:
 
 
 def make_due(tx: Transaction, seqs: Sequence[int]) -> int:
-    """Make those of these messages available now that are delayed. Returns their number."""
+    """End the delay of the given messages. Returns how many of them were delayed."""
     return tx.change(statements.MAKE_DUE, **listed(seqs), now=tx.now())
 
 
 def rewrite(tx: Transaction, seq: int, event: str) -> bool:
-    """Change a message that waits for its first delivery. Returns whether there was one."""
+    """Replace the payload of a message that waits for its first delivery. Returns whether it was replaced."""
     return tx.change(statements.REWRITE, seq=seq, event=event) > 0
 
 
@@ -282,7 +282,7 @@ def _set_attempts(tx: Transaction, lease: Lease[EventT], attempts: int) -> None:
 
 
 def _raise_if_stale(tx: Transaction, lease: Lease[EventT], operation: str) -> None:
-    """StaleLease if the message exists: it carries another lease. If it is gone, there is nothing to do."""
+    """After a lease has matched no row, raise StaleLease if the message exists, because it has another lease."""
     row = tx.row(statements.HOLDER, seq=lease.seq)
     if row is not None:
         holder, until = row

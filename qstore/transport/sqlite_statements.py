@@ -112,8 +112,8 @@ REFRESH = (
 CLAIM_GROUP = Statement("UPDATE {groups} SET last_claimed_at = :now WHERE group_id = CAST(:group_id AS TEXT)")
 
 # The trigger of CLAIM_GROUP forgets the drained groups that were claimed before this group, because it assumes that no
-# group has waited longer. With `min_priority`, one of a lower priority may have. Then this statement replaces the row,
-# which runs only the trigger for INSERT. Otherwise it changes nothing.
+# group has waited longer. With `min_priority`, a group of a lower priority may have waited longer. Then this statement
+# replaces the row, which runs only the trigger for INSERT. Otherwise it changes nothing.
 _OTHER_GROUP_WAITS_LONGER = " OR ".join(
     f"""EXISTS (SELECT 1 FROM {_SCHEDULE} AND locked_until IS NULL AND priority = {priority}
           AND last_claimed_at > 0 AND last_claimed_at < g.last_claimed_at)"""
