@@ -26,16 +26,32 @@ if TYPE_CHECKING:
 def open_engine(
     target: Target, *, read_only: bool = False, durability: Durability = "full", fair: bool = True
 ) -> Engine:
-    """Open a SQLAlchemy engine with the settings that the stores need.
+    """Open a SQLAlchemy engine with qstore's settings.
 
-    `target`: the path of a file, or a URL. SQLite creates the file with the first connection. The engine uses a
-    write-ahead log, checks foreign keys, and waits up to 5 seconds for the write lock. FormatError if the file is not a
-    database.
-    `read_only`: never create or change the file.
-    `durability`: with "full", a commit survives a power cut. With "normal", it survives a crash of the process, but a
-    power cut can undo the last commits. "normal" is faster.
-    `fair`: processes that wait for the write lock get it in turn. For this they create an empty file `-waiting` beside
-    the database.
+    Use it for a SQLite file that is to have these settings. Otherwise, use your own engine from `create_engine`.
+
+    On SQLite, the engine uses a write-ahead log, so that readers and writers do not block each other. It checks foreign
+    keys, needs no BEGIN recipe for savepoints, and raises an error if the file was deleted or replaced. The engine's
+    event listeners see the statements of the stores only in your own sessions and connections.
+
+    On PostgreSQL, the engine uses psycopg. Unless you set a limit, connecting may take 30 seconds, or 5 for each of
+    several hosts. Behind PgBouncer, add `?pgbouncer=true` to the URL.
+
+    A write waits up to 5 seconds for a lock (behind PgBouncer, only in qstore's own transactions). After a fork, both
+    processes can use the engine, unless a connection to the SQLite file was in use during the fork.
+
+    Args:
+        target: The path of a file on a local disk, or a URL. SQLite creates the file with the first connection.
+        read_only: Never create or change the database.
+        durability: Only for files. With "full", a commit survives a power cut. With "normal", it survives a crash of
+            the process, but a power cut can undo the last commits. Commits are then several times faster.
+        fair: Only for files. Processes get the write lock in the order in which they began to wait. For this they
+            create an empty file `-waiting` beside the database.
+
+    Raises:
+        InvalidInput: The target is a database in memory, or is neither a path nor a valid URL.
+        BackendUnsupported: qstore does not support the database or driver of the URL, or the driver is not installed.
+        FormatError: SQLite is older than 3.35. Connecting raises it if the file is not a database.
     """
     url = of_file(target)
     if url.get_backend_name() == "postgresql":
@@ -100,7 +116,13 @@ def log_size(engine: Engine) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """The result of a checkpoint. `busy`: a reader blocked it, so that a part of the log remains."""
+    """The result of `checkpoint`.
+
+    Attributes:
+        busy: Whether another connection blocked the checkpoint, so that a part of the log remains.
+        log_pages: The pages in the log. 0 if the log was truncated, and -1 if the file has no write-ahead log.
+        done_pages: How many of these pages were written into the database file.
+    """
 
     busy: bool
     log_pages: int
@@ -108,7 +130,17 @@ class Checkpoint:
 
 
 def checkpoint(engine: Engine) -> Checkpoint:
-    """Write SQLite's write-ahead log into the database file and truncate it. Waits up to 5 seconds for readers."""
+    """Write SQLite's write-ahead log into the database file, and truncate the log.
+
+    SQLite does this by itself from time to time, but a transaction that stays open makes the log grow. End this
+    transaction first: if it is still open after 5 seconds, the call returns a result with `busy=True`.
+
+    Args:
+        engine: A sync engine on a SQLite file. With an engine from `create_engine`, its own timeout applies.
+
+    Raises:
+        BackendUnsupported: The engine is not one of SQLite, or was opened with `read_only=True`.
+    """
     _check_engine(engine)
     with engine.connect() as connection:
         driver: Any = connection.connection.driver_connection

@@ -29,7 +29,7 @@ class AsyncLocalKvRepository(AsyncRepository):
     def __init__(
         self, bind: AsyncBind, *, naming: Naming | None = None, clock: Clock | None = None, portable: bool = False
     ) -> None:
-        """Use an existing store. `portable` as in `LocalKvRepository`."""
+        """Use an existing store. The arguments are those of `LocalKvRepository`, with an async `bind`."""
         super().__init__(LocalKvRepository(open_database(bind, naming, "localkv", clock), portable=portable))
 
     @classmethod

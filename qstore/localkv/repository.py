@@ -67,7 +67,10 @@ class LocalKvRepository(Repository[LocalKvOperations]):
 
     With an Engine, each call is a transaction of its own, and any number of threads can share the repository. With a
     Connection or Session, each call is part of the caller's transaction, and takes effect when the caller commits.
-    A key is expired if `expires_at <= now`, in whole milliseconds.
+
+    A key is text of 1 to 512 bytes of UTF-8, and a value is bytes, up to 16 MiB. A key is expired if `expires_at <=
+    now`, in whole milliseconds. No call returns an expired key.
+
     Every call can raise StoreBusy (repeat the call), StoreFull, or InvalidInput. It has then changed nothing.
     """
 
@@ -78,8 +81,12 @@ class LocalKvRepository(Repository[LocalKvOperations]):
     ) -> None:
         """Use an existing store.
 
-        `portable`: allow only what all implementations of the format support. These are keys of `a-z A-Z 0-9 - _ : .`,
-        values of up to 24,576 bytes, and prefixes that are not empty.
+        Args:
+            bind: An engine or sessionmaker, or a session or connection whose transaction the calls join.
+            naming: The names of the tables. By default, they are the names that `open` gives them.
+            clock: A function that returns epoch seconds, in place of `time.time`. PostgreSQL refuses it.
+            portable: Allow only what all implementations of the format support: keys of `a-z A-Z 0-9 - _ : .`, values
+                of up to 24,576 bytes, and prefixes that are not empty.
         """
         self._portable = portable
         self._largest_value = LARGEST_PORTABLE_VALUE if portable else LARGEST_VALUE
@@ -100,13 +107,26 @@ class LocalKvRepository(Repository[LocalKvOperations]):
         portable: bool = False,
         format: str = "localkv.v1",
     ) -> Self:
-        """Open a store. `target`: a data directory (with the file `localkv.sqlite`), the path of a file, or a URL.
+        """Open a localkv by its path or URL. Close the repository when you no longer need it.
 
-        If the store does not exist, it is created; with `create=False` you get a FormatError. The same error refuses a
-        file of another application, and leaves it unchanged. `durability` and `fair` as in `open_engine`.
-        `backend="turso"` opens the file with turso. `pooled=True`: the URL is that of PgBouncer in transaction pooling.
-        `format`: that of a new store, "localkv.v1" or "localkv.v2". An existing store keeps its format.
-        Close the repository when you no longer need it.
+        Args:
+            target: A data directory (with the file `localkv.sqlite`), the path of a file, or a URL. A path that does
+                not exist yet is a directory if it ends with a slash or has no suffix.
+            create: Whether to create the store if it does not exist.
+            clock: A function that returns epoch seconds, in place of `time.time`. PostgreSQL refuses it.
+            durability: As in `open_engine`.
+            fair: As in `open_engine`.
+            backend: "turso" opens the file with turso, for a file that another program has open with turso.
+            pooled: Whether the URL leads to PgBouncer. qstore then prepares no statements and changes no session
+                settings.
+            portable: Allow only what all implementations of the format support: keys of `a-z A-Z 0-9 - _ : .`, values
+                of up to 24,576 bytes, and prefixes that are not empty.
+            format: The format of a new store: "localkv.v1", or "localkv.v2" for `if_version`. An existing store keeps
+                its format.
+
+        Raises:
+            FormatError: The store does not exist and `create` is False, or the file belongs to another application. The
+                file is left unchanged.
         """
         url = of_store(target, "localkv", backend, pooled=pooled)
         fmt = format_to_create(format)
@@ -125,7 +145,7 @@ class LocalKvRepository(Repository[LocalKvOperations]):
         return self._database.read(self._entry, self._key(key))
 
     def exists(self, key: str) -> bool:
-        """Whether a key exists and is not expired. Otherwise as `get`."""
+        """Whether a key exists and is not expired. Like `get`, this does not wait for writers."""
         return self._database.read(self._operations.exists, self._key(key))
 
     def get_many(self, keys: Iterable[str]) -> dict[str, bytes]:
@@ -144,14 +164,27 @@ class LocalKvRepository(Repository[LocalKvOperations]):
         if_value: Value | None = ANY_VALUE,
         if_version: str = ANY_VERSION,
     ) -> bool:
-        """Set the value of a key. Returns True.
+        """Set the value of a key, on at most one condition.
 
-        `if_not_exists`, `if_value`: change nothing and return False if the key exists, or if it does not have this
-        value. If several callers put a new key with `if_not_exists` at the same time, exactly one of them gets True.
-        `ttl`: seconds until the key expires, rounded up to milliseconds. None: never, also if it had an expiry before.
-        `if_value=None` sets no condition, and warns. For a condition on the result of `get`, use `compare_and_set`.
-        `if_version`: change nothing and return False unless the key still has this version from `get_entry`. This needs
-        the format `localkv.v2`, otherwise you get a FormatError.
+        Args:
+            key: Text of 1 to 512 bytes of UTF-8.
+            value: Bytes, up to 16 MiB.
+            ttl: Seconds until the key expires, rounded up to milliseconds. With None, the key never expires, also if it
+                had an expiry before.
+            if_not_exists: Write only if the key is absent or expired. If several callers put a new key in this way at
+                the same time, exactly one of them gets True.
+            if_value: Write only if the key has this value. None sets no condition, and warns: for a condition on the
+                result of `get`, use `compare_and_set`.
+            if_version: Write only if the key has not been written and has not expired since `get_entry` returned this
+                version.
+
+        Returns:
+            False if the condition was not met, so that nothing was changed. Otherwise True.
+
+        Raises:
+            PayloadTooLarge: The value is too large.
+            InvalidInput: There are two conditions, or `if_version` is None or the version of another key.
+            FormatError: `if_version` was passed, but the store has the format `localkv.v1`.
         """
         if if_version is not ANY_VERSION:
             _check_token(if_version, has_other_condition=if_not_exists or if_value is not ANY_VALUE)
@@ -198,14 +231,22 @@ class LocalKvRepository(Repository[LocalKvOperations]):
     def increment(self, key: str, by: int = 1, *, ttl: Seconds | None = None) -> int:
         """Add to a counter and return the sum. A key that does not exist counts as 0.
 
-        The number is stored as ASCII digits. InvalidInput if the key has another value, or if the sum has more than 64
-        bits. `ttl` applies when the key is created, and an existing key keeps its expiry.
+        Args:
+            key: The key of the counter. The number is stored as ASCII digits.
+            by: The number to add. It can be negative.
+            ttl: As in `put`, but only if the key is created. An existing key keeps its expiry.
+
+        Raises:
+            InvalidInput: The value of the key is not a number, or the sum has more than 64 bits.
         """
         by = check_int("by", by, at_least=-HIGHEST_INTEGER, at_most=HIGHEST_INTEGER)
         return self._write(self._operations.increment, self._key(key), by, _ttl(ttl))
 
     def delete(self, key: str, *, if_value: Value | None = ANY_VALUE, if_version: str = ANY_VERSION) -> bool:
-        """Delete a key. Returns whether it existed. `if_value`, `if_version`: only on this condition, as in `put`."""
+        """Delete a key. Returns whether a key that had not expired was deleted.
+
+        `if_value` and `if_version` are conditions as in `put`, with the same errors.
+        """
         if if_version is not ANY_VERSION:
             _check_token(if_version, has_other_condition=if_value is not ANY_VALUE)
             return self._write_if_version(self._operations.delete_if_version, if_version, self._key(key))
@@ -216,11 +257,17 @@ class LocalKvRepository(Repository[LocalKvOperations]):
         return self._database.write(self._operations.delete_if_value, self._key(key), self._value(if_value))
 
     def scan_prefix(self, prefix: str, *, limit: int | None = None, cursor: str | None = None) -> ScanPage:
-        """Return a page of the items whose keys start with `prefix`, sorted by the bytes of the keys.
+        """Return a page of the items whose keys start with a prefix, sorted by the bytes of the keys.
 
-        `limit`: the size of a page, or None for all items. `cursor`: the `next_cursor` of the previous page. In
-        `localkv.v1`, it is an offset. So if keys are added or deleted between two pages, you can miss a key or see it
-        twice. In `localkv.v2`, it names the last key, and does not have this problem. Nor does `iter_prefix`.
+        Args:
+            prefix: The start of the keys. An empty prefix matches all keys.
+            limit: The size of a page, or None for all items.
+            cursor: The `next_cursor` of the previous page. In `localkv.v1`, it is an offset. So if keys are added or
+                deleted between two pages, you can miss a key or see it twice. In `localkv.v2`, it names the last key,
+                and does not have this problem. Nor does `iter_prefix`.
+
+        Raises:
+            InvalidInput: The cursor belongs to the other format, or in `localkv.v2` to another prefix.
         """
         prefix = self._prefix(prefix)
         start = None if cursor is None else read_cursor(cursor, prefix)
@@ -236,7 +283,12 @@ class LocalKvRepository(Repository[LocalKvOperations]):
         return self._walk(self._prefix(prefix))
 
     def purge_expired(self) -> int:
-        """Delete all expired keys. Returns their number. Writes also delete them, in small portions."""
+        """Delete all expired keys. Returns their number.
+
+        You rarely need this, because about one write in 64 also deletes up to 256 expired keys. On PostgreSQL, writes
+        in your own SERIALIZABLE or two-phase transactions delete none. If all your writes are in such transactions,
+        call this from time to time.
+        """
         return self._database.write(self._operations.purge_expired)
 
     def _is_absent(self, tx: Transaction, key: str) -> bool:

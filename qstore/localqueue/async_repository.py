@@ -26,7 +26,7 @@ class AsyncLocalQueueRepository(AsyncQueueRepository):
     _sync: LocalQueueRepository
 
     def __init__(self, bind: AsyncBind, *, naming: Naming | None = None, clock: Clock | None = None) -> None:
-        """Use an existing store. Without `naming`, its tables have the names that `open` gives them."""
+        """Use an existing store. The arguments are those of `LocalQueueRepository`, with an async `bind`."""
         super().__init__(LocalQueueRepository(open_database(bind, naming, "localqueue", clock)))
 
     @classmethod

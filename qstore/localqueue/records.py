@@ -15,14 +15,14 @@ from qstore.serialization import as_text, decode_json
 @old_pickles(previous_lease_expired=False, _enqueued_at=None)
 @dataclass(frozen=True, slots=True)
 class ReceivedMessage:
-    """A received message.
+    """A received message. Pass it, or its `receipt_handle`, to `ack`, `nack` or `extend`.
 
-    Pass it, or its `receipt_handle`, to `ack`, `nack` or `extend`. The handle is valid until the message is delivered
-    again.
-
-    `attempt`: the number of deliveries, including this one. `previous_lease_expired`: whether the previous delivery
-    ended because its visibility timeout expired, and not because the message was given back. So its worker may have
-    crashed.
+    Attributes:
+        id: The id of the message.
+        receipt_handle: Identifies this delivery. It is valid until the message is delivered again.
+        attempt: The number of deliveries, including this delivery.
+        previous_lease_expired: Whether the previous delivery ended because its visibility timeout expired, and not
+            because the message was given back. So its worker may have crashed.
     """
 
     id: int

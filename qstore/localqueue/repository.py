@@ -41,6 +41,9 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
 
     With an Engine, each call is a transaction of its own, and any number of threads can share the repository. With a
     Connection or Session, each call is part of the caller's transaction, and takes effect when the caller commits.
+
+    Durations are seconds or a `timedelta`, up to 100 years. A batch is one transaction, so it must fit into memory.
+
     Every call can raise StoreBusy (repeat the call), StoreFull, or InvalidInput. It has then changed nothing.
     """
 
@@ -49,7 +52,13 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
     _count_ready = staticmethod(count_visible)
 
     def __init__(self, bind: Bind, *, naming: Naming | None = None, clock: Clock | None = None) -> None:
-        """Use an existing store. Without `naming`, its tables have the names that `open` gives them."""
+        """Use an existing store.
+
+        Args:
+            bind: An engine or sessionmaker, or a session or connection whose transaction the calls join.
+            naming: The names of the tables. By default, they are the names that `open` gives them.
+            clock: A function that returns epoch seconds, in place of `time.time`. PostgreSQL refuses it.
+        """
         super().__init__(bind, naming, "localqueue", clock)
 
     @classmethod
@@ -66,13 +75,24 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         backend: FileBackend = "sqlite",
         pooled: bool = False,
     ) -> Self:
-        """Open a store. `target`: a data directory (with the file `localqueue.sqlite`), the path of a file, or a URL.
+        """Open a localqueue by its path or URL. Close the repository when you no longer need it.
 
-        If the store does not exist, it is created; with `create=False` you get a FormatError. The same error refuses a
-        file of another application, and leaves it unchanged. `durability` and `fair` as in `open_engine`.
-        `backend="turso"` opens the file with turso. `pooled=True`: the URL is that of PgBouncer in transaction pooling.
-        `name`: open the queue of this name, which is the file `NAME.localqueue.sqlite` in a data directory.
-        Close the repository when you no longer need it.
+        Args:
+            target: A data directory (with the file `localqueue.sqlite`), the path of a file, or a URL. A path that does
+                not exist yet is a directory if it ends with a slash or has no suffix.
+            name: The name of a queue: up to 20 lower-case letters, digits and underscores, with a letter first. Its
+                file is `NAME.localqueue.sqlite`, and its tables on PostgreSQL begin with `qstore_NAME_`.
+            create: Whether to create the store if it does not exist.
+            clock: A function that returns epoch seconds, in place of `time.time`. PostgreSQL refuses it.
+            durability: As in `open_engine`.
+            fair: As in `open_engine`.
+            backend: "turso" opens the file with turso, for a file that another program has open with turso.
+            pooled: Whether the URL leads to PgBouncer. qstore then prepares no statements and changes no session
+                settings.
+
+        Raises:
+            FormatError: The store does not exist and `create` is False, or the file belongs to another application. The
+                file is left unchanged.
         """
         url = of_store(target, "localqueue", backend, pooled=pooled, name=name)
         naming = default_naming(url.get_backend_name(), name)
@@ -82,14 +102,21 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
     def send(self, payload: Payload, *, delay: Seconds = 0) -> int:
         """Add a message. Returns its id, which is never used again.
 
-        `payload`: text, a value that JSON supports, or a pydantic model. PayloadTooLarge if it takes more than 65,536
-        bytes, or than the `max_payload` of `mount`. `delay`: seconds after which the message can be received.
+        Args:
+            payload: Text, a value that JSON supports, or a pydantic model. The receiver gets its JSON: a model as a
+                dict, and a tuple as a list. A model can be nested 200 levels deep, and an integer can have 4,300
+                digits.
+            delay: The time after which the message can be received.
+
+        Raises:
+            PayloadTooLarge: The payload takes more than 65,536 bytes, or more than the `max_payload` of `mount`.
+            InvalidInput: JSON would lose a part of the payload, such as a secret or NaN. The error names a remedy.
         """
         encoded = _encode_payload(payload, self._context.max_payload or LARGEST_PAYLOAD)
         return self._database.write(self._operations.send, *encoded, _milliseconds("delay", delay))
 
     def send_many(self, payloads: Iterable[Payload], *, delay: Seconds = 0) -> list[int]:
-        """Add messages in order, in one transaction. Returns their ids."""
+        """Add messages in order, in one transaction and under the rules of `send`. Returns their ids."""
         limit = self._context.max_payload or LARGEST_PAYLOAD
         checked = [_encode_payload(payload, limit) for payload in check_list("payloads", payloads, "payloads")]
         return self._database.write(self._operations.send_many, checked, _milliseconds("delay", delay))
@@ -97,13 +124,17 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
     def receive(
         self, max_messages: int = 1, *, visibility_timeout: Seconds = 30, wait: Seconds = 0
     ) -> list[ReceivedMessage]:
-        """Receive up to `max_messages` (1 to 1,000) messages, in the order in which they were sent.
+        """Receive messages in the order in which they were sent. The list is empty if no message is available.
 
-        The messages are hidden from other receivers for `visibility_timeout` seconds. After that, a message that was
-        not acked is delivered again, with a new receipt handle. On PostgreSQL, if the delays or timeouts of more than
-        5,000 messages have ended since the last receive, those that ended first can overtake the others.
+        On PostgreSQL, a receive skips locked messages, so it can return fewer than the queue has. If the delays or
+        timeouts of more than 5,000 messages have ended since the last receive, some of them can be overtaken.
 
-        `wait`: if there are no messages, wait for one up to this number of seconds. Not in your own transaction.
+        Args:
+            max_messages: The most messages to receive, 1 to 1,000.
+            visibility_timeout: How long the messages are hidden from other receivers. After that, a message that was
+                not acked is delivered again, with a new receipt handle.
+            wait: How long to wait if no message is available. `close` ends the wait. It must be 0 in your own
+                transaction, which would stay open.
         """
         max_messages = check_int("max_messages", max_messages, at_least=1, at_most=MOST_MESSAGES)
         hidden = _milliseconds("visibility_timeout", visibility_timeout)
@@ -119,12 +150,15 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
 
     @old_keywords(receipt_handle="message")
     def ack(self, message: ReceivedMessage | str, *, strict: bool = False) -> None:
-        """Remove a message that was handled. If the message no longer exists, nothing happens.
+        """Remove a message that was handled. You can also ack after the visibility timeout.
 
-        `message`: a received message or its receipt handle, here and in the methods below. You can also ack after the
-        visibility timeout. If the message was delivered again by then, you get StaleReceipt.
+        Args:
+            message: A received message or its receipt handle.
+            strict: Whether it is an error that the message no longer exists, or was returned to the queue. Pass True if
+                you commit your own changes with the ack, and roll back after the error.
 
-        `strict`: StaleReceipt also if the message no longer exists, or was returned to the queue.
+        Raises:
+            StaleReceipt: The message was delivered again.
         """
         if strict:
             return self._database.delete_row(self._operations.ack_strictly, _valid_receipt(message, "ack"))
@@ -144,9 +178,12 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
 
     @old_keywords(receipt_handle="message")
     def nack(self, message: ReceivedMessage | str, delay: Seconds = 0) -> None:
-        """Return a message to the queue. It is delivered again at once, or after `delay` seconds.
+        """Return a message to the queue because its handling failed. The delivery counts as an attempt.
 
-        StaleReceipt as in `ack`.
+        `message` is a received message or its receipt handle. It is delivered again after `delay`.
+
+        Raises:
+            StaleReceipt: The message was delivered again.
         """
         duration = _milliseconds("delay", delay)
         if (receipt := _receipt(message)) is None:
@@ -156,7 +193,7 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
     def give_back(self, message: ReceivedMessage, delay: Seconds = 0) -> None:
         """Undo a receive, if you have not begun to handle the message. The delivery does not count as an attempt.
 
-        `delay`: seconds for which the message waits. Its next delivery then has `previous_lease_expired=False`. If the
+        With a `delay`, the message waits that long, and its next delivery has `previous_lease_expired=False`. If the
         message was delivered again, nothing happens.
         """
         if not isinstance(message, ReceivedMessage):
@@ -164,10 +201,15 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         return self._database.write(self._operations.undo_receive, [message], _milliseconds("delay", delay))
 
     def extend(self, message: ReceivedMessage | str, visibility_timeout: Seconds = 30, *, strict: bool = False) -> None:
-        """Keep a message for `visibility_timeout` seconds from now. Its receipt handle stays the same.
+        """Keep a message hidden for longer. Its receipt handle stays the same.
 
-        StaleReceipt as in `ack`, and also if the message no longer exists. `strict`: also if it was returned to the
-        queue.
+        Args:
+            message: A received message or its receipt handle.
+            visibility_timeout: How long the message stays hidden, counted from now.
+            strict: Whether it is an error that the message was returned to the queue.
+
+        Raises:
+            StaleReceipt: The message was delivered again, or no longer exists.
         """
         duration = _milliseconds("visibility_timeout", visibility_timeout)
         if (receipt := _receipt(message)) is None:
@@ -179,7 +221,10 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
     def dead_letter(self, message: ReceivedMessage | str, reason: str = "") -> None:
         """Move a message that cannot be handled to the dead letters, from where `redrive` returns it to the queue.
 
-        StaleReceipt as in `ack`.
+        `message` is a received message or its receipt handle. `reason` is stored with the dead letter.
+
+        Raises:
+            StaleReceipt: The message was delivered again.
         """
         reason = check_text("reason", reason, or_empty=True)
         if (receipt := _receipt(message)) is None:
@@ -187,10 +232,13 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         return self._database.write(self._operations.dead_letter, receipt, reason)
 
     def redrive(self, ids: Iterable[int] | None = None) -> int:
-        """Return dead letters to their old places in the queue, by default all of them. Returns their number.
+        """Return dead letters to their old positions in the queue, by default all of them. Returns their number.
 
-        They keep their ids, and their deliveries are counted from 0 again. If another program has used the id of a
-        dead letter for a new message, the dead letter stays where it is.
+        They keep their ids, and their deliveries are counted from 0 again. If another program has used the id of a dead
+        letter for a new message, the dead letter stays where it is.
+
+        A redrive is one transaction, for which senders may have to wait. The command `qstore dead-letters` works in
+        batches, so use it for a large backlog.
         """
         return self._database.write(self._operations.redrive, check_ids("id", ids))
 
@@ -201,17 +249,19 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
     def peek(
         self, ids: Iterable[int] | None = None, *, after: int | None = None, limit: int = 100
     ) -> list[QueuedMessage]:
-        """Read up to `limit` messages in the order of their ids, also those that are delayed or in flight.
+        """Read messages in the order of their ids, also those that are delayed or in flight. This changes nothing.
 
-        It changes nothing. `ids`: only the messages with these ids, if they exist. `after`: only those with a higher
-        one. For the next page, pass the `id` of the last message.
+        Args:
+            ids: Read only the messages with these ids, if they exist.
+            after: Read only messages with a higher id. For the next page, pass the `id` of the last message.
+            limit: The most messages to return.
         """
         return self._database.read(self._operations.peek, *check_peek(ids, after, limit))
 
     def release(self, id: int) -> bool:
-        """Make a message available at once, whichever worker has it. Returns False if it does not exist.
+        """Take a message from its worker, or end its delay. Returns False if the message does not exist.
 
-        The worker can still ack the message until it is delivered again.
+        The message is available at once. Without `strict`, its worker can still ack it until it is delivered again.
         """
         return self._database.write(self._operations.release, check_id("id", id))
 
@@ -224,7 +274,7 @@ class LocalQueueRepository(QueueRepository[LocalQueueOperations]):
         return self._database.write(self._operations.make_due, checked)
 
     def rewrite(self, id: int, payload: Payload) -> bool:
-        """Give a message another payload. It keeps its place and its delay.
+        """Replace the payload of a message, under the rules of `send`. The message keeps its position and its delay.
 
         Returns False, and changes nothing, unless the message waits for its first delivery.
         """

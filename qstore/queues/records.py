@@ -15,8 +15,11 @@ PayloadT = TypeVar("PayloadT", default=Any)
 class QueuedMessage(Generic[PayloadT]):
     """A message in a queue, as `peek` has found it.
 
-    `id`: in the transport, the seq. `group_id`: None in the localqueue. `attempts`: the deliveries so far, including
-    one that is in flight. `is_in_flight`: whether a worker has the message, and its lease has not expired.
+    Attributes:
+        id: The id of the message. In the transport, it is the seq.
+        group_id: The group of the message. None in the localqueue.
+        attempts: The deliveries so far, including a delivery that is in flight.
+        is_in_flight: Whether a worker has the message, and its lease has not expired.
     """
 
     id: int

@@ -59,8 +59,14 @@ class QueueRepository(Repository[OperationsT]):
     def pause(self, reason: str = "") -> None:
         """Let workers take no more messages from this queue until `resume`. Their running handlers finish.
 
-        Senders go on, and so do your own calls of `claim` and `receive`. If the queue is already paused, only a new
-        reason is saved. FormatError if the database has no activity store.
+        Senders go on, and so do your own calls of `claim` and `receive`.
+
+        Args:
+            reason: Why the queue is paused, in up to 2,048 bytes of UTF-8. If the queue is already paused, only a new
+                reason is saved.
+
+        Raises:
+            FormatError: The database has no activity store. The error says how to add it.
         """
         reason = check_text("reason", reason, at_most=LONGEST_ERROR, or_empty=True)
         activity = self.activity

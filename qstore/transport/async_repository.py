@@ -37,10 +37,7 @@ class AsyncTransportRepository(AsyncQueueRepository, Generic[EventT]):
         naming: Naming | None = None,
         clock: Clock | None = None,
     ) -> None:
-        """Use an existing store. `event_type`: the type of the events. It can be any type that pydantic supports.
-
-        Without `naming`, the tables have the names that `open` gives them.
-        """
+        """Use an existing store. The arguments are those of `TransportRepository`, with an async `bind`."""
         database = open_database(bind, naming, "transport", clock)
         super().__init__(TransportRepository(database, event_type=event_type))
 

@@ -36,14 +36,20 @@ EventT = TypeVar("EventT", default=Event)
 @old_pickles(attempt=1, previous_lease_expired=False)
 @dataclass(frozen=True, slots=True)
 class Lease(Generic[EventT]):
-    """A claimed message. No other worker can claim it until `lock_expiry` (epoch seconds) has passed.
+    """A claimed message. No other worker can claim it until the lease has expired.
 
     `ack`, `nack` and `extend` compare `seq`, `worker_id` and `lock_expiry` with the stored message. If another worker
     has claimed the message, they raise StaleLease.
 
-    `attempt`: how often the message was delivered, including this time. Some deliveries to programs that do not use
-    qstore may be missing. `previous_lease_expired`: the previous worker neither acked nor returned the message in time.
-    Perhaps the message has crashed its process.
+    Attributes:
+        seq: The id of the message.
+        group_id: The group of the message.
+        worker_id: The worker that has claimed the message.
+        lock_expiry: The end of the lease, in epoch seconds.
+        attempt: How often the message was delivered, including this time. Some deliveries to programs that do not use
+            qstore may be missing.
+        previous_lease_expired: Whether the previous worker neither acked nor returned the message in time. Perhaps the
+            message has crashed that worker's process.
     """
 
     seq: int

@@ -43,6 +43,9 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
 
     With an Engine, each call is a transaction of its own, and any number of threads can share the repository. With a
     Connection or Session, each call is part of the caller's transaction, and takes effect when the caller commits.
+
+    Durations are seconds or a `timedelta`, up to 100 years. A batch is one transaction, so it must fit into memory.
+
     Every call can raise StoreBusy (repeat the call), StoreFull, or InvalidInput. It has then changed nothing.
     """
 
@@ -58,9 +61,13 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         naming: Naming | None = None,
         clock: Clock | None = None,
     ) -> None:
-        """Use an existing store. `event_type`: the type of the events. It can be any type that pydantic supports.
+        """Use an existing store.
 
-        Without `naming`, the tables have the names that `open` gives them.
+        Args:
+            bind: An engine or sessionmaker, or a session or connection whose transaction the calls join.
+            event_type: The type of the events: any type that pydantic supports. For a union, pass a `TypeAdapter`.
+            naming: The names of the tables. By default, they are the names that `open` gives them.
+            clock: A function that returns epoch seconds, in place of `time.time`. PostgreSQL refuses it.
         """
         self._adapter = adapter_for(event_type)
         self._model = event_type if isinstance(event_type, type) and issubclass(event_type, BaseModel) else None
@@ -81,13 +88,25 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         backend: FileBackend = "sqlite",
         pooled: bool = False,
     ) -> Self:
-        """Open a store. `target`: a data directory (with the file `transport.sqlite`), the path of a file, or a URL.
+        """Open a transport by its path or URL. Close the repository when you no longer need it.
 
-        If the store does not exist, it is created; with `create=False` you get a FormatError. The same error refuses a
-        file of another application, and leaves it unchanged. `durability` and `fair` as in `open_engine`.
-        `backend="turso"` opens the file with turso. `pooled=True`: the URL is that of PgBouncer in transaction pooling.
-        `name`: open the queue of this name, which is the file `NAME.transport.sqlite` in a data directory.
-        Close the repository when you no longer need it.
+        Args:
+            target: A data directory (with the file `transport.sqlite`), the path of a file, or a URL. A path that does
+                not exist yet is a directory if it ends with a slash or has no suffix.
+            name: The name of a queue: up to 20 lower-case letters, digits and underscores, with a letter first. Its
+                file is `NAME.transport.sqlite`, and its tables on PostgreSQL begin with `qstore_NAME_`.
+            event_type: The type of the events: any type that pydantic supports. For a union, pass a `TypeAdapter`.
+            create: Whether to create the store if it does not exist.
+            clock: A function that returns epoch seconds, in place of `time.time`. PostgreSQL refuses it.
+            durability: As in `open_engine`.
+            fair: As in `open_engine`.
+            backend: "turso" opens the file with turso, for a file that another program has open with turso.
+            pooled: Whether the URL leads to PgBouncer. qstore then prepares no statements and changes no session
+                settings.
+
+        Raises:
+            FormatError: The store does not exist and `create` is False, or the file belongs to another application. The
+                file is left unchanged.
         """
         url = of_store(target, "transport", backend, pooled=pooled, name=name)
         naming = default_naming(url.get_backend_name(), name)
@@ -97,12 +116,26 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
     def publish(self, group_id: str, event: EventT, priority: int = 0) -> int:
         """Add a message to the end of a group. Returns its `seq`, which is never used again.
 
-        `priority`: 0 to 4. It applies to the group, and only if the group has no messages yet.
+        On PostgreSQL, publishers of a group wait for each other's commit. So publish at the end of a long transaction.
+
+        Args:
+            group_id: The group, in up to 1,024 bytes of UTF-8.
+            event: A value of the `event_type`. Its JSON must stay below 1,000,000,000 bytes and 200 levels of nesting.
+            priority: 0 to 4. It applies to the group, and only if the group has no messages yet. A higher priority does
+                not come first: it only matters for the `min_priority` of `claim`.
+
+        Raises:
+            InvalidInput: The event would not arrive equal when it is read back from JSON, such as a secret or NaN. The
+                error names the field and a remedy.
         """
         return self._database.write(self._operations.publish, *self._check_message(group_id, event, priority))
 
     def publish_many(self, messages: Iterable[tuple[str, EventT] | tuple[str, EventT, int]]) -> list[int]:
-        """Add messages `(group_id, event[, priority])` in order, in one transaction. Returns their seqs."""
+        """Add messages `(group_id, event[, priority])` in order, in one transaction. Returns their seqs.
+
+        The rules of `publish` apply. On PostgreSQL, each group needs a lock, so the server's default settings allow
+        5,000 groups in one call. All events together must stay below 1 GiB there.
+        """
         checked = [
             self._check_message(*_check_parts(each))
             for each in check_list("messages", messages, "(group_id, event) tuples")
@@ -112,13 +145,19 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
     def claim(
         self, worker_id: str, visibility: Seconds = 30, min_priority: int = 0, *, wait: Seconds = 0
     ) -> Lease[EventT] | None:
-        """Lease the next message for `visibility` seconds. Returns None if no message is available.
+        """Lease the next message. Returns None if no message is available.
 
-        A group is skipped while one of its messages is leased or delayed, or if its priority is below `min_priority`.
-        The group that was claimed longest ago comes first, with its oldest message. If the worker neither acks nor
-        extends the lease in time, another worker can claim the message.
+        The group that was claimed longest ago comes first, with its oldest message. New groups come before all others.
+        A group is skipped while one of its messages is leased or delayed.
 
-        `wait`: if no message is available, wait for one up to this number of seconds. Not in your own transaction.
+        On PostgreSQL, a claim skips locked groups. In your own transaction, its group stays locked until you commit.
+
+        Args:
+            worker_id: The name of the claiming worker, in up to 1,024 bytes of UTF-8.
+            visibility: How long the lease lasts, above 0. After that, another worker can claim the message.
+            min_priority: 0 to 4. Groups with a lower priority are skipped.
+            wait: How long to wait if no message is available. `close` ends the wait. It must be 0 in your own
+                transaction, which would stay open.
         """
         checked = _check_claim(worker_id, visibility, min_priority)
         return self._take(
@@ -139,9 +178,9 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         *,
         wait: Seconds = 0,
     ) -> list[Lease[EventT]]:
-        """Lease the next message of up to `max_groups` different groups (1 to 1,000), as that many claims would.
+        """Lease the next message of up to `max_groups` different groups (1 to 1,000), in one transaction.
 
-        `wait`: if no message is available, wait for the first one, as `claim` does.
+        The other arguments are those of `claim`. With `wait`, the call returns as soon as one message is available.
         """
         count = check_int("max_groups", max_groups, at_least=1, at_most=MAX_GROUPS)
         checked = _check_claim(worker_id, visibility, min_priority)
@@ -156,12 +195,15 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         )
 
     def ack(self, lease: Lease[EventT], *, strict: bool = False) -> None:
-        """Remove a message that was handled. If the message no longer exists, nothing happens.
+        """Remove a message that was handled. You can also ack after the lease has expired.
 
-        You can ack after the lease has expired, as long as no other worker has claimed the message. Then you get
-        StaleLease. You also get it if the message was returned to the queue.
+        Args:
+            lease: The latest lease of the message, from `claim` or `extend`.
+            strict: Whether it is an error that the message no longer exists. By default, nothing happens then. Pass
+                True if you commit your own changes with the ack, and roll back after the error.
 
-        `strict`: StaleLease also if the message no longer exists.
+        Raises:
+            StaleLease: Another worker has claimed the message, or it was returned to the queue.
         """
         if strict:
             return self._database.write_at_once(self._operations.ack_strictly, _check_lease(lease))
@@ -173,24 +215,28 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         return self._database.write(self._operations.ack_many, checked, strict)
 
     def nack(self, lease: Lease[EventT], delay: Seconds = 0) -> None:
-        """Return a message to the queue. It can be claimed again at once, or after `delay` seconds.
+        """Return a message to the queue because its handling failed. The delivery counts as an attempt.
 
-        During the delay, all messages of the group wait. StaleLease as in `ack`.
+        The message can be claimed again after `delay`. Until then its whole group waits, which preserves the order.
+
+        Raises:
+            StaleLease: As in `ack`.
         """
         return self._database.write(self._operations.nack, _check_lease(lease), seconds("delay", delay))
 
     def give_back(self, lease: Lease[EventT], delay: Seconds = 0) -> None:
         """Undo a claim, if you have not begun to handle the message. The delivery does not count as an attempt.
 
-        `delay`: seconds for which the group waits. The next delivery then has `previous_lease_expired=False`. If
+        With a `delay`, the whole group waits that long, and the next delivery has `previous_lease_expired=False`. If
         another worker has claimed the message, nothing happens.
         """
         return self._database.write(self._operations.undo_claim, _check_lease(lease), seconds("delay", delay))
 
     def extend(self, lease: Lease[EventT], visibility: Seconds = 30) -> Lease[EventT]:
-        """Keep a message for `visibility` seconds from now. Returns the new lease, which replaces the old one.
+        """Keep a message for `visibility` seconds from now. Returns the new lease, which replaces the old lease.
 
-        StaleLease as in `ack`, and also if the message is gone.
+        Raises:
+            StaleLease: As in `ack`, and also if the message no longer exists.
         """
         duration = seconds("visibility", visibility, above_zero=True)
         return self._database.write(self._operations.extend, _check_lease(lease), duration)
@@ -198,16 +244,22 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
     def dead_letter(self, lease: Lease[EventT], reason: str = "") -> None:
         """Move a message that cannot be handled to the dead letters, from where `redrive` returns it to its group.
 
-        The group continues with its next message. StaleLease as in `ack`.
+        The group continues with its next message. `reason` is stored with the dead letter.
+
+        Raises:
+            StaleLease: As in `ack`.
         """
         checked = _check_lease(lease), check_text("reason", reason, or_empty=True)
         return self._database.write(self._operations.dead_letter, *checked)
 
     def redrive(self, seqs: Iterable[int] | None = None) -> int:
-        """Return dead letters to their old places in their groups, by default all of them. Returns their number.
+        """Return dead letters to their old positions in their groups, by default all of them. Returns their number.
 
         They keep their seqs, and their deliveries are counted from 0 again. If another program has used the seq of a
         dead letter for a new message, the dead letter stays where it is.
+
+        A redrive is one transaction, for which senders may have to wait. The command `qstore dead-letters` works in
+        batches, so use it for a large backlog.
         """
         return self._database.write(self._operations.redrive, check_ids("seq", seqs))
 
@@ -218,17 +270,19 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
     def peek(
         self, ids: Iterable[int] | None = None, *, after: int | None = None, limit: int = 100
     ) -> list[QueuedMessage[EventT]]:
-        """Read up to `limit` messages in the order of their seqs, also those that are delayed or in flight.
+        """Read messages in the order of their seqs, also those that are delayed or in flight. This changes nothing.
 
-        It changes nothing. `ids`: only the messages with these seqs, if they exist. `after`: only those with a higher
-        one. For the next page, pass the `id` of the last message.
+        Args:
+            ids: Read only the messages with these seqs, if they exist.
+            after: Read only messages with a higher seq. For the next page, pass the `id` of the last message.
+            limit: The most messages to return.
         """
         return self._database.read(self._operations.peek, *check_peek(ids, after, limit), self._adapter)
 
     def release(self, seq: int) -> bool:
-        """Make a message available at once, whichever worker has it. Returns False if it does not exist.
+        """Take a message from its worker, or end its delay. Returns False if the message does not exist.
 
-        If this worker acks the message later, it gets StaleLease.
+        The message is available at once. If its worker acks it later, the worker gets StaleLease.
         """
         return self._database.write(self._operations.release, check_id("seq", seq))
 
@@ -241,7 +295,7 @@ class TransportRepository(QueueRepository[TransportOperations], Generic[EventT])
         return self._database.write(self._operations.make_due, checked)
 
     def rewrite(self, seq: int, event: EventT) -> bool:
-        """Give a message another event. It keeps its place in its group.
+        """Replace the event of a message, under the rules of `publish`. The message keeps its position in its group.
 
         Returns False, and changes nothing, unless the message waits for its first delivery.
         """
