@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
-
-from sqlalchemy.util import await_only
 
 from qstore.errors import InvalidType
 from qstore.tasks.current import CurrentMessage
 from qstore.tasks.sent import Sent
+from qstore.worker.runtime import Surrounding
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,18 +55,10 @@ class Middleware:
         """
 
 
-@contextmanager
-def entered(name: str, manager: Any, *, is_async: bool) -> Iterator[object]:
-    """Enter a context manager of the application. It cannot suppress an exception. `name`: for the error."""
-    is_awaited = is_async and hasattr(manager, "__aenter__")
-    if not is_awaited and not hasattr(manager, "__enter__"):
+def entered(name: str, manager: Any, *, is_async: bool) -> Surrounding:
+    """Check that the application's function `name` has returned a context manager, and wrap it for `with`."""
+    surrounding = Surrounding(manager, is_async=is_async)
+    if not surrounding.is_awaited and not hasattr(manager, "__enter__"):
         advice = "It cannot be async" if name == "around_send" else "An async one needs async sessions"
         raise InvalidType.of(name, manager, f"a context manager as its result. {advice}")
-    leave = (lambda *error: await_only(manager.__aexit__(*error))) if is_awaited else manager.__exit__
-    value = await_only(manager.__aenter__()) if is_awaited else manager.__enter__()
-    try:
-        yield value
-    except BaseException as error:
-        leave(type(error), error, error.__traceback__)
-        raise
-    leave(None, None, None)
+    return surrounding

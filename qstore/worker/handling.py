@@ -14,7 +14,7 @@ from qstore.worker.delivery import Delivery, State
 from qstore.worker.events import LOST, Reporter, log
 from qstore.worker.handler import session_of_attempt
 from qstore.worker.outcomes import LeaseLost, Reject, Retry, is_conflict
-from qstore.worker.runtime import Runtime
+from qstore.worker.runtime import Runtime, Surrounding
 from qstore.worker.sessions.attempt import AttemptSession, Sessions
 from qstore.worker.sessions.lease import SessionLease
 from qstore.worker.settings import Settings
@@ -226,13 +226,9 @@ class Handling:
                 if self._settings.around is None:
                     self._run_handler(delivery, session, None)
                     return
-                context, leave = self._runtime.enter(self._settings.around(delivery.message.received))
-                try:
+                manager = self._settings.around(delivery.message.received)
+                with Surrounding(manager, is_async=self._runtime.is_async) as context:
                     self._run_handler(delivery, session, context)
-                except BaseException as error:
-                    self._runtime.finish(leave(type(error), error, error.__traceback__))
-                    raise
-                self._runtime.finish(leave(None, None, None))
         finally:
             if session is not None:
                 session.end()

@@ -59,9 +59,23 @@ class Wakeup(Protocol):
         """Wait until it is set, and clear it."""
 
 
+class Surrounding:
+    """Enters a sync or async context manager of the application, and does not let it suppress an exception."""
+
+    def __init__(self, manager: Any, *, is_async: bool) -> None:
+        self._manager, self.is_awaited = manager, is_async and hasattr(manager, "__aenter__")
+
+    def __enter__(self) -> object:
+        return await_only(self._manager.__aenter__()) if self.is_awaited else self._manager.__enter__()
+
+    def __exit__(self, *error: object) -> None:
+        await_only(self._manager.__aexit__(*error)) if self.is_awaited else self._manager.__exit__(*error)
+
+
 class Runtime(ABC):
     """Runs the calls of a worker."""
 
+    is_async = False
     stalled: str
     """What has happened if the worker's own code did not run for a while."""
 
@@ -126,10 +140,6 @@ class Runtime(ABC):
         """Handle a message with context variables of its own."""
         context.run(handle, delivery)
 
-    def enter(self, manager: Any) -> tuple[object, Callable[..., Any]]:
-        """Enter a context manager. Returns its value, and the function that leaves it: pass its result to `finish`."""
-        return manager.__enter__(), manager.__exit__
-
     @abstractmethod
     def pause(self, duration: float) -> None:
         """Sleep."""
@@ -172,6 +182,7 @@ class Threads(Runtime):
 class Greenlets(Runtime):
     """Each handler runs in an asyncio task."""
 
+    is_async = True
     stalled = "the event loop was blocked, for example by a call that belongs in asyncio.to_thread,"
 
     def __init__(self) -> None:
@@ -241,12 +252,6 @@ class Greenlets(Runtime):
                 raise
         finally:
             delivery.interrupt = None
-
-    @override
-    def enter(self, manager: Any) -> tuple[object, Callable[..., Any]]:
-        if not hasattr(manager, "__aenter__"):
-            return super().enter(manager)
-        return await_only(manager.__aenter__()), manager.__aexit__
 
     @override
     def pause(self, duration: float) -> None:
