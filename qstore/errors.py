@@ -1,15 +1,20 @@
 """The errors that qstore raises. `QstoreError` is their base class.
 
+```text
 QstoreError                      .code, and data as attributes
 ├── FormatError                  BINDING_SETUP_FAILED · found, supported, target
-├── StoreBusy                    repeat the call
+├── StoreBusy                    repeat the operation
 ├── StoreFull                    the disk is full, or a size limit is reached
 ├── StaleLease · StaleReceipt    QUEUE_OPERATION_FAILED · is_gone
 ├── InvalidInput                 INVALID_INPUT, also a ValueError · field
 │   ├── InvalidType              also a TypeError
 │   └── PayloadTooLarge          size, limit
 ├── UndecodablePayload           id, raw
-└── BackendUnsupported           names the extra to install or the version needed
+├── BackendUnsupported           names the extra to install or the version needed
+├── NotFinished                  also a TimeoutError
+├── CallFailed                   state, error
+└── NoResult                     the result of a call is not stored
+```
 
 If an operation raises one of these errors, it has changed nothing. Other errors of the database are raised unchanged.
 If the disk or the connection fails during a commit, the operation may or may not have taken effect.
@@ -76,9 +81,9 @@ class FormatError(QstoreError):
 
 
 class StoreBusy(QstoreError):
-    """The write lock was not free in time, or there was a conflict. Nothing was changed: repeat the call.
+    """The write lock was not free in time, or there was a conflict. Nothing was changed: repeat the operation.
 
-    If the call is part of your own transaction, roll back and repeat the whole transaction.
+    If the operation is part of your own transaction, roll back and repeat the whole transaction.
     """
 
 
@@ -124,7 +129,7 @@ class StaleReceipt(QstoreError):
 
 
 class InvalidInput(QstoreError, ValueError):
-    """An argument has an invalid value. Nothing was changed."""
+    """An argument has an invalid value. Nothing was changed. `field`: the name of the argument."""
 
     code = "INVALID_INPUT"
 
@@ -175,7 +180,10 @@ class NotFinished(QstoreError, TimeoutError):
 
 
 class CallFailed(QstoreError):
-    """A call has no result. `state`: `dead`, `cancelled` or `expired`. `error`: that of its last failed attempt."""
+    """A call has ended without success, so it has no result.
+
+    `state`: `dead`, `cancelled` or `expired`. `error`: the error of its last failed attempt, or None.
+    """
 
     def __init__(self, message: str, *, state: str, error: str | None) -> None:
         super().__init__(message)
@@ -183,4 +191,4 @@ class CallFailed(QstoreError):
 
 
 class NoResult(QstoreError):
-    """No result of the call is kept, or the call is unknown, or it is one of another task."""
+    """The result of a call is not stored, the call is unknown, or it belongs to another task."""

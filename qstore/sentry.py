@@ -26,7 +26,22 @@ _instrumented: WeakSet[_Sentry] = WeakSet()
 def instrument(tasks: Tasks) -> None:
     """Give each run of a task a scope and a span in Sentry, and report each failed attempt as one event.
 
-    Call it before or after `sentry_sdk.init`, in the senders and in the workers.
+    Call it in the senders and in the workers, before or after `sentry_sdk.init`. An event has the tags `qstore.task`,
+    `qstore.ref`, `qstore.attempt` and `qstore.dead`, and qstore adds no arguments to it. `Retry` is reported only when
+    it makes a dead letter.
+
+    Args:
+        tasks: The `Tasks` whose failures are reported.
+
+    Raises:
+        BackendUnsupported: The extra `sentry` is not installed.
+
+    Example:
+        ```python
+        import qstore.sentry
+
+        qstore.sentry.instrument(tasks)
+        ```
     """
     if not isinstance(tasks, Tasks):
         raise InvalidType.of("tasks", tasks, "a qstore.Tasks")

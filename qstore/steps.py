@@ -1,6 +1,11 @@
 """Durable steps in a task with `atomic=False`.
 
-After a retry, a crash or a wait, the task runs again from its first line. A step that has ended is not run again.
+After a retry, a crash or a wait, the task runs again from its first line, and its finished steps are replayed from
+their checkpoints. So put each effect into a step, and each value that must not change, such as a random id.
+
+Wrong use makes the call a dead letter at once, with a reason that says what to change: steps in an atomic task, sync
+steps in an async task or the reverse, a repeated name, a step inside another, uncommitted changes before a step, a
+result that cannot be stored, or more than 10,000 steps.
 """
 
 from __future__ import annotations
@@ -27,11 +32,40 @@ R = TypeVar("R")
 
 
 def run(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-    """Call a function, unless an earlier run of the task has finished the step of this name. Returns its result.
+    """Run a function as a step. If an earlier run of the task has finished this step, return its stored result.
 
-    The step ends with a commit of the task's session, which also stores the result. So its rows take effect exactly
-    once, and everything else at least once. If the function raises an exception, the session is rolled back. If the
-    task then begins another step, sleep or wait, the exception is kept, and later runs raise it again.
+    The task needs `atomic=False`. The step ends with a commit of the task's session, which also stores the result. So
+    its rows take effect exactly once, and its other effects at least once. In a task that is called directly, this only
+    calls the function.
+
+    Args:
+        name: Identifies the step in later runs, in at most 500 bytes. It can occur only once in a run, so in a loop put
+            a number into it.
+        function: A sync function. Its result is checked against its return annotation, like the argument of a task, and
+            can have 64 KiB. Return an id, and not an ORM object.
+        *args: The positional arguments of the function.
+        **kwargs: The keyword arguments of the function.
+
+    Returns:
+        The result of the function, decoded from its stored form also in the first run.
+
+    Raises:
+        Exception: The exception of the function, after a rollback of the session. A retry calls the function again. But
+            if the task catches the exception and begins another step, sleep or wait, the exception is stored, and later
+            runs raise it again.
+
+    Example:
+        ```python
+        from uuid import uuid4
+
+        @tasks.task(atomic=False)
+        def refund(order_id: int) -> None:
+            key = steps.run("key", uuid4)  # the same after a retry
+            steps.run("pay", print, "refunding", order_id, "with the key", key)
+
+        refund.send(session, order_id=1)
+        tasks.drain(session)
+        ```
     """
     if not callable(function) or inspect.iscoroutinefunction(function):
         raise InvalidType.of("function", function, "a sync function, and then its arguments. Or await steps.run_async")
@@ -42,23 +76,95 @@ def run(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwarg
 
 
 def sleep(name: str, seconds: Seconds) -> None:
-    """Go on after some seconds. Until then, the call holds no thread and no connection, and uses no attempt."""
+    """Pause the task, also for days. Meanwhile, the call holds no thread and no connection, and uses no attempt.
+
+    This ends the run with an exception that `except Exception` does not catch. After the sleep, the task runs again
+    from its first line. In `tasks.drain`, and in a task that is called directly, this returns at once.
+
+    Args:
+        name: Identifies the step in later runs, in at most 500 bytes. It can occur only once in a run, so in a loop put
+            a number into it.
+        seconds: Seconds or a `timedelta`, counted from the first run that has reached this sleep.
+
+    Example:
+        ```python
+        @tasks.task(atomic=False)
+        def remind(order_id: int) -> None:
+            steps.sleep("one day", 86_400)
+            steps.run("mail", print, "please review the order", order_id)
+
+        remind.send(session, order_id=1)
+        tasks.drain(session)
+        ```
+    """
     duration = _duration("seconds", seconds)
     if (log := _step_log(is_async=False)) is not None:
         log.sleep(name, duration, sys.exception())
 
 
 def wait(name: str, signal: str, timeout: Seconds) -> Any:
-    """Return the value of `tasks.signal`, and sleep until there is one. NoSignal after `timeout` seconds."""
+    """Pause the task until `tasks.signal` sends a signal, and return the signal's value.
+
+    The call waits as in `sleep`. A signal that was sent earlier counts as long as it is kept, by default for 7 days.
+
+    Args:
+        name: Identifies the step in later runs, in at most 500 bytes. It can occur only once in a run, so in a loop put
+            a number into it.
+        signal: The name of the signal, in at most 500 bytes.
+        timeout: Seconds or a `timedelta`, counted from the first run that has reached this wait.
+
+    Returns:
+        The JSON value of the signal.
+
+    Raises:
+        NoSignal: The timeout has passed. Unless the task catches this, its call becomes a dead letter.
+        QstoreError: The task was called directly. In a test, use `tasks.drain`.
+
+    Example:
+        ```python
+        @tasks.task(atomic=False)
+        def refund(order_id: int) -> None:
+            answer = steps.wait("approval", f"approved:{order_id}", timeout=86_400)
+            print("approved by", answer["by"])
+
+        refund.send(session, order_id=1)
+        tasks.signal(session, "approved:1", {"by": "ada"})
+        tasks.drain(session)
+        ```
+    """
     checked = _check_wait(signal, timeout)
     return _in_delivery("wait", is_async=False).wait(name, *checked, sys.exception())
 
 
 def wait_for(name: str, calls: AnyCall | Iterable[AnyCall], *, despite_dead: bool = False) -> None:
-    """Sleep until other calls have ended. `calls`: one or several, as `tasks.status` takes them.
+    """Pause the task until other calls have ended. The call waits as in `sleep`.
 
-    Raises `qstore.CallFailed` if one of them was cancelled or has expired. A dead letter among them holds the task back
-    until it is redriven and succeeds, unless `despite_dead`.
+    Two calls that wait for each other are not noticed: cancel one of them.
+
+    Args:
+        name: Identifies the step in later runs, in at most 500 bytes. It can occur only once in a run, so in a loop put
+            a number into it.
+        calls: Up to 100,000 calls of the same `Tasks`, or a single one, each as a `Sent`, a `CallStatus` or a `ref`. An
+            unknown call holds nothing back. Waiting for the task's own call, or for a later call of its group, makes a
+            dead letter.
+        despite_dead: Also go on if one of the calls is a dead letter. By default, the task waits until that call is
+            retried and succeeds, or is removed.
+
+    Raises:
+        CallFailed: One of the calls was cancelled or has expired. Unless the task catches this, its call becomes a dead
+            letter.
+        QstoreError: The task was called directly. In a test, use `tasks.drain`.
+
+    Example:
+        ```python
+        @tasks.task(atomic=False)
+        def charge_all(session: Session, ids: list[int]) -> None:
+            calls = steps.run("send", charge.send_many, session, [{"order_id": id} for id in ids])
+            steps.wait_for("charges", calls)
+
+        charge_all.send(session, ids=[7, 8])
+        tasks.drain(session)
+        ```
     """
     _check_despite_dead(despite_dead)
     _in_delivery("wait_for", is_async=False).wait_for(name, calls, sys.exception(), despite_dead=despite_dead)
@@ -69,7 +175,34 @@ async def run_async(name: str, function: Callable[P, Awaitable[R]], /, *args: P.
 @overload
 async def run_async(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 async def run_async(name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """As `run`, in an async task. A sync function runs in the event loop."""
+    """Run a function as a step of an async task, with the rules of `run`.
+
+    If an earlier run of the task has finished this step, this returns its stored result. The task needs `atomic=False`.
+
+    Args:
+        name: Identifies the step in later runs, in at most 500 bytes. It can occur only once in a run, so in a loop put
+            a number into it.
+        function: An async function, or a sync one, which runs in the event loop. Its result is checked against its
+            return annotation, and can have 64 KiB.
+        *args: The positional arguments of the function.
+        **kwargs: The keyword arguments of the function.
+
+    Returns:
+        The result of the function, decoded from its stored form also in the first run.
+
+    Raises:
+        Exception: The exception of the function, as for `run`.
+
+    Example:
+        ```python
+        async def open_ticket(order_id: int) -> str:
+            return f"T-{order_id}"
+
+        @tasks.task(atomic=False)
+        async def refund(order_id: int) -> None:
+            print(await steps.run_async("ticket", open_ticket, order_id))
+        ```
+    """
     if not callable(function):
         raise InvalidType.of("function", function, "a function, and then its arguments")
 
@@ -82,20 +215,78 @@ async def run_async(name: str, function: Callable[..., Any], /, *args: Any, **kw
 
 
 async def sleep_async(name: str, seconds: Seconds) -> None:
-    """As `sleep`, in an async task."""
+    """Pause an async task, with the rules of `sleep`. Meanwhile, the call holds no connection and uses no attempt.
+
+    Args:
+        name: Identifies the step in later runs, in at most 500 bytes. It can occur only once in a run, so in a loop put
+            a number into it.
+        seconds: Seconds or a `timedelta`, counted from the first run that has reached this sleep.
+
+    Example:
+        ```python
+        @tasks.task(atomic=False)
+        async def remind(order_id: int) -> None:
+            await steps.sleep_async("one day", 86_400)
+            await steps.run_async("mail", print, "please review the order", order_id)
+        ```
+    """
     duration = _duration("seconds", seconds)
     if (log := _step_log(is_async=True)) is not None:
         await greenlet_spawn(log.sleep, name, duration, sys.exception())
 
 
 async def wait_async(name: str, signal: str, timeout: Seconds) -> Any:  # noqa: ASYNC109  it outlasts the task
-    """As `wait`, in an async task."""
+    """Pause an async task until `tasks.signal` sends a signal, with the rules of `wait`.
+
+    Args:
+        name: Identifies the step in later runs, in at most 500 bytes. It can occur only once in a run, so in a loop put
+            a number into it.
+        signal: The name of the signal, in at most 500 bytes.
+        timeout: Seconds or a `timedelta`, counted from the first run that has reached this wait.
+
+    Returns:
+        The JSON value of the signal.
+
+    Raises:
+        NoSignal: The timeout has passed. Unless the task catches this, its call becomes a dead letter.
+        QstoreError: The task was called directly. In a test, use `tasks.drain`.
+
+    Example:
+        ```python
+        @tasks.task(atomic=False)
+        async def refund(order_id: int) -> None:
+            answer = await steps.wait_async("approval", f"approved:{order_id}", timeout=86_400)
+            print("approved by", answer["by"])
+        ```
+    """
     checked = _check_wait(signal, timeout)
     return await greenlet_spawn(_in_delivery("wait", is_async=True).wait, name, *checked, sys.exception())
 
 
 async def wait_for_async(name: str, calls: AnyCall | Iterable[AnyCall], *, despite_dead: bool = False) -> None:
-    """As `wait_for`, in an async task."""
+    """Pause an async task until other calls have ended, with the rules of `wait_for`.
+
+    Args:
+        name: Identifies the step in later runs, in at most 500 bytes. It can occur only once in a run, so in a loop put
+            a number into it.
+        calls: Up to 100,000 calls of the same `Tasks`, or a single one, each as a `Sent`, a `CallStatus` or a `ref`. An
+            unknown call holds nothing back. Waiting for the task's own call, or for a later call of its group, makes a
+            dead letter.
+        despite_dead: Also go on if one of the calls is a dead letter. By default, the task waits until that call is
+            retried and succeeds, or is removed.
+
+    Raises:
+        CallFailed: One of the calls was cancelled or has expired. Unless the task catches this, its call becomes a dead
+            letter.
+        QstoreError: The task was called directly. In a test, use `tasks.drain`.
+
+    Example:
+        ```python
+        @tasks.task(atomic=False)
+        async def send_summary(refs: list[str]) -> None:
+            await steps.wait_for_async("charges", refs, despite_dead=True)
+        ```
+    """
     _check_despite_dead(despite_dead)
     log = _in_delivery("wait_for", is_async=True)
     await greenlet_spawn(log.wait_for, name, calls, sys.exception(), despite_dead=despite_dead)

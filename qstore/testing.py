@@ -25,7 +25,22 @@ __all__ = ["ManualClock", "TemporaryStores", "qstore_clock", "qstore_stores"]
 
 
 class ManualClock:
-    """A clock that stands still until you move it. Pass it to a store on SQLite: `clock=`."""
+    """A clock that stands still until you move it. Pass it as `clock=` to `Tasks` or to a store on SQLite.
+
+    Args:
+        now: The time at the start, in epoch seconds. By default, the real time.
+
+    Example:
+        ```python
+        from qstore.testing import ManualClock
+
+        clock = ManualClock()
+        with qstore.LocalKvRepository.open("data", clock=clock) as kv:
+            kv.put("code", b"1234", ttl=60)
+            clock.advance(61)
+            assert kv.get("code") is None
+        ```
+    """
 
     def __init__(self, now: float | None = None) -> None:
         self.now = time.time() if now is None else now
@@ -36,12 +51,33 @@ class ManualClock:
         return self.now
 
     def advance(self, seconds: float) -> None:
-        """Let time pass: leases and keys expire, and delays end."""
+        """Let time pass: leases and keys expire, and delays end.
+
+        Args:
+            seconds: How far the clock moves.
+        """
         self.now += seconds
 
 
 class TemporaryStores:
-    """Opens stores in a temporary directory. They use `clock`."""
+    """Opens stores on temporary files. The fixture `qstore_stores` creates and closes this object.
+
+    Args:
+        directory: The directory for the files.
+        clock: The clock of all stores.
+
+    Example:
+        ```python
+        from qstore.testing import TemporaryStores
+
+        def test_a_delayed_message_waits(qstore_stores: TemporaryStores) -> None:
+            queue = qstore_stores.localqueue()
+            queue.send({"to": "ada"}, delay=60)
+            assert not queue.receive()
+            qstore_stores.clock.advance(60)
+            assert queue.receive()
+        ```
+    """
 
     def __init__(self, directory: Path, clock: ManualClock) -> None:
         self.directory = directory
@@ -53,7 +89,11 @@ class TemporaryStores:
     @overload
     def transport(self, event_type: type[EventT] | TypeAdapter[EventT]) -> TransportRepository[EventT]: ...
     def transport(self, event_type: Any = Event) -> Any:
-        """Open the transport."""
+        """Open the transport.
+
+        Args:
+            event_type: The type of its events, or a pydantic `TypeAdapter`.
+        """
         opened = TransportRepository.open(self.directory, event_type=event_type, clock=self.clock, durability="normal")
         return self._opened.enter_context(opened)
 
@@ -62,7 +102,7 @@ class TemporaryStores:
         return self._opened.enter_context(LocalKvRepository.open(self.directory, clock=self.clock, durability="normal"))
 
     def localqueue(self) -> LocalQueueRepository:
-        """Open the queue."""
+        """Open the localqueue."""
         return self._opened.enter_context(
             LocalQueueRepository.open(self.directory, clock=self.clock, durability="normal")
         )

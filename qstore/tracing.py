@@ -22,10 +22,25 @@ DELAYED = "qstore-delayed"
 
 
 def instrument(tasks: Tasks, *, tracer_provider: TracerProvider | None = None) -> None:
-    """Create a span for each send and each delivery. By default, with the global provider.
+    """Trace all tasks with OpenTelemetry. Call it in the senders and in the workers.
 
-    The context travels in the headers of the message. Each delivery has a link to the span of the sender. That span is
-    also the parent at the first attempt, unless the message was sent with a delay.
+    Each send gets a span `send QUEUE`, and each run a span `process QUEUE` with a link to the sender's span. The
+    context travels in the headers of the call. At the first attempt, the sender's span is also the parent, unless the
+    call was sent with `delay` or `at`.
+
+    Args:
+        tasks: The `Tasks` to trace.
+        tracer_provider: By default, the global provider.
+
+    Raises:
+        BackendUnsupported: The extra `opentelemetry` is not installed.
+
+    Example:
+        ```python
+        import qstore.tracing
+
+        qstore.tracing.instrument(tasks)
+        ```
     """
     if not isinstance(tasks, Tasks):
         raise InvalidType.of("tasks", tasks, "a qstore.Tasks")

@@ -40,10 +40,18 @@ class _Running:
 @old_pickles(sent_at=None)
 @dataclass(frozen=True, slots=True)
 class CurrentMessage(_Running):
-    """The message that a task is handling. `group` is None in a queue without order.
+    """The message of the running call, as `current_message` returns it and middleware gets it.
 
-    `scheduled_for`: the tick, if a schedule has sent the message. `sent_at`: None for an old message of an ordered
-    queue.
+    Attributes:
+        id: The id of the message in its queue.
+        queue: The name of the queue.
+        kind: The name of the task.
+        group: The group of the call. `None` unless the queue is ordered.
+        attempt: The number of this attempt, from 1.
+        is_last_attempt: Whether the call becomes a dead letter if this attempt fails.
+        scheduled_for: The time of the tick in UTC, if a schedule has sent the call.
+        headers: The JSON values of `options(headers=…)` and of middleware.
+        sent_at: When the call was sent, in UTC. `None` in an ordered queue if the sender has not recorded it.
     """
 
     id: int
@@ -73,12 +81,29 @@ class CurrentMessage(_Running):
         return delivery is not None and (delivery.is_abandoned or delivery.is_stopping)
 
     def raise_if_stopped(self) -> None:
-        """End the task if `should_stop` is true. After a shutdown, the call goes on elsewhere, without an attempt."""
+        """End the task if `should_stop` is true. Call it between two pieces of work in a long sync task.
+
+        The exception is not caught by `except Exception`. After a shutdown, another worker runs the task again, and
+        this uses no attempt. Do not `return` instead, because that counts as a success.
+        """
         if self.should_stop:
             raise Interrupted("the task has stopped early")
 
     def report_progress(self, done: float, of: float | None = None, note: str | None = None) -> None:
-        """Let `tasks.status` show how far the task is. This runs no statement: do not await it."""
+        """Let `tasks.status` and the dashboard show how far the task is.
+
+        This runs no statement, so call it as often as you like, and do not await it. The worker writes the newest value
+        at most once a second. On SQLite, it cannot do so while the task holds the write lock: use `atomic=False`, and
+        commit before slow work.
+
+        Args:
+            done: How much is done, in any unit.
+            of: How much there is to do in all, if that is known.
+            note: A text for people. Its first 1,000 characters are kept.
+
+        Raises:
+            InvalidInput: A number is negative or not finite, or an argument has the wrong type.
+        """
         _check_number("done", done)
         if of is not None:
             _check_number("of", of)

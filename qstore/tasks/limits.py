@@ -18,11 +18,33 @@ LONGEST_VALUE = 100
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """The option `limit` of a task. It holds across all workers and queues of a `Tasks`.
+    """A concurrency limit, a rate limit or both, for the option `limit` of a task.
 
-    At most `at_once` calls run at a time, and at most `rate` start in any `period` seconds. `by`: a parameter of the
-    task, each of whose values has the limit for itself. `name`: by default that of the task. Tasks whose limits have
-    the same name share it. A task can have a list of limits with different names.
+    It holds across all workers and queues of a `Tasks`. A limit never refuses a send: a call beyond it stays queued,
+    holds no thread and uses no attempt. It adds no threads either, so also set the worker's `concurrency`.
+
+    Args:
+        at_once: At most this number of calls run at a time, from 1 to 1,000,000. A call counts as long as it has its
+            lease, so not while it sleeps or waits for a retry, and not after its timeout.
+        rate: At most this number of calls start in any `period`, from 1 to 1,000,000. After a quiet period, they start
+            at once: for even spacing, use `rate=1` with a short period. A retry is a start. Going on after a sleep, a
+            wait or a shutdown is not.
+        period: The period of `rate`, in seconds or as a `timedelta`.
+        by: The name of a parameter of the task. Each of its values, such as each customer, has the limit for itself.
+        name: Tasks share a limit that has the same name, and must then define it alike. By default, the name of the
+            task.
+
+    Raises:
+        InvalidInput: Neither `at_once` nor `rate` is given, or an argument is invalid.
+
+    Example:
+        ```python
+        for_each_account = qstore.Limit(name="account", at_once=3, by="account_id")
+        in_all = qstore.Limit(name="crm", rate=10, period=1)
+
+        @tasks.task(limit=[for_each_account, in_all])
+        def synchronize(account_id: int) -> None: ...
+        ```
     """
 
     at_once: int | None = None

@@ -14,11 +14,12 @@ from qstore.worker.runtime import Surrounding
 
 @dataclass(frozen=True, slots=True)
 class Sending:
-    """One `send`, `send_many`, `send_on_commit` or tick, as `Middleware.around_send` gets it."""
+    """One `send`, `send_many`, `send_on_commit` or tick of a schedule, as `Middleware.around_send` gets it."""
 
     kind: str
     """The name of the task."""
     queue: str
+    """The name of the queue."""
     is_delayed: bool
     """Whether the send has `delay` or `at`."""
     headers: dict[str, Any]
@@ -28,12 +29,39 @@ class Sending:
 
 
 class Middleware:
-    """Surrounds all sends and runs of tasks. Override some methods, and pass an instance to `Tasks.add_middleware`."""
+    """Code that surrounds all sends and all runs of tasks, for example to pass on a tenant or a trace.
+
+    Override some of the methods, and pass an instance to `Tasks.add_middleware`.
+
+    Example:
+        ```python
+        from contextlib import contextmanager
+
+        class Tenants(qstore.Middleware):
+            @contextmanager
+            def around_send(self, sending):
+                sending.headers.setdefault("tenant", "acme")
+                yield
+
+            @contextmanager
+            def around_run(self, message):
+                print(message.kind, "runs for", message.headers.get("tenant"))
+                yield
+
+        tasks.add_middleware(Tenants())
+        charge.send(session, order_id=7)
+        tasks.drain(session)
+        ```
+    """
 
     def around_send(self, sending: Sending) -> AbstractContextManager[object]:  # noqa: ARG002  for subclasses
-        """Return a context manager for a send. It runs with the context variables of the sender.
+        """Return a sync context manager that surrounds a send. It has the context variables of the sender.
 
-        An exception before the write refuses the send.
+        It runs once for `send_many`, and for `send_on_commit` at the call and not at the commit. An exception before
+        the write refuses the send, and so does a header that is no JSON.
+
+        Args:
+            sending: Describes the send. Change its `headers` to pass values to `around_run`.
         """
         return nullcontext()
 
@@ -41,17 +69,27 @@ class Middleware:
         self,
         message: CurrentMessage,  # noqa: ARG002  for subclasses
     ) -> AbstractContextManager[object] | AbstractAsyncContextManager[object]:
-        """Return a context manager for the worker's `around`, the task and its commit. It suppresses no exception.
+        """Return a context manager that surrounds the worker's `around`, the task and its commit.
 
-        It can use `current_session()`, and can be async in an async worker. Not each exception that it sees is a
-        failure: a sleep or a wait also ends the run with one.
+        It also runs in `tasks.drain`, can use `current_session()`, and can be async in an async worker. It cannot
+        suppress an exception. Not each exception that it sees is a failure: a sleep or a wait also ends the run with
+        one.
+
+        Args:
+            message: The message of the call, with its `arguments` and `headers`.
         """
         return nullcontext()
 
     def on_failure(self, message: CurrentMessage, error: BaseException, *, is_dead: bool) -> object:
-        """Called when a worker has stored a failed attempt or a dead letter. It can be async, and must be quick.
+        """React to a failed attempt or a dead letter that a worker has stored, also after a timeout or a crash.
 
-        If the task has run, this has the context variables of `around_run`. Its own exception is only logged.
+        This method can be async, and must be quick. If the task has run, it has the context variables of `around_run`.
+        Its own exception is only logged. Waiting, postponing, cancelling and expiry are no failures.
+
+        Args:
+            message: The message of the call.
+            error: The exception with which the attempt has failed.
+            is_dead: Whether the call has become a dead letter. Otherwise, it will be retried.
         """
 
 

@@ -54,9 +54,18 @@ class CallQueries(Catalog):
 
     @cached_property
     def Call(self) -> type[model.Call]:  # noqa: N802  it is a class
-        """A mapped class with a row for each known call of these queues. Use it only for reading, with `select()`.
+        """A read-only mapped class with a row for each known call, for `select()` and joins with your tables.
 
-        Its attributes are those of `CallStatus` except `progress`, and `id`. `arguments` is a JSON column.
+        It has `id` and the fields of `CallStatus` except `progress`. `arguments` is a JSON column. A query parses every
+        message unless it names the `id`, so prefer `find` in a large queue.
+
+        Example:
+            ```python
+            from sqlalchemy import select
+
+            is_for_order = tasks.Call.arguments["order_id"].as_integer() == Order.id
+            rows = session.execute(select(Order.total, tasks.Call.state).join(tasks.Call, is_for_order)).all()
+            ```
         """
         return model.mapped_class(self._tables, self.clock)
 
@@ -65,7 +74,22 @@ class CallQueries(Catalog):
     @overload
     def status(self, bind: AsyncBind, call: AnyCall) -> Coroutine[Any, Any, CallStatus | None]: ...
     def status(self, bind: Any, call: AnyCall) -> Any:
-        """Return what is known about a call, or None. `call`: a `Sent`, a `CallStatus`, or its `ref`."""
+        """Return the state of a call, with its attempts, error and progress. This takes no write lock.
+
+        Args:
+            bind: A session, a connection, an engine or a `sessionmaker`. With an async one, await the result.
+            call: A `Sent`, a `CallStatus`, or the `ref` of a call.
+
+        Returns:
+            The `CallStatus`, or `None` for an unknown call, such as one that has succeeded longer ago than the worker's
+            `history`.
+
+        Example:
+            ```python
+            ref = charge.send(engine, order_id=7).ref
+            assert tasks.status(engine, ref).state == "queued"
+            ```
+        """
         return self._run_on_calls(bind, lambda calls: calls.status(ref_of(call)))
 
     @overload
@@ -73,9 +97,21 @@ class CallQueries(Catalog):
     @overload
     def steps(self, bind: AsyncBind, call: AnyCall) -> Coroutine[Any, Any, list[StepStatus]]: ...
     def steps(self, bind: Any, call: AnyCall) -> Any:
-        """Return the steps, sleeps and waits of a call, oldest first. An unknown call has none.
+        """Return the finished steps of a call, and its sleeps and waits.
 
-        A succeeded or cancelled call keeps its last 100 as long as its history, without their results.
+        Args:
+            bind: A session, a connection, an engine or a `sessionmaker`. With an async one, await the result.
+            call: A `Sent`, a `CallStatus`, or the `ref` of a call.
+
+        Returns:
+            The steps, oldest first, or an empty list for an unknown call. A call that has succeeded or was cancelled
+            keeps its last 100 steps as long as its history, without their results.
+
+        Example:
+            ```python
+            for step in tasks.steps(engine, "default:1"):
+                print(step.name, step.duration, step.error)
+            ```
         """
         return self._run_on_calls(bind, lambda calls: calls.steps(ref_of(call)))
 
@@ -86,11 +122,32 @@ class CallQueries(Catalog):
         self, bind: AsyncBind, *, limit: int = 100, **conditions: Unpack[Conditions]
     ) -> Coroutine[Any, Any, list[CallStatus]]: ...
     def find(self, bind: Any, *, limit: int = 100, **conditions: Any) -> Any:
-        """Return the newest calls that meet all conditions. Those without a `sent_at` come last.
+        """Return the newest calls that meet all conditions.
 
-        - `task` (a task or its name), `queue`, `group`, and `state` (one or several).
-        - `arguments`: top-level values that must be equal, as `send` encodes them. A default is not found.
-        - `since`, `until`: the earliest and the latest `sent_at`. An aware datetime, or a duration such as `"12h"`.
+        The search stops when it has enough calls. For a rare argument, it reads every call.
+
+        Args:
+            bind: A session, a connection, an engine or a `sessionmaker`. With an async one, await the result.
+            limit: The most calls to return.
+            task: A task or its name.
+            queue: The name of a queue.
+            state: One or several of `queued`, `running`, `succeeded`, `dead`, `cancelled` and `expired`.
+            group: A group of an ordered queue.
+            arguments: Top-level arguments that must be equal, by name. Defaults are not stored, so they are not found.
+            since: The earliest `sent_at`: an aware datetime, or a duration before now, such as `"12h"`.
+            until: The latest `sent_at`, in the same form.
+
+        Returns:
+            The `CallStatus` of each call, newest first. Calls without a `sent_at` come last.
+
+        Raises:
+            InvalidInput: A condition is unknown or invalid.
+
+        Example:
+            ```python
+            for call in tasks.find(engine, task=charge, state="dead", since="12h"):
+                print(call.ref, call.arguments, call.error)
+            ```
         """
         filter = self._filter(conditions)
         return self._run_on_calls(bind, lambda calls: calls.find(filter, limit).calls)
@@ -100,7 +157,29 @@ class CallQueries(Catalog):
     @overload
     def cancel(self, bind: AsyncBind, call: AnyCall) -> Coroutine[Any, Any, bool]: ...
     def cancel(self, bind: Any, call: AnyCall) -> Any:
-        """Cancel a call that is queued, running or dead. Returns whether it did. The bind decides who commits."""
+        """Cancel a call that is queued, running or dead.
+
+        A running task can commit nothing more, and is not retried. Within 2 seconds, an async task gets a
+        `CancelledError`, and a sync task sees `current_message().should_stop`.
+
+        Args:
+            bind: With a session or a connection, this is part of your transaction. With an engine or a `sessionmaker`,
+                it is committed now. With an async one, await the result.
+            call: A `Sent`, a `CallStatus`, or the `ref` of a call.
+
+        Returns:
+            Whether the call was cancelled. `False` if it is unknown, has succeeded or expired, or was cancelled before.
+
+        Raises:
+            InvalidInput: A task cancels its own call in a session or connection. Let it return, or raise `Reject`.
+
+        Example:
+            ```python
+            sent = charge.send(engine, order_id=7)
+            assert tasks.cancel(session, sent)
+            session.commit()
+            ```
+        """
         if ref_of(call) == self._own_ref() and not isinstance(sync_bind(bind) if is_async(bind) else bind, ENGINES):
             found = "found that of the running task, whose session could then commit nothing"
             raise InvalidInput("call", f"expected another call, {found}. To end the task, return, or raise Reject")
@@ -111,10 +190,30 @@ class CallQueries(Catalog):
     @overload
     def cancel_all(self, bind: AsyncBind, **conditions: Unpack[Conditions]) -> Coroutine[Any, Any, int]: ...
     def cancel_all(self, bind: Any, **conditions: Any) -> Any:
-        """Cancel the calls that meet the conditions of `find`, at least one. Returns how many it has cancelled.
+        """Cancel the queued, running and dead calls that meet all conditions. A task never cancels its own call here.
 
-        With an engine, it commits in batches, so that the application can go on writing. In a task, it leaves out
-        the task's own call.
+        Args:
+            bind: With a session or a connection, all changes are part of your transaction, which holds their locks.
+                With an engine or a `sessionmaker`, 500 calls are committed at a time, so that the application can go on
+                writing. With an async one, await the result.
+            task: A task or its name.
+            queue: The name of a queue.
+            state: One or several of `queued`, `running`, `succeeded`, `dead`, `cancelled` and `expired`.
+            group: A group of an ordered queue.
+            arguments: Top-level arguments that must be equal, by name. Defaults are not stored, so they are not found.
+            since: The earliest `sent_at`: an aware datetime, or a duration before now, such as `"12h"`.
+            until: The latest `sent_at`, in the same form.
+
+        Returns:
+            The number of cancelled calls.
+
+        Raises:
+            InvalidInput: There is no condition, or a condition is unknown or invalid.
+
+        Example:
+            ```python
+            tasks.cancel_all(engine, task=charge, arguments={"order_id": 5})
+            ```
         """
         filter, own = self._filter(conditions), self._own_ref()
         return self._run_on_calls(bind, lambda calls: calls.cancel_all(filter, but=own))
@@ -124,7 +223,33 @@ class CallQueries(Catalog):
     @overload
     def retry_all(self, bind: AsyncBind, **conditions: Unpack[Conditions]) -> Coroutine[Any, Any, int]: ...
     def retry_all(self, bind: Any, **conditions: Any) -> Any:
-        """Make delayed calls due now, and redrive dead ones. Returns their number. Otherwise as `cancel_all`."""
+        """Retry the calls that meet all conditions: dead calls return to their queue, and delayed calls become due now.
+
+        A dead call keeps its `ref` and its steps, and counts its attempts from 0 again. Running calls do not change.
+
+        Args:
+            bind: With a session or a connection, all changes are part of your transaction, which holds their locks.
+                With an engine or a `sessionmaker`, 500 calls are committed at a time, so that the application can go on
+                writing. With an async one, await the result.
+            task: A task or its name.
+            queue: The name of a queue.
+            state: One or several of `queued`, `running`, `succeeded`, `dead`, `cancelled` and `expired`.
+            group: A group of an ordered queue.
+            arguments: Top-level arguments that must be equal, by name. Defaults are not stored, so they are not found.
+            since: The earliest `sent_at`: an aware datetime, or a duration before now, such as `"12h"`.
+            until: The latest `sent_at`, in the same form.
+
+        Returns:
+            The number of changed calls.
+
+        Raises:
+            InvalidInput: There is no condition, or a condition is unknown or invalid.
+
+        Example:
+            ```python
+            tasks.retry_all(engine, task=charge, state="dead")
+            ```
+        """
         filter = self._filter(conditions)
         return self._run_on_calls(bind, lambda calls: calls.retry_all(filter))
 
@@ -135,10 +260,27 @@ class CallQueries(Catalog):
         self, bind: AsyncBind, name: str, value: Any = None, keep: Seconds = KEEP
     ) -> Coroutine[Any, Any, bool]: ...
     def signal(self, bind: Any, name: str, value: Any = None, keep: Seconds = KEEP) -> Any:
-        """Store a JSON value for `steps.wait`, and wake the calls that wait for it. The bind decides who commits.
+        """Send a signal: store a value for `steps.wait`, and wake the calls that wait for it.
 
-        It is kept for `keep` seconds, so it can come before the wait. During this time, another signal of this name
-        changes nothing, and returns False.
+        Args:
+            bind: With a session or a connection, this is part of your transaction. With an engine or a `sessionmaker`,
+                it is committed now. With an async one, await the result.
+            name: The name for which tasks wait, in at most 500 bytes. Give each round of a conversation a new name.
+            value: A JSON value of at most 64 KiB, which `steps.wait` returns.
+            keep: How long the signal is kept for waits that begin later, in seconds or as a `timedelta`. By default, 7
+                days. A call that is waiting already gets the value, however late it runs.
+
+        Returns:
+            `False` if a signal of this name is still kept. Then nothing has changed.
+
+        Raises:
+            InvalidInput: The value is no JSON or too large, or another argument is invalid.
+
+        Example:
+            ```python
+            tasks.signal(session, "approved:7", {"by": "ada"})
+            session.commit()
+            ```
         """
         check_bind(bind)
         name, kept_for = check_text("name", name, at_most=LONGEST_NAME), seconds("keep", keep, above_zero=True)

@@ -38,9 +38,13 @@ class TaskQueues(ABC):
     """The first one is the outermost."""
 
     def add_middleware(self, middleware: Middleware) -> None:
-        """Let a middleware surround each later send and run, inside those that were added before.
+        """Let a middleware surround each later send and each later run of a task, also in workers that exist already.
 
-        It also reaches the workers that exist already.
+        Args:
+            middleware: An instance of a subclass of `Middleware`. The middleware that is added first is the outermost.
+
+        Raises:
+            InvalidType: It is no instance of `Middleware`.
         """
         if not isinstance(middleware, Middleware):
             raise InvalidType.of("middleware", middleware, "an instance of a subclass of qstore.Middleware")

@@ -40,7 +40,7 @@ _queues_with_tasks: WeakKeyDictionary[MountedStores, set[str]] = WeakKeyDictiona
 
 
 class TaskDecorator(Protocol):
-    """What `tasks.task(…)` returns."""
+    """The type of the decorator that `tasks.task(…)` returns."""
 
     @overload
     def __call__(self, function: Callable[Concatenate[S, P], R], /) -> Task[P, Callable[Concatenate[S, P], R]]: ...
@@ -49,18 +49,47 @@ class TaskDecorator(Protocol):
 
 
 class ContextTaskDecorator(Protocol):
-    """What `tasks.task(context=True, …)` returns."""
+    """The type of the decorator that `tasks.task(context=True, …)` returns."""
 
     def __call__(self, function: Callable[Concatenate[C, P], R], /) -> Task[P, Callable[Concatenate[C, P], R]]:
         """Register a function whose first parameter is for its context."""
 
 
 class Tasks(CallQueries):
-    """Mounts named queues on the base of your models, and registers the functions that workers call.
+    """The task queue of an application: it registers the functions that workers call.
 
-    The first of `queues` is the default of each task. In `ordered_queues`, the messages of a group are handled one at a
-    time, in order. `prefix`, `schema`, `max_payload` and `formats` as in `mount`. `clock`: for tests on SQLite.
-    `defaults`: options of `task` for all tasks, except names, `group` and schedules. A task's own option wins.
+    It adds the tables of its queues, a localkv and the activity store to the metadata of your models. Create them with
+    your next Alembic revision, or with `create_all`. `tasks["charge"]` returns a task by its name, and `"charge" in
+    tasks` tests for one.
+
+    Args:
+        base: Your declarative base, or a `MetaData`.
+        queues: The names of the queues whose calls can run in any order. The first one is the default of each task.
+        ordered_queues: The names of the queues in which the calls of a group run one at a time, in the order of
+            sending. They take no `delay`, `at` or `after`.
+        prefix: The beginning of each table's name.
+        schema: The database schema of the tables, as in `mount`.
+        clock: For tests on SQLite: a function that returns the time in epoch seconds, such as a
+            `qstore.testing.ManualClock`.
+        max_payload: The bytes that a message can have in `queues`. By default, 65,536.
+        formats: `["localkv.v2"]` creates the localkv in this format, as in `mount`.
+        defaults: Options of `task` for all tasks, except `name`, `former_names`, `group`, `cron`, `every` and
+            `timezone`. A task's own option wins.
+
+    Raises:
+        InvalidInput: There is no queue, another `Tasks` with this base and prefix has one of the queues, or an argument
+            is invalid.
+
+    Example:
+        ```python
+        from sqlalchemy.orm import DeclarativeBase
+
+        class Base(DeclarativeBase):
+            pass
+
+        tasks = qstore.Tasks(Base, queues=["default", "emails"], defaults={"max_attempts": 5})
+        Base.metadata.create_all(engine)
+        ```
     """
 
     def __init__(
@@ -123,20 +152,67 @@ class Tasks(CallQueries):
     @overload
     def task(self, /, *, context: Literal[False] = False, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
     def task(self, function: Any = None, /, **options: Any) -> Any:
-        """Register a function. If its first parameter is a session, its changes are committed with the ack.
+        """Register a function as a task. Use it as a decorator, with or without options.
 
-        - `name`: the `kind` of its messages. By default, the name of the function.
-        - `former_names`: other kinds whose messages it receives.
-        - `atomic`: with False, the commits of its session are real, as in a request. Use it for slow work.
-        - `context`: with True, its first parameter gets the value of the context manager of the worker's `around`.
-        - `queue`: by default, the first one. `group`: in an ordered queue, the parameter whose argument is the group.
-        - `max_attempts`, `retry_delay` (seconds, or a function of the attempt), `timeout`: replace those of the worker.
-        - `retry_on`: the exceptions after which the task is tried again. Others make a dead letter at once.
-        - `keep_result`: seconds for which `result` gives the return value. `keep_arguments`: with False, a finished
-          call shows none. `expires`: seconds after which a call that is due no longer starts.
-        - `limit`: a `Limit` for how many calls run at a time, or start in a period. With a list, a call starts when
-          all of them let it.
-        - `cron`, `every`, `timezone`: a schedule, as in `schedule`.
+        If the first parameter is annotated as a `Session` or an `AsyncSession`, or is called `session` and has no
+        annotation, the task gets a session of the worker. Its changes are committed together with the ack, so they take
+        effect exactly once. The other parameters get the arguments of `send`. Durations are seconds or a `timedelta`.
+
+        Args:
+            function: A sync or async function. It can have `**kwargs`, but cannot have `*args`, or be a method or a
+                generator. Put other decorators below this one. They must use `functools.wraps`.
+            name: The name in messages, logs and the dashboard, in at most 200 bytes. By default, the name of the
+                function without its module. Two tasks cannot have the same name.
+            former_names: Earlier names of the task. It also receives the calls that were sent under them.
+            queue: The queue of its calls. By default, the first queue of this `Tasks`.
+            group: In an ordered queue, the name of the parameter whose value is the group of a call. By default, all
+                calls of the task form one group.
+            atomic: With `True`, the task is one transaction, and `session.commit()` takes effect only with the ack.
+                With `False`, each commit is real: use it for slow work and for steps. By default, the worker's setting,
+                which is `True`.
+            context: With `True`, the first parameter gets the value of the context manager of the worker's `around`, in
+                place of a session. Type checkers see this only here, and not in `defaults`. By default, `False`.
+            max_attempts: After this number of failed attempts, the call becomes a dead letter. `None` retries for ever.
+                By default, the worker's setting, which is 12.
+            retry_delay: The time until the next attempt, or a function that takes the number of the failed attempt and
+                returns it, such as `qstore.backoff(30)`. By default, the worker's setting: about 1 s, 2 s, 4 s and so
+                on, up to 10 minutes.
+            retry_on: The exception class, or a tuple of classes, after which the call is retried. Other exceptions make
+                a dead letter at once. `Retry`, any `TimeoutError`, conflicts between transactions, an unavailable
+                database and crashes are retried even with `()`. By default, all exceptions.
+            timeout: After this time, a running attempt counts as failed, and can commit nothing more. An async task is
+                cancelled, but Python cannot stop the thread of a sync task. With steps, it applies to each run. By
+                default, the worker's setting, which is an hour.
+            expires: A deadline: this long after the call is due, no attempt starts any more, and the call ends as
+                `expired`. It also holds for retries, until the task begins its first step, sleep or wait. It stops no
+                running attempt. By default, there is no deadline.
+            limit: A `Limit` on how many calls run at a time or start in a period, or a list of limits with different
+                names. A call starts when all of them allow it. By default, there is no limit.
+            keep_result: How long the return value is stored for `Task.result`. The value is checked against the return
+                annotation. If it cannot be stored, the call becomes a dead letter without a retry. By default, it is
+                not stored.
+            keep_arguments: With `False`, a finished call keeps no arguments, and its steps keep only the types of their
+                errors. A dead letter still has its whole message. By default, `True`.
+            cron: Send the task at the times of this cron expression, as in `schedule`. The task must be callable
+                without arguments.
+            every: Send the task at this interval, as in `schedule`, in place of `cron`.
+            timezone: The time zone of `cron`, such as `"Europe/Berlin"`. By default, UTC.
+
+        Returns:
+            The `Task`. Calling it calls the function at once, and its `send` leaves the call to a worker.
+
+        Raises:
+            InvalidInput: The name is taken, an option is unknown or invalid, or the function cannot be a task.
+
+        Example:
+            ```python
+            @tasks.task(max_attempts=5, retry_delay=qstore.backoff(30), retry_on=OSError)
+            def ship(session: Session, order_id: int) -> None:
+                session.get_one(Order, order_id).state = "shipped"
+
+            ship.send(session, order_id=1)
+            session.commit()
+            ```
         """
         if unknown := options.keys() - OPTIONS:
             raise InvalidType(min(unknown), f"a task has no such option. Expected {', '.join(OPTIONS)}")
@@ -156,7 +232,7 @@ class Tasks(CallQueries):
         return task
 
     def __getitem__(self, name: str) -> Task[..., Any]:
-        """Return the task of a name or former name. The KeyError suggests similar names."""
+        """Return the task that has or had this name. If there is none, the KeyError suggests similar names."""
         if (task := self.lookup(name)) is None:
             similar = " or ".join(map(repr, get_close_matches(str(name), self.registered)))
             advice = f"Did you mean {similar}?" if similar else "Import its module"
@@ -170,7 +246,19 @@ class Tasks(CallQueries):
         return iter(self.registered)
 
     def check(self) -> None:
-        """Raise one InvalidInput that lists each task whose calls cannot be sent, because of a parameter's type."""
+        """Check that the arguments of each task can be encoded. Call it in a test, after all tasks are imported.
+
+        A worker logs the same problems when it starts.
+
+        Raises:
+            InvalidInput: It lists each parameter whose type pydantic does not know, or whose type cannot be resolved,
+                for example because it is imported only under `TYPE_CHECKING`.
+
+        Example:
+            ```python
+            tasks.check()
+            ```
+        """
         if problems := self.problems():
             raise InvalidInput("tasks", "\n- ".join(["these cannot be sent:", *problems]))
 
@@ -184,10 +272,35 @@ class Tasks(CallQueries):
         timezone: str | None = None,
         arguments: Mapping[str, Any] | None = None,
     ) -> None:
-        """Let the workers of its queue send a task at regular times.
+        """Let the workers of a task's queue send the task at regular times.
 
-        `cron`: five fields, in `timezone` (by default UTC). Or `every`: seconds, counted from the epoch. `name`: by
-        default, that of the task.
+        One worker sends each tick. A tick is skipped while the call of the previous tick is still queued or running.
+        Declaring the same schedule again changes nothing.
+
+        Args:
+            task: A task of this `Tasks`.
+            name: The name of the schedule, in at most 256 bytes. By default, the name of the task. It must be unique
+                among all `Tasks` with the same base and prefix. A renamed schedule is a new one.
+            cron: Five fields: minute, hour, day of month, month and day of week. The syntax is that of Debian's cron,
+                plus `L` (last day), `5L` (last Friday) and `MON#2` (second Monday). Or `@hourly`, `@daily`, `@weekly`,
+                `@monthly` or `@yearly`.
+            every: An interval in seconds or as a `timedelta`, in place of `cron`, of at least 0.01 s. Ticks are counted
+                from the epoch, so `every=3600` ticks at each full hour of UTC.
+            timezone: The time zone of `cron`, such as `"Europe/Berlin"`. By default, UTC. It cannot be combined with
+                `every`.
+            arguments: The arguments of each call, by name.
+
+        Raises:
+            InvalidInput: Both or neither of `cron` and `every` are given, one of them or the time zone is invalid, the
+                arguments do not fit the task, or another schedule has this name.
+
+        Example:
+            ```python
+            @tasks.task
+            def send_report(region: str) -> None: ...
+
+            tasks.schedule(send_report, cron="0 4 * * *", timezone="Europe/Berlin", arguments={"region": "eu"})
+            ```
         """
         if not isinstance(task, Task) or task.tasks is not self:
             raise InvalidType.of("task", task, "a function that has the decorator `task` of this Tasks")
@@ -216,13 +329,64 @@ class Tasks(CallQueries):
         **options: Unpack[QueueOptions],
     ) -> AsyncWorker: ...
     def worker(self, sessions: Any, *, queues: Any = None, concurrency: Any = None, **options: Any) -> Any:
-        """Return a worker for all queues or for some. It also sends the ticks of their schedules.
+        """Create a worker that runs the tasks, and sends the ticks of their schedules.
 
-        `concurrency`: for each queue, or a dict by queue, in which a missing one gets 1. The other options are those of
-        `Worker`. With async sessions, the worker is async, and runs sync tasks without a session in threads.
+        Start it with `qstore work MODULE:WORKER`, or with its method `run`. Durations are seconds or a `timedelta`. A
+        task's own `atomic`, `max_attempts`, `retry_delay` and `timeout` win over those given here.
 
-        `total_concurrency`: the queues share so many threads, and a queue without a `concurrency` can use all of them.
-        `priorities`: a dict by queue, in which a missing one has 0. A free thread takes a call of the highest queue.
+        Args:
+            sessions: A `sessionmaker` or `scoped_session` for a sync worker, which runs sync tasks. Or an
+                `async_sessionmaker` or `async_scoped_session` for an async worker, which runs async tasks, and in
+                threads the sync tasks that take no session.
+            queues: The names of the queues to serve. By default, all.
+            concurrency: How many calls of a queue run at a time, from 1 to 1,000: one number for each queue, or a dict
+                by queue. A queue without a number gets 1, or with `total_concurrency` up to all threads.
+            total_concurrency: Let all queues share this number of threads or asyncio tasks, from 1 to 1,000. By
+                default, each queue has its own.
+            priorities: A dict by queue, with numbers from -1,000 to 1,000. A missing queue has 0. A free thread takes a
+                call of the highest queue that has one, and equal queues alternate. No running call is interrupted. It
+                needs `total_concurrency`.
+            atomic: With `False`, the commits of tasks are real. By default, `True`.
+            max_attempts: After this number of failed attempts, a call becomes a dead letter. `None` retries for ever.
+                By default, 12.
+            retry_delay: The time until the next attempt, or a function that takes the number of the failed attempt and
+                returns it. By default, `backoff(1)`: about 1 s, 2 s, 4 s and so on, up to 10 minutes.
+            timeout: After this time, a running attempt counts as failed. By default, an hour.
+            visibility: The length of a lease, which the worker renews while it handles the message. If the process
+                dies, another worker gets the message after this time. By default, 30 s.
+            grace: The time that running work has to finish after SIGTERM, Ctrl-C or `stop`. By default, 25 s.
+            worker_id: The name of the worker in leases and logs. By default, the host, the process id and a random
+                suffix.
+            on_event: A function that gets a `WorkerEvent` at the start and for the outcome of each attempt. Its
+                exceptions are only logged.
+            around: A function that takes the message and returns a context manager, such as an application context of
+                Flask. It surrounds each attempt and its commit, and sees their exception, but cannot suppress it.
+            lifespan: A function without arguments that returns a context manager, for example to open clients. `run`
+                and `drain` enter it before the first message, and leave it after the last one. All attempts see the
+                context variables that it sets.
+            min_priority: In an ordered queue, handle only the groups with at least this priority. By default, 0, which
+                is the only value for other queues.
+            handle_signals: Whether SIGTERM and Ctrl-C stop the worker. By default, `True`.
+            options_for: A function that takes the message and returns `MessageOptions` for it. A task's own options
+                win.
+            periodic: A list of sync functions that take an engine and return the seconds until their next call. `run`
+                calls them at its start and then when they are due, one at a time, also while all threads are busy.
+                After an error, a function is called again within 1 to 30 s. They run whichever queues you choose.
+            history: How long a call that has succeeded is kept for `status`, `find` and the dashboard. By default, a
+                day. `None` records no successes. Failures are always recorded.
+
+        Returns:
+            A `Worker`, or for async sessions an `AsyncWorker`.
+
+        Raises:
+            InvalidInput: An option is unknown or invalid, or one of the queues has a task that this worker cannot run:
+                it needs the other kind of session, or has `context=True` without `around`.
+
+        Example:
+            ```python
+            worker = tasks.worker(sessions, total_concurrency=4, priorities={"emails": 1})
+            worker.run()  # until SIGTERM or Ctrl-C
+            ```
         """
         return create_worker(self.schedules, sessions, queues, concurrency, options)
 
@@ -231,7 +395,22 @@ class Tasks(CallQueries):
     @overload
     def sent(self, bind: AsyncBind) -> Coroutine[Any, Any, list[SentCall]]: ...
     def sent(self, bind: Any) -> Any:
-        """For tests: return the waiting messages, also delayed ones, by queue and id. This runs and commits nothing."""
+        """For tests: list the calls that wait in the queues. This runs no task and commits nothing.
+
+        Args:
+            bind: The session of the test, or a connection, an engine or a `sessionmaker`. With an async one, await the
+                result.
+
+        Returns:
+            The calls by queue, and then in the order of sending. They include delayed calls, and those of
+            `send_on_commit` that the session has not committed yet.
+
+        Example:
+            ```python
+            charge.send(session, order_id=7)
+            assert tasks.sent(session)[-1].arguments == {"order_id": 7}
+            ```
+        """
         check_bind(bind)
         if is_async(bind):
             return greenlet_spawn(self.sent, sync_bind(bind))
@@ -249,13 +428,32 @@ class Tasks(CallQueries):
         self, session: AsyncSession | async_scoped_session[Any], *, around: Around | None = None, time_out: bool = False
     ) -> Coroutine[Any, Any, int]: ...
     def drain(self, session: Any, *, around: Around | None = None, time_out: bool = False) -> Any:
-        """For tests: run the waiting calls in this session, also delayed ones and those that they send.
+        """For tests: run the waiting calls in the test's session, and also the calls that they send.
 
-        Returns their number. Commits and rollbacks of the tasks stay inside the session's transaction. If a task
-        fails, its changes are undone, its message stays, and you get its exception. With `atomic=False`, what it has
-        committed stays. `around`: as in `worker`. It ignores sleeps and limits. A call that waits for a missing signal,
-        or for a call that does not end, stays in its queue. With `time_out`, the waits for signals that are open when
-        nothing else can run raise `steps.NoSignal`. Waits that begin after that stay open.
+        The commits and rollbacks of the tasks stay inside the session's transaction. Delays, sleeps, limits and
+        timeouts are ignored, and no ticks of schedules are sent. A call that waits for a missing signal, or for a call
+        that does not end, stays in its queue. To test retries, dead letters or limits, use a worker.
+
+        Args:
+            session: The session of the test. With an `AsyncSession`, await the result.
+            around: The worker's `around`, for tasks with `context=True`.
+            time_out: With `True`, each `steps.wait` that is still waiting when nothing else can run raises
+                `steps.NoSignal`. Waits that begin after that keep waiting.
+
+        Returns:
+            The number of calls that have succeeded.
+
+        Raises:
+            Exception: The first exception of a task, without a retry. The task's changes are undone, except those that
+                it has committed with `atomic=False`, and its call stays in the queue.
+            QstoreError: Tasks have sent each other more than 100 times in a chain.
+
+        Example:
+            ```python
+            charge.send(session, order_id=7)
+            tasks.drain(session)
+            assert session.get_one(Order, 7).state == "paid"
+            ```
         """
         check_callbacks({"around": around}, awaited=False)
         if not isinstance(time_out, bool):

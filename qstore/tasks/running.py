@@ -226,6 +226,23 @@ current_call: ContextVar[RunningCall] = ContextVar("qstore_call")
 
 
 def current_message() -> CurrentMessage | None:
-    """In a task, return its message. None outside of a delivery."""
+    """Return the message of the running call, with which a task can report its progress or stop early.
+
+    Returns:
+        The `CurrentMessage`, or `None` unless a worker or `tasks.drain` runs the task.
+
+    Example:
+        ```python
+        @tasks.task
+        def export(months: int) -> None:
+            for month in range(months):
+                if message := qstore.current_message():
+                    message.raise_if_stopped()
+                    message.report_progress(month, of=months)
+
+        export.send(session, months=12)
+        tasks.drain(session)
+        ```
+    """
     call = current_call.get(None)
     return None if call is None else call.message

@@ -63,7 +63,16 @@ class Definition(Protocol):
 
 
 class Sender(Generic[P]):
-    """Sends calls of a task. With a session or connection, they are part of your transaction."""
+    """Sends the calls of a task with the options that `Task.options` has got. You can use a sender many times.
+
+    Example:
+        ```python
+        in_a_minute = charge.options(delay=60)
+        in_a_minute.send(session, order_id=7)
+        in_a_minute.send(session, order_id=8)
+        session.commit()
+        ```
+    """
 
     def __init__(self, task: Definition, options: SendOptions) -> None:
         self._task, self._options = task, options
@@ -73,10 +82,34 @@ class Sender(Generic[P]):
     @overload
     def send(self, bind: AsyncBind, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Sent]: ...
     def send(self, bind: Any = None, /, *args: Any, **kwargs: Any) -> Any:
-        """Let a worker call the task with these arguments. With an async bind, await the result.
+        """Send a call, so that a worker runs the task with these arguments.
 
-        With an engine or sessionmaker, this is a transaction of its own. InvalidInput if the arguments do not fit the
-        function, or would not arrive as they are.
+        pydantic checks the arguments against the task's annotations, and builds them again in the worker. Without an
+        annotation, an argument can have JSON values, `UUID`, `datetime`, `date`, `time`, `timedelta` and `Decimal`. For
+        an argument that you omit, the default in the worker's code applies.
+
+        Args:
+            bind: With a session or a connection, the call is part of your transaction, and is sent when you commit.
+                With an engine or a `sessionmaker`, it is sent now. With an async one, await the result, except with an
+                engine or a `sessionmaker` in a sync task of an async worker.
+            *args: The positional arguments of the task, without its session or context.
+            **kwargs: The keyword arguments of the task. The options of a send belong in `options`.
+
+        Returns:
+            A `Sent`, whose `ref` names the call.
+
+        Raises:
+            InvalidInput: The arguments do not fit the function, would arrive changed, or contain an ORM object.
+            PayloadTooLarge: The message is larger than the `max_payload` of `Tasks`, by default 64 KiB. This limit does
+                not apply to ordered queues.
+
+        Example:
+            ```python
+            session.add(order := Order(total=25))
+            session.flush()
+            charge.send(session, order_id=order.id)
+            session.commit()  # stores both the order and the call, or neither
+            ```
         """
         check_bind(bind)
         return in_transaction(bind, self._task.tasks.stores.naming, self.message(self._named(args, kwargs)).send)
@@ -88,9 +121,28 @@ class Sender(Generic[P]):
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> None:
-        """Send the call at the session's next commit, in this transaction. A rollback drops it.
+        """Send a call with the session's next commit. Like `session.add`, this runs no statement and is never awaited.
 
-        It checks the arguments now, and runs no statement. Do not await it.
+        Prefer `send`, which returns the call's `ref`. Use this method where no statement should run yet: in sync code
+        of an async application, in listeners such as `before_flush`, or to take SQLite's write lock, or on PostgreSQL
+        the locks of keys and groups, only at the commit.
+
+        The arguments are checked now, and `delay` counts from the commit. A rollback drops the call. So does closing
+        the session without a commit, which logs a warning.
+
+        Args:
+            session: A `Session`, an `AsyncSession` or a scoped session.
+            *args: The positional arguments of the task, without its session or context.
+            **kwargs: The keyword arguments of the task.
+
+        Raises:
+            InvalidInput: As for `send`, or if a listener of the session's `after_commit` calls this.
+
+        Example:
+            ```python
+            charge.send_on_commit(session, order_id=7)
+            session.commit()
+            ```
         """
         found = sync_session(session)
         self.message(self._named(args, kwargs)).send_on_commit(found)
@@ -100,7 +152,25 @@ class Sender(Generic[P]):
     @overload
     def send_many(self, bind: AsyncBind, calls: Iterable[Mapping[str, Any]], /) -> Coroutine[Any, Any, list[Sent]]: ...
     def send_many(self, bind: Any, calls: Iterable[Mapping[str, Any]], /) -> Any:
-        """Send several calls, all or none. Each is a dict of arguments."""
+        """Send several calls, all or none. This is much faster than `send` in a loop.
+
+        Args:
+            bind: With a session or a connection, this is part of your transaction. With an engine or a `sessionmaker`,
+                it is committed now. With an async one, await the result.
+            calls: For each call, a dict of its arguments by name.
+
+        Returns:
+            A `Sent` for each call, in the same order.
+
+        Raises:
+            InvalidInput: As for `send`, or if the sender has the option `unique`.
+
+        Example:
+            ```python
+            charge.send_many(session, [{"order_id": 7}, {"order_id": 8}])
+            session.commit()
+            ```
+        """
         check_bind(bind)
         if self._options.unique is not None:
             raise InvalidInput("unique", "expected none with send_many, because a key is for one message. Use send")
@@ -167,18 +237,49 @@ class DefaultSender(Sender[P]):
         despite_dead: bool = False,
         despite_cancelled: bool = True,
     ) -> Sender[P]:
-        """Return a sender with options.
+        """Return a sender for calls with options. Durations are seconds or a `timedelta`.
 
-        `delay` or `at`: when the call is due; not on ordered queues. `queue`, `group`: in place of those of the task.
-        `unique`: send nothing if a message of this task with this key still waits for its first delivery. With
-        `unique_for`: if one was sent within these seconds. `replace`: the waiting message gets the new arguments and
-        headers. `headers`: JSON values for `current_message()`. `expires`: no attempt starts after this time, or so
-        many seconds after the call is due. `after`: one call or several, as `status` takes them. The call starts
-        when they are no longer queued or running. A dead letter among them holds it back, unless `despite_dead`.
-        With `despite_cancelled=False`, it is cancelled if one of them was cancelled or has expired.
+        Args:
+            delay: The call is due after this time. Not in an ordered queue.
+            at: The call is due at this aware datetime, in place of `delay`. A time in the past means now. Not in an
+                ordered queue.
+            queue: Another queue than that of the task.
+            group: Another group than that of the task. Only in an ordered queue.
+            unique: A key for deduplication. The send is skipped if a call of this task with this key still waits for
+                its first attempt, and `is_new` of the result is then false. The key is free again when a worker has
+                claimed that call, or when the call has expired, was cancelled or was deleted.
+            unique_for: With `unique`: skip the send if a call with this key was sent within this time, whatever has
+                become of that call. A skipped send does not lengthen the time. Not with `replace`.
+            replace: With `unique`: the waiting call gets the new arguments, headers and `expires`. It keeps its time
+                and its queue. If its group changes, it is deleted, and a new call goes to the end of the new group.
+            max_delay: Debounces, together with `unique`, `replace` and `delay`: each send moves the waiting call to
+                `delay` from now, but to at most `max_delay` after its first send. It is at least `delay`. No call moves
+                to an earlier time, and a call that is due stays due.
+            headers: JSON values that travel with the call, such as the id of a request. The task reads them in
+                `current_message().headers`.
+            expires: A deadline, in place of that of the task: no attempt starts after this aware datetime, or this long
+                after the call is due.
+            after: The dependencies of the call: up to 100,000 calls of this `Tasks`, or a single one, each as a `Sent`,
+                a `CallStatus` or a `ref`. The call starts when they are no longer queued or running. Send them in the
+                same transaction or commit them first, because an unknown call holds nothing back. Not in an ordered
+                queue, and not with `unique`.
+            despite_dead: With `after`: also start if a dependency is a dead letter. By default, the call waits until
+                that dependency is retried and succeeds, or is removed.
+            despite_cancelled: With `after`: also start if a dependency was cancelled or has expired. With `False`, the
+                call is then cancelled too, when all of its dependencies have ended.
 
-        `max_delay` debounces, together with `unique`, `replace` and `delay`: each send moves the waiting call to
-        `delay` from now, but to at most `max_delay` seconds after its first send.
+        Returns:
+            A `Sender`, with the methods `send`, `send_many` and `send_on_commit`.
+
+        Raises:
+            InvalidInput: An option is invalid, or does not fit the other options or the queue.
+
+        Example:
+            ```python
+            first = charge.options(unique="order:7", delay=60).send(session, order_id=7)
+            charge.options(after=first, despite_cancelled=False).send(session, order_id=8)
+            session.commit()
+            ```
         """
         queue = self._task.queue if queue is None else self._task.tasks.check_queue(queue)
         options = SendOptions(

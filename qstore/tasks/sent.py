@@ -9,7 +9,14 @@ from qstore.calls.records import CallStatus
 
 @dataclass(frozen=True, slots=True)
 class Sent:
-    """The message of a call. If `is_new` is false, nothing was added, and this is the earlier unique message."""
+    """The result of `send`. Pass it, or its `ref`, to `tasks.status`, `tasks.cancel`, `Task.result` or `after=`.
+
+    Attributes:
+        queue: The name of the call's queue.
+        id: The id of the call's message in this queue.
+        is_new: `False` if `unique` has found an earlier call, so that none was added. `queue` and `id` are then those
+            of the earlier call.
+    """
 
     queue: str
     id: int
@@ -17,7 +24,7 @@ class Sent:
 
     @property
     def ref(self) -> str:
-        """The name of the call, `QUEUE:ID`, for a column or a URL."""
+        """The name of the call, `QUEUE:ID`, for a column or a URL. Refs are easy to guess, so check who asks."""
         return f"{self.queue}:{self.id}"
 
 

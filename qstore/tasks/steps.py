@@ -46,7 +46,25 @@ RETRY_AFTER_CLEANUP = (
 
 
 class NoSignal(Reject, QstoreError):
-    """The timeout of `steps.wait` has passed. Unless the task catches this, its call becomes a dead letter."""
+    """The timeout of `steps.wait` has passed without a signal.
+
+    Unless the task catches this error, its call becomes a dead letter at once. Each later run of the call raises it
+    again.
+
+    Example:
+        ```python
+        @tasks.task(atomic=False)
+        def refund(session: Session, order_id: int) -> None:
+            try:
+                steps.wait("approval", f"approved:{order_id}", timeout=86_400)
+            except steps.NoSignal:
+                session.get_one(Order, order_id).state = "not approved"
+
+        refund.send(session, order_id=1)
+        tasks.drain(session, time_out=True)
+        assert session.get_one(Order, 1).state == "not approved"
+        ```
+    """
 
 
 class ListedCallFailed(CallFailed, Reject):

@@ -61,18 +61,29 @@ SHARED_OPTIONS = tuple(
 
 
 class Task(DefaultSender[P], Generic[P, F]):
-    """A function that `@tasks.task` has registered. Calling it calls the function, now."""
+    """A function that `@tasks.task` has registered. Calling the task calls the function at once, without a worker.
+
+    Example:
+        ```python
+        charge.send(session, order_id=7)  # a worker runs it after the commit
+        charge.options(delay=60).send(session, order_id=8)  # a minute later
+        charge(session, order_id=9)  # an ordinary call
+        session.commit()
+        ```
+    """
 
     def __init__(self, tasks: Catalog, function: F, options: Mapping[str, Any]) -> None:
         parameters = Parameters(function, takes_context=_takes_context(options))
         update_wrapper(self, function, updated=())
         self.tasks, self.function, self.parameters = tasks, function, parameters
         self.name: str = check_text("name", options.get("name", function.__name__), at_most=LONGEST_NAME)
+        """The name of the task in messages, logs and the dashboard."""
         if self.name == "<lambda>":
             raise InvalidInput("name", "a lambda has no name: pass name=")
         former = check_list("former_names", options.get("former_names", ()), "names")
         self.former_names = tuple(check_text("former_names", name, at_most=LONGEST_NAME) for name in former)
         self.queue: str = tasks.check_queue(options.get("queue"))
+        """The queue of its calls, unless `options` names another."""
         self.group: str | None = options.get("group")
         self.is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
         self.message_options = _message_options(options)
@@ -121,10 +132,33 @@ class Task(DefaultSender[P], Generic[P, F]):
         self: Task[P, Callable[..., R]], bind: AsyncBind, call: AnyCall, timeout: Seconds = 0
     ) -> Coroutine[Any, Any, R]: ...
     def result(self, bind: Any, call: AnyCall, timeout: Seconds = 0) -> Any:
-        """Return the value that a call has returned. The task needs `keep_result`. With an async bind, await it.
+        """Return the value that a call of this task has returned. The task needs the option `keep_result`.
 
-        `timeout`: seconds to wait for the call; it needs an engine or a sessionmaker. NotFinished if the call is still
-        queued or running, CallFailed if it is dead, cancelled or expired, and NoResult if no result is kept.
+        Args:
+            bind: A session, a connection, an engine or a `sessionmaker`. With an async one, await the result.
+            call: A `Sent`, a `CallStatus`, or the `ref` of a call.
+            timeout: How long to wait for the call, in seconds or as a `timedelta`. Waiting needs an engine or a
+                `sessionmaker`, because it holds no connection meanwhile.
+
+        Returns:
+            The value, with the type of the task's return annotation.
+
+        Raises:
+            NotFinished: The call is still queued or running after `timeout`. This is also a `TimeoutError`.
+            CallFailed: The call is dead, was cancelled or has expired.
+            NoResult: No result is kept, the call is unknown, or it belongs to another task.
+            InvalidInput: `timeout` is given with a session or a connection.
+
+        Example:
+            ```python
+            @tasks.task(keep_result=3600)
+            def add(a: int, b: int) -> int:
+                return a + b
+
+            sent = add.send(session, 2, 3)
+            tasks.drain(session)  # in production, a worker runs it
+            assert add.result(session, sent) == 5
+            ```
         """
         return results.read(self, bind, call, timeout)
 

@@ -43,7 +43,13 @@ Around = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextMa
 
 @dataclass(frozen=True, slots=True)
 class SentCall:
-    """A message that waits. If no task can read it, `arguments` are its JSON values."""
+    """A call that waits in its queue, as `tasks.sent` lists it.
+
+    Attributes:
+        name: The name of the task. It is empty if the message is no call.
+        queue: The name of the queue.
+        arguments: The arguments that the sender has passed, by name. If no task can decode them, their JSON values.
+    """
 
     name: str
     queue: str

@@ -55,15 +55,51 @@ class AsyncLocalQueue(Protocol[M_co]):
 
 
 class AsyncWorker(BaseWorker):
-    """The async twin of `Worker`: it awaits an async function for each message.
+    """Awaits an async function for each message of a transport or a localqueue, with the rules of `Worker`.
 
-    The arguments are the same, but `session` is an async_sessionmaker or async_scoped_session, and `concurrency` the
-    number of tasks. `on_event` and the context managers of `around` and `lifespan` can be async. A handler is cancelled
-    if it runs longer than `timeout`, or if another worker has taken its message. The functions of `periodic` are sync
-    here too. They get a sync engine, whose sessions do not block the event loop.
+    Start it with `run` or `drain`. Or use `async with`, which handles messages in the background, for example in the
+    lifespan of a web application. If the tables are missing then, the worker logs this, and goes on when they exist.
+    Durations are seconds or a `timedelta`.
 
-    `async with AsyncWorker(…):` handles messages in the background, for example in the lifespan of a web application.
-    If the tables are missing there, the worker logs this, and goes on when they exist.
+    Args:
+        queue: An `AsyncTransportRepository` or an `AsyncLocalQueueRepository` on an engine or a file.
+        handler: An async function that takes the message. With `session`, it takes a session and then the message. It
+            is cancelled if the worker loses its message.
+        session: An `async_sessionmaker` or `async_scoped_session` for the database of the queue. The handler's changes
+            are then committed together with the ack.
+        atomic: With `False`, the handler's commits are real. By default, `True`.
+        concurrency: The number of handlers that run at a time, from 1 to 1,000. By default, 1.
+        max_attempts: The attempts before a dead letter, or `None` for no limit. By default, 12.
+        retry_delay: The time until the next attempt, or a function that returns it. By default, `backoff(1)`.
+        timeout: After this time, a handler is cancelled, and counts as failed. By default, an hour.
+        visibility: The length of a lease. By default, 30 s. While a handler blocks the event loop, no lease is renewed.
+        grace: The time that handlers have to finish when the worker stops. By default, 25 s.
+        worker_id: The name in leases and logs. By default, the host, the process id and a random suffix.
+        on_event: A sync or async function that gets each `WorkerEvent`.
+        around: A function that takes the message and returns a sync or async context manager, which surrounds the
+            handler and its commit.
+        lifespan: A function without arguments that returns a sync or async context manager, which surrounds the whole
+            run.
+        min_priority: In the transport, handle only the groups with at least this priority. By default, 0.
+        handle_signals: Whether SIGTERM and Ctrl-C stop `run` and `drain`. By default, `True`.
+        options_for: A sync function that takes the message and returns `MessageOptions` for it.
+        periodic: A list of sync functions that take a sync engine and return the seconds until their next call. Their
+            statements do not block the event loop, but keep their other work short.
+        history: How long the activity store keeps each success. By default, successes are only counted.
+
+    Raises:
+        InvalidInput: An option is unknown or invalid, the handler has the wrong parameters or is not async, or the
+            sessions are on another database than the queue.
+
+    Example:
+        ```python
+        async def greet(message: qstore.ReceivedMessage) -> None:
+            print("hello", message.payload["name"])
+
+        async with qstore.AsyncLocalQueueRepository.open("data") as queue:
+            await queue.send({"name": "Ada"})
+            await qstore.AsyncWorker(queue, greet, concurrency=10).run()  # until SIGTERM or Ctrl-C
+        ```
     """
 
     _background: AbstractAsyncContextManager[None] | None
@@ -94,26 +130,40 @@ class AsyncWorker(BaseWorker):
         session: Any = None,
         **options: Unpack[WorkerOptions],
     ) -> None:
-        """Check the arguments. The worker starts with `run`, `drain` or `async with`."""
         with asynchronous_extra():
             super().__init__(Settings.checked(queue, handler, session, options, awaited=True))
 
     async def run(self) -> None:
-        """As `Worker.run`. If this task is cancelled, the handlers are cancelled and their messages returned."""
+        """Handle messages until SIGTERM, Ctrl-C or `stop`, and then let the handlers finish within `grace`.
+
+        If the asyncio task that awaits this is cancelled, the handlers are cancelled, and their messages return to the
+        queue.
+
+        Raises:
+            QstoreError: The worker is running already, or all handlers of a queue have ignored their cancellation for a
+                minute.
+        """
         with self._stopping_on_signals():
             log(logging.INFO, "started %s", self)
             await self._start("run")
             log(logging.INFO, "stopped %s", self)
 
     async def drain(self) -> int:
-        """As `Worker.drain`."""
+        """Handle messages until no queue has one that can be delivered now, with the rules of `Worker.drain`.
+
+        Returns:
+            The number of messages that were acked or became dead letters.
+        """
         self._is_stopped = False
         with self._stopping_on_signals(repeat=True):
             return await self._start("drain")
 
     @override
     def stop(self) -> None:
-        """As `Worker.stop`."""
+        """Stop the worker, as SIGTERM does. Do not await this: it returns at once, and any thread can call it.
+
+        If the worker does not run yet, the next `run` returns at once.
+        """
         self._is_stopped = True
         if (run := self._run) is not None:
             run.stop()

@@ -11,10 +11,23 @@ from qstore.validation import Seconds, seconds
 
 
 def backoff(first: Seconds, factor: float = 2, most: Seconds = 600) -> Callable[[int], float]:
-    """Return a function for `retry_delay`: `first` seconds at first, then `factor` times as long each time.
+    """Return a function for `retry_delay` that backs off exponentially.
 
-    Each delay varies by up to 10%, so that messages that have failed together do not return together. None is longer
-    than `most`.
+    Each delay varies by up to 10%, so that messages that have failed together do not return together.
+
+    Args:
+        first: The delay after the first attempt, in seconds or as a `timedelta`. It is above 0, and at most `most`.
+        factor: Each delay is this many times as long as the one before. It is at least 1.
+        most: The longest delay.
+
+    Raises:
+        InvalidInput: An argument is out of its range.
+
+    Example:
+        ```python
+        @tasks.task(retry_delay=qstore.backoff(30, most=3600))  # about 30 s, 60 s, 120 s …
+        def send_mail(to: str) -> None: ...
+        ```
     """
     shortest, longest = seconds("first", first, above_zero=True), seconds("most", most, above_zero=True)
     if isinstance(factor, bool) or not isinstance(factor, (int, float)):

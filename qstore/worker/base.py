@@ -37,10 +37,24 @@ class BaseWorker(ABC):
 
     @classmethod
     def combine(cls, workers: Iterable[Self]) -> Self:
-        """Return one worker for the queues of several. Each queue keeps its handler, concurrency and other options.
+        """Return one worker for the queues of several workers, which do not change.
 
-        It handles signals unless one of them has `handle_signals=False`. It enters a `lifespan` once, also if several
-        of them have it. The given workers do not change. Queues that shared a `total_concurrency` still share it.
+        Each queue keeps its handler, its threads and its options, and queues that shared a `total_concurrency` still
+        share it. The new worker handles signals unless one of the workers has `handle_signals=False`. It enters a
+        `lifespan` once, also if several workers have it.
+
+        Args:
+            workers: At least one worker. All must be sync, or all async.
+
+        Raises:
+            InvalidInput: The list is empty, or has something else than workers of this class.
+
+        Example:
+            ```python
+            default = tasks.worker(sessions, queues=["default"])
+            emails = tasks.worker(sessions, queues=["emails"], max_attempts=3)
+            qstore.Worker.combine([default, emails]).run()
+            ```
         """
         if not isinstance(workers, Iterable):
             raise InvalidType.of("workers", workers, "a list of workers")
@@ -54,7 +68,14 @@ class BaseWorker(ABC):
         return cls.__new__(cls)._with(all_settings)
 
     def only(self, names: Iterable[str]) -> Self:
-        """Return a new worker for some of the `queues`."""
+        """Return a new worker for some of this worker's queues, as `qstore work --queues` does.
+
+        Args:
+            names: At least one of the names in `queues`.
+
+        Raises:
+            InvalidInput: The list is empty, or has an unknown name.
+        """
         if isinstance(names, str) or not isinstance(names, Iterable):
             raise InvalidType.of("names", names, "a list of the names of queues")
         names = list(names)
@@ -75,7 +96,10 @@ class BaseWorker(ABC):
 
     @property
     def is_healthy(self) -> bool:
-        """Whether the worker runs, and none of its work with the stores has been stuck for 30 seconds."""
+        """Whether the worker runs and reaches its database, for a health check.
+
+        It is false if the claims, the acks, the schedules or the heartbeat have made no progress for 30 seconds.
+        """
         return (run := self._run) is not None and run.is_healthy
 
     @abstractmethod

@@ -94,10 +94,16 @@ Errors = type[BaseException] | tuple[type[BaseException], ...]
 
 
 class MessageOptions(TypedDict, total=False):
-    """What `options_for` returns. Each key replaces the worker's setting for one message.
+    """The dict that a worker's `options_for` returns. Each key is optional, and applies to one message.
 
-    `retry_on`: the exceptions after which the message is tried again. Others make it a dead letter at once, except
-    `Retry`, `TimeoutError`, conflicts with other transactions, and a database that is busy, full or not reachable.
+    Attributes:
+        max_attempts: Replaces the worker's `max_attempts`.
+        retry_delay: Replaces the worker's `retry_delay`.
+        retry_on: The exception class, or a tuple of classes, after which the message is retried. Other exceptions make
+            a dead letter at once, except `Retry`, `TimeoutError`, conflicts between transactions, and a database that
+            is busy, full or not reachable. By default, all exceptions.
+        timeout: Replaces the worker's `timeout`.
+        atomic: Replaces the worker's `atomic`.
     """
 
     max_attempts: int | None

@@ -22,28 +22,33 @@ Name = Literal["started", "succeeded", "failed", "dead-lettered", "lost", "postp
 
 @dataclass(frozen=True, slots=True)
 class WorkerEvent:
-    """What happened to a message.
+    """Tells a worker's `on_event` what has happened to a message, for example for metrics.
 
-    `on_event` gets it in the thread or task of the handler. If a message is taken from a handler, because it runs too
-    long or has lost its lease, `on_event` is called in another thread or task, while the handler may still run.
-    Tasks without a session are acked in batches, so their `succeeded` can come after the start of the next task. It has
-    the context variables of its task, but comes in another thread if the next task is slow.
+    `on_event` usually runs in the thread or asyncio task of the handler. If the worker takes a message from a handler
+    that runs too long or has lost its lease, `on_event` runs elsewhere, while the handler may still run. Tasks without
+    a session are acked in batches, so their `succeeded` can come after the start of the next task, and in another
+    thread. It still has the context variables of its own task.
 
-    `lost`: the worker no longer has the message, so the result of the handler does not count. Another worker has it, or
-    gets it soon. `postponed`: the handler has raised `Retry(count=False)`. `cancelled`: the call was cancelled
-    while the worker had it. `expired`: its deadline has passed. `duration`: seconds since the handler was started.
-    `retry_delay`: the seconds until the next delivery, if there is one.
+    Attributes:
+        name: `started`; `succeeded`, after the ack; `failed`, with a retry to come; `dead-lettered`; `postponed`,
+            without an attempt, as after `Retry(count=False)`, a sleep or a wait; `lost`, if another worker has the
+            message or gets it soon, so that the handler's result does not count; and for tasks also `cancelled` and
+            `expired`.
+        message: The `Lease` or `ReceivedMessage`.
+        worker_id: The name of the worker.
+        duration: The seconds since the handler was started.
+        error: The exception with which the handler has ended, if any.
+        retry_delay: The seconds until the next delivery, if there is one.
+        queue: The name of the queue.
     """
 
     name: Name
     message: Any
-    """The `Lease` or `ReceivedMessage`."""
     worker_id: str
     duration: float = 0.0
     error: BaseException | None = None
     retry_delay: float | None = None
     queue: str = ""
-    """The name of the queue."""
 
 
 TEXTS = {

@@ -135,9 +135,27 @@ loop_of_thread: ContextVar[AbstractEventLoop | None] = ContextVar("qstore_loop",
 
 
 def current_session() -> Any:
-    """Return the session of the running task or handler, also in the context manager of `around`.
+    """Return the session of the running task or handler, for code that does not get it as a parameter.
 
-    The first call creates it. QstoreError outside of a delivery, and in a sync task of an async worker.
+    The first call creates the session. This also works in middleware and in the context manager of `around`, but what
+    they write after their `yield` is not committed.
+
+    Returns:
+        A `Session`, or in an async worker an `AsyncSession`. In `tasks.drain`, the session of the test.
+
+    Raises:
+        QstoreError: No task or handler of a worker with sessions is running, or the caller is a sync task of an async
+            worker.
+
+    Example:
+        ```python
+        @tasks.task
+        def ship(order_id: int) -> None:
+            qstore.current_session().get_one(Order, order_id).state = "shipped"
+
+        ship.send(session, order_id=1)
+        tasks.drain(session)
+        ```
     """
     if (get_session := session_of_attempt.get()) is None:
         raise QstoreError(NO_SESSION)

@@ -18,10 +18,23 @@ LONGEST_REASON = 2000
 
 
 class Retry(Exception):
-    """Raised by a handler: try the message again after `delay` seconds.
+    """Raise this in a task or handler to have its message delivered again later.
 
-    Without a delay, the worker's `retry_delay` decides. The attempt counts, so after `max_attempts` the message becomes
-    a dead letter. With `count=False`, the message is only postponed: this is no attempt, and no warning is logged.
+    Args:
+        delay: The time until the next delivery, in seconds or as a `timedelta`. By default, `retry_delay` decides.
+        count: Whether this is a failed attempt, so that the message becomes a dead letter after `max_attempts`. With
+            `False`, the message is only postponed, and no warning is logged.
+
+    Example:
+        ```python
+        @tasks.task
+        def ship(session: Session, order_id: int) -> None:
+            if session.get_one(Order, order_id).state != "paid":
+                raise qstore.Retry(delay=600, count=False)
+
+        ship.send(engine, order_id=7)
+        tasks.worker(sessions).drain()
+        ```
     """
 
     delay: float | None = None  # for a subclass whose `__init__` does not call this one
@@ -36,9 +49,18 @@ class Retry(Exception):
 
 
 class Reject(Exception):
-    """Raised by a handler: do not try the message again. It becomes a dead letter with this reason.
+    """Raise this in a task or handler to make its message a dead letter at once, without a retry.
 
-    Without a reason, the dead letter gets that of the error from which it was raised.
+    Args:
+        reason: The text that the dead letter keeps. By default, it describes the error from which `Reject` was raised.
+
+    Example:
+        ```python
+        @tasks.task
+        def send_mail(to: str) -> None:
+            if "@" not in to:
+                raise qstore.Reject("not an address")
+        ```
     """
 
     def __init__(self, reason: str = "") -> None:

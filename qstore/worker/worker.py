@@ -45,37 +45,63 @@ class LocalQueue(Protocol[M_co]):
 
 
 class Worker(BaseWorker):
-    """Calls a function for each message of a transport or localqueue.
+    """Calls a function for each message of a transport or a localqueue, in threads. For tasks, use `tasks.worker`.
 
-    `session`: a sessionmaker or scoped session for the database of the queue. The handler then gets a session and the
-    message, and its changes are committed together with the ack, so each message takes effect exactly once. This also
-    holds if the handler commits or rolls back by itself. On SQLite, the session takes the write lock with its first
-    statement. Without `session`, the handler gets only the message, and may get it again after a crash.
+    The worker acks a message when its handler returns, and retries it after an exception. Start it with `run` or
+    `drain`. Durations are seconds or a `timedelta`.
 
-    The options, with their defaults:
+    Args:
+        queue: A `TransportRepository` or a `LocalQueueRepository` on an engine or a file.
+        handler: A function that takes the message: a `Lease` or a `ReceivedMessage`. With `session`, it takes a session
+            and then the message.
+        session: A `sessionmaker` or `scoped_session` for the database of the queue. The handler's changes are then
+            committed together with the ack, so each message takes effect exactly once. Without it, a handler can get a
+            message again after a crash.
+        atomic: With `True`, the default, the handler is one transaction, also if it commits or rolls back by itself. On
+            SQLite, it has the write lock from its first statement. With `False`, each commit is real: use it for slow
+            work.
+        concurrency: The number of threads, from 1 to 1,000. By default, 1.
+        max_attempts: After this number of failed attempts, a message becomes a dead letter. `None` retries for ever. By
+            default, 12.
+        retry_delay: The time until the next attempt, or a function that takes the number of the failed attempt and
+            returns it. By default, `backoff(1)`: about 1 s, 2 s, 4 s and so on, up to 10 minutes.
+        timeout: After this time, a running handler counts as failed, and can commit nothing more. Python cannot stop
+            its thread. By default, an hour.
+        visibility: The length of a lease, which the worker renews while it handles the message. If the process dies,
+            another worker gets the message after this time. By default, 30 s.
+        grace: The time that running work has to finish after SIGTERM, Ctrl-C or `stop`. By default, 25 s.
+        worker_id: The name of the worker in leases and logs. By default, the host, the process id and a random suffix.
+        on_event: A function that gets a `WorkerEvent` at the start and for the outcome of each attempt. Its exceptions
+            are only logged.
+        around: A function that takes the message and returns a context manager, such as an application context of
+            Flask. It surrounds each attempt and its commit, and sees their exception, but cannot suppress it.
+        lifespan: A function without arguments that returns a context manager, for example to open clients. `run` and
+            `drain` enter it before the first message, and leave it after the last one. All attempts see the context
+            variables that it sets.
+        min_priority: In an ordered queue, handle only the groups with at least this priority. By default, 0, which is
+            the only value for other queues.
+        handle_signals: Whether SIGTERM and Ctrl-C stop the worker. By default, `True`.
+        options_for: A function that takes the message and returns `MessageOptions` for it. If the function fails, the
+            worker logs this, and uses its own settings.
+        periodic: A list of sync functions that take an engine and return the seconds until their next call. `run` calls
+            them at its start and then when they are due, one at a time, also while all threads are busy. After an
+            error, a function is called again within 1 to 30 s.
+        history: How long the activity store keeps each success. By default, successes are only counted. Failures are
+            always recorded.
 
-    - `atomic=True`: with False, the handler's commits are real, as in a request. Use it for slow work.
-    - `concurrency=1`: the number of threads.
-    - `visibility=30`: seconds after which another worker gets the message if this process dies.
-    - `timeout=3600`: seconds for which the worker renews this time while the handler runs.
-    - `retry_delay`: the seconds until the next attempt, or a function of the failed attempt that returns them. By
-      default 1 s, then twice as long each time, at most 10 minutes.
-    - `max_attempts=12`: after this attempt, the message becomes a dead letter. None: never.
-    - `grace=25`: seconds that handlers have to finish after SIGTERM or Ctrl-C.
-    - `worker_id=None`: the name in leases and logs. By default, it has the host and the process id.
-    - `on_event=None`: a function that gets each `WorkerEvent`.
-    - `around=None`: a function of the message that returns a context manager. It surrounds the handler and the commit.
-    - `lifespan=None`: a function without arguments that returns a context manager. `run` and `drain` enter it before
-      the first message, and leave it after the last one. Handlers see the context variables that it sets.
-    - `min_priority=0`: in the transport, handle only the groups with at least this priority.
-    - `handle_signals=True`: whether SIGTERM and Ctrl-C stop the worker.
-    - `options_for=None`: a function of the message that returns `MessageOptions`, such as its own `max_attempts`.
-    - `periodic=()`: functions that take an engine and return the seconds until their next call. `run` calls them when
-      it starts and then when they are due, also while all handlers are busy.
-    - `history=None`: seconds for which the activity store keeps each success. It always keeps failures.
+    Raises:
+        InvalidInput: An option is unknown or invalid, the handler has the wrong parameters or is async, or the sessions
+            are on another database than the queue.
 
-    `Worker.combine(workers)` returns one worker for several queues. `queues` has their names, and `only(names)` returns
-    a worker for some of them. `is_healthy` says whether the worker runs, and has reached its queues within 30 seconds.
+    Example:
+        ```python
+        def greet(message: qstore.ReceivedMessage) -> None:
+            print("hello", message.payload["name"])
+
+        with qstore.LocalQueueRepository.open("data") as queue:
+            queue.send({"name": "Ada"})
+            qstore.Worker(queue, greet, concurrency=4).run()  # until SIGTERM or Ctrl-C
+        ```
     """
 
     @overload
@@ -104,16 +130,18 @@ class Worker(BaseWorker):
         session: Any = None,
         **options: Unpack[WorkerOptions],
     ) -> None:
-        """Check the arguments. The worker starts with `run` or `drain`."""
         super().__init__(Settings.checked(queue, handler, session, options, awaited=False))
 
     def run(self) -> None:
         """Handle messages until SIGTERM, Ctrl-C or `stop`.
 
-        The worker then claims no more messages, lets its handlers finish within `grace` seconds, and returns the others
+        The worker then claims no more messages, lets its handlers finish within `grace`, and returns the other messages
         to the queue. A second signal ends the process at once. Once the worker has reached its store, it logs errors
-        and goes on. If all handlers of a queue run longer than `timeout`, you get a QstoreError: exit the process then,
-        because Python cannot stop a thread.
+        and goes on.
+
+        Raises:
+            QstoreError: The worker is running already. Or all handlers of a queue run longer than `timeout`: exit the
+                process then, because Python cannot stop a thread.
         """
         with self._stopping_on_signals():
             log(logging.INFO, "started %s", self)
@@ -121,9 +149,14 @@ class Worker(BaseWorker):
             log(logging.INFO, "stopped %s", self)
 
     def drain(self) -> int:
-        """Handle all messages that can be delivered now. Returns how many were acked or became dead letters.
+        """Handle messages until no queue has one that can be delivered now, for example in a cron job.
 
-        For tests and cron jobs. Messages that are delayed, for example after an error, stay in the queue.
+        Delayed messages stay in the queue, also those that wait for a retry, and a paused queue counts as empty. This
+        sends no ticks of schedules, and calls no `periodic` functions. To run tasks in the session of a test, use
+        `tasks.drain`.
+
+        Returns:
+            The number of messages that were acked or became dead letters.
         """
         self._is_stopped = False
         with self._stopping_on_signals(repeat=True):
