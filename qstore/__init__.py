@@ -1,4 +1,4 @@
-"""Durable queues and a key-value store on SQLAlchemy."""
+"""Durable tasks, queues and a key-value store on SQLAlchemy."""
 
 from importlib import import_module
 from typing import TYPE_CHECKING

@@ -18,7 +18,7 @@ from qstore.worker.outcomes import Retry, decision, is_postponement
 __all__ = ["instrument"]
 
 HEADER = "qstore-sentry"
-"""One header for both of Sentry's, because OpenTelemetry also has a header `baggage`."""
+"""One header holds both `sentry-trace` and `baggage`, because OpenTelemetry also has a header `baggage`."""
 
 _instrumented: WeakSet[_Sentry] = WeakSet()
 
@@ -126,9 +126,10 @@ def _as_unhandled(event: Any, _hint: Any) -> Any:
 
 
 def _clean(event: Any, hint: Any) -> Any:
-    """Drop the event for the log record of a failure, which `on_failure` reports. Remove the variables of qstore.
+    """Drop the event for the log record of a failure, which `on_failure` already reports.
 
-    They hold the arguments of calls, under names that Sentry's scrubber does not know.
+    In other events, remove the local variables of qstore's frames. They hold the arguments of calls, under names that
+    Sentry's scrubber does not know.
     """
     record = vars(hint["log_record"]) if "log_record" in (hint or ()) else {}
     is_of_failure = record.get("name") == logger.name and record.get("outcome") in ("failed", "dead-lettered")

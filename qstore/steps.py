@@ -235,7 +235,7 @@ async def sleep_async(name: str, seconds: Seconds) -> None:
         await greenlet_spawn(log.sleep, name, duration, sys.exception())
 
 
-async def wait_async(name: str, signal: str, timeout: Seconds) -> Any:  # noqa: ASYNC109  it outlasts the task
+async def wait_async(name: str, signal: str, timeout: Seconds) -> Any:  # noqa: ASYNC109  the wait outlasts the asyncio task
     """Pause an async task until `tasks.signal` sends a signal, with the rules of `wait`.
 
     Args:
@@ -313,7 +313,7 @@ def _in_delivery(function: str, *, is_async: bool) -> StepLog:
 
 
 def _step_log(*, is_async: bool) -> StepLog | None:
-    """Return the steps of the running task. None outside of a delivery."""
+    """Return the `StepLog` of the running task, or None if the task was called directly."""
     if (call := current_call.get(None)) is None:
         return None
     task = f"the task {call.task.name}"

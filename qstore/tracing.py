@@ -79,7 +79,7 @@ class _Spans(Middleware):
         context = self._propagate.extract(carrier)
         sender = trace.get_current_span(context).get_span_context()
         links = [trace.Link(sender)] if sender.is_valid else []
-        if message.attempt > 1 or DELAYED in message.headers:  # hours later, it would stretch the sender's trace
+        if message.attempt > 1 or DELAYED in message.headers:  # a late run would stretch the sender's trace
             context = trace.set_span_in_context(trace.INVALID_SPAN, context)
         token = self._context.attach(context)  # with the baggage
         try:

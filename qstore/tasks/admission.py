@@ -1,4 +1,4 @@
-"""Before a task with limits starts: takes the places for its call, or parks the call and the backlog behind it."""
+"""Enforces the limits of a task before a call starts: the call gets its slots, or is parked until it can."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from qstore.worker.delivery import Message, Write
 from qstore.worker.outcomes import Interrupted, decision
 
 PARKED_FOR = 3600.0
-"""Seconds after which a call checks its limit by itself, in case its row was lost."""
+"""Seconds after which a parked call checks its limit without a wake-up, in case its row in `parked` was lost."""
 
 FIRST_BATCH, LAST_BATCH = 4, 512
 """Messages that are claimed at a time to park a backlog. The number doubles from one batch to the next."""
 
 
 class Admission:
-    """For one worker. `on_woken` gets the queues in which calls were made due."""
+    """Applies concurrency and rate limits for one worker. `on_woken` gets the queues in which calls became due."""
 
     def __init__(self, tasks: Catalog, stores: CallStores, on_woken: Callable[[set[str]], None]) -> None:
         self._tasks, self._stores, self._on_woken = tasks, stores, on_woken
@@ -37,7 +37,7 @@ class Admission:
     def enter(
         self, task: Task[..., Any], call: StoredCall, time_left: float, write_with_lease: Callable[[Write], None]
     ) -> Callable[[], None] | None:
-        """Let a call run, or raise Park. Returns the function that gives up its places, if it has any."""
+        """Let a call start, or raise Park. Returns a function that frees its concurrency slots, if it has any."""
         limit_queues, token = [limit.queue_of(call) for limit in task.task_limits], uuid4().hex
         with_slots = [limit_queue for limit_queue in limit_queues if limit_queue.rule.at_once is not None]
         full: LimitQueue | None = None
@@ -52,9 +52,8 @@ class Admission:
 
         def after_parking(stores: CallStores, limit_queue: LimitQueue) -> None:
             self._park_backlog(stores, call, limit_queue, resumes=resumes)
-            for (
-                each
-            ) in limit_queues:  # a place can have become free since, and the call has given up its turn in the others
+            # A slot can have become free since, and the call no longer waits for its other limits.
+            for each in limit_queues:
                 each.wake(stores)
 
         def free_slots(stores: CallStores) -> set[str]:
@@ -71,20 +70,23 @@ class Admission:
         return (lambda: self._on_woken(self._stores.transaction(free_slots))) if with_slots else None
 
     def park_after_shutdown(self, task: Task[..., Any], call: StoredCall, error: BaseException) -> None:
-        """If a shutdown has ended the run of a task with a rate, raise Park for no time, so that the call resumes."""
+        """If a shutdown has interrupted a task with a rate limit, raise Park without a delay.
+
+        The next run then counts as resuming the call, and not as another start under the rate limit.
+        """
         if _has_rate(task) and isinstance(stop := decision(error), Interrupted) and not isinstance(stop, Park):
             raise Park(self._stores, call, ParkedCall(call.task, "sleep", "", "another worker"), 0) from error
 
     def _resuming(self, stores: CallStores, calls: Sequence[StoredCall]) -> set[int]:
-        """Return the ids of those calls of one queue that resume. Without a rate, that makes no difference."""
+        """Return the ids of the calls that resume an earlier run. Only tasks with a rate limit are checked."""
         ids = [call.id for call in calls if _has_rate(self._tasks.lookup(call.task))]
         return Starts(stores).resuming(calls[0].queue, ids) if ids else set()
 
     def _park_backlog(self, stores: CallStores, first: StoredCall, limit_queue: LimitQueue, *, resumes: bool) -> None:
-        """Park the next messages of the queue too, as long as half of them belong in the same line.
+        """Also park the next messages of the queue, in batches, as long as half of a batch waits for the same limit.
 
-        One by one, thousands of calls would hold up the others for a long time. This takes no lock of the key: on
-        PostgreSQL, a claim can wait for a worker that has its message and wants this lock.
+        Parked one by one, thousands of calls would hold up the other calls for a long time. This does not lock the
+        limit's key: on PostgreSQL, a claim can wait for a worker that has locked its message and wants that lock.
         """
         queue, count, now = stores.queue(first.queue), FIRST_BATCH, stores.now()
         others: list[Any] = []  # leases or received messages, as the queue returns them

@@ -1,4 +1,4 @@
-"""Reads the signatures and annotations of tasks, and marks the types that an annotation cannot tell."""
+"""Reads the signatures and annotations of tasks, and records the types of values that JSON would lose."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ Parameter = inspect.Parameter
 
 
 def parameters_of(function: Callable[..., Any]) -> Mapping[str, Parameter]:
-    """Return the parameters that a caller has. A wrapper that names only some of them supplies the others."""
+    """Return the parameters that a caller of a decorated function can pass.
+
+    If a wrapper names only some parameters of the wrapped function, the wrapper is assumed to supply the others.
+    """
     inner = _signature(function, follow_wrapped=True).parameters
     for wrapper in filter(inspect.isfunction, _wrappers(function)):
         own = _signature(wrapper, follow_wrapped=False).parameters
@@ -46,7 +49,7 @@ def decorators_of(function: Callable[..., Any]) -> list[str]:
 
 
 def maker_of(function: Any) -> str:
-    """Return the name of the outermost function that defines this one. `functools.wraps` does not change it."""
+    """Return the name of the outermost function in which `function` is defined, even after `functools.wraps`."""
     return str(function.__code__.co_qualname).partition(".<locals>")[0]
 
 
@@ -84,7 +87,7 @@ def unpacked(annotation: Any) -> list[Parameter] | None:
 
 
 def _form(annotation: Any) -> str | None:
-    """`typing` and `typing_extensions` can have two objects for one name."""
+    """Return the name of a special form such as `Unpack`. `typing` and `typing_extensions` can each define it."""
     origin = get_origin(annotation)
     return None if isinstance(origin, type) else getattr(origin, "__name__", None)
 
@@ -104,9 +107,9 @@ def _signature(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect
 
 
 TYPES_FIELD = "data_types"
-"""The field of a message that says what the JSON of its arguments and their annotations cannot tell.
+"""The field of a message that records the types which neither the JSON nor the annotations of its arguments keep.
 
-It is a list of marks. Each has the path of a value in `data`, and its type or its time zone:
+It is a list of marks. A mark has the path of a value in `data`, and the value's type or time zone:
 `[[["order", "ids", 0], "uuid"], [["start"], "zone:Europe/Berlin"]]`.
 """
 
@@ -122,7 +125,7 @@ _has_time = re.compile(r"T\d\d:").search
 
 
 def dump_with_types(name: str, value: Any, adapter: TypeAdapter[Any], marks: list[Mark]) -> str:
-    """Convert an argument to JSON, and add its marks. InvalidInput if it would not arrive as it is."""
+    """Convert an argument to JSON, and append its type marks to `marks`. InvalidInput if it would arrive changed."""
     try:
         dumped = dump_typed(name, value, adapter)
     except InvalidInput as error:
@@ -147,7 +150,7 @@ def dump_with_types(name: str, value: Any, adapter: TypeAdapter[Any], marks: lis
 
 
 def restore_types(arguments: dict[str, Any], marks: Any) -> dict[str, Any]:
-    """Return decoded arguments with their types. A value that its annotation has already converted stays."""
+    """Apply type marks to decoded arguments. A value that its annotation has already converted is left alone."""
     values: dict[Path, Any] = {}
     try:
         for keys, kind in marks:
@@ -174,7 +177,7 @@ def _in_zone(moment: datetime, zone: ZoneInfo) -> datetime:
 
 
 def _parts(value: Any, path: Path) -> Iterator[tuple[Path, Any]]:
-    """Yield the values in dicts, lists and tuples."""
+    """Yield the path and the value of each leaf in nested dicts, lists and tuples."""
     if isinstance(value, dict) or type(value) in (list, tuple):
         for key, part in value.items() if isinstance(value, dict) else enumerate(value):
             if type(key) in (str, int):
@@ -194,7 +197,7 @@ def _at(value: Any, path: Path) -> Any:
 
 
 def _replaced(value: Any, path: Path, new: dict[Path, Any]) -> Any:
-    """Return a copy of the value at a path, with the new values in their places."""
+    """Return a copy of `value`, which is at `path`, in which each leaf whose path is in `new` is replaced."""
     if isinstance(value, dict):
         copy = value.copy()
         for key, part in value.items():

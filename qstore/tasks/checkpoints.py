@@ -27,7 +27,8 @@ TICK = 1e-6
 class Checkpoints:
     """The checkpoints of a running call. Each method is sync: an async task calls it in a greenlet.
 
-    `stores`: those of the worker, or of the session of `tasks.drain`. `commit_in_test`: None in a worker.
+    `stores` are on the worker's engine, or in the session of `tasks.drain`. `commit_in_test` replaces the session's
+    commit in `tasks.drain`, and is None in a worker.
     """
 
     def __init__(
@@ -43,12 +44,12 @@ class Checkpoints:
         self._clock, self._commit_in_test = clock or time.monotonic, commit_in_test
         self.is_in_test = commit_in_test is not None
         self._offset = 0.0
-        """The time of the stores minus that of `_clock`."""
+        """The time of the database minus the time of `_clock`."""
         self._last_start = 0.0
 
     @cached_property
     def kept(self) -> dict[str, Checkpoint]:
-        """The checkpoints by name, with those of earlier runs."""
+        """The stored checkpoints of the call by name, from this run and from earlier runs."""
         self.read_time()
         self.stores.activity.require_calls()
         kept = {each.name: each for each in Steps(self.stores).of_call(self.call.queue, self.call.id)}
@@ -58,26 +59,27 @@ class Checkpoints:
         return kept
 
     def read_time(self) -> float:
-        """Return the time of the stores."""
+        """Commit the session, and read the time of the database."""
         self.commit()  # the pool can have only the session's connection, and a slow step must not hold it
         now = self.stores.now()
         self._offset = now - self._clock()
         return now
 
     def now(self) -> float:
-        """Estimate the time of the stores, without a statement."""
+        """Estimate the time of the database, without a statement."""
         return self._offset + self._clock()
 
     def next_start(self) -> float:
-        """Return the start of a new checkpoint."""
+        """Return the start time for a new checkpoint, which is later than that of all earlier checkpoints."""
         self._last_start = max(self.now(), self._last_start + TICK)
         return self._last_start
 
     def keep(self, checkpoint: Checkpoint) -> Checkpoint:
-        """Commit the session together with a checkpoint. After a new result or error, earlier attempts do not count.
+        """Commit the session together with a checkpoint.
 
-        An error that follows a forgotten one is no progress. Otherwise, a step that always fails could be retried
-        for ever.
+        A new result or error of a step is progress, after which the earlier attempts no longer count for
+        `max_attempts`. An error that replaces a "forgotten error" is no progress. Otherwise, a step that always fails
+        could be retried for ever.
         """
         earlier, delivery = self.kept.get(checkpoint.name, BEGUN), self.message._attached_delivery()
         is_progress = checkpoint.kind == "step" or (checkpoint.kind == "error" and earlier.kind != "forgotten error")
@@ -91,7 +93,7 @@ class Checkpoints:
         return checkpoint
 
     def commit(self, write: Write | None = None) -> None:
-        """Commit the session, together with a write."""
+        """Commit the task's session, together with an optional write of qstore."""
         if isinstance(tracked := handler_session_of(self.session), OrdinarySession):
             tracked.commit_with(write)
         elif self._commit_in_test is not None:

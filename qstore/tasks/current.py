@@ -1,4 +1,4 @@
-"""What a running task can find out about its call, and tell others."""
+"""`CurrentMessage`: lets a running task read its call, notice a cancellation, and report its progress."""
 
 from __future__ import annotations
 
@@ -17,11 +17,14 @@ from qstore.worker.delivery import Delivery
 from qstore.worker.outcomes import Interrupted, storable
 
 LONGEST_NOTE = 1000
-"""Characters that the note of a progress keeps."""
+"""The most characters that are stored of the note in `report_progress`."""
 
 
 class _Running:
-    """Has slots that are no fields. So `repr`, `asdict`, copies and pickles have no delivery and no arguments."""
+    """Holds the delivery and the arguments of a `CurrentMessage` outside of its dataclass fields.
+
+    So `repr`, `asdict`, copies and pickles contain neither.
+    """
 
     __slots__ = ("_arguments", "_delivery")
 
@@ -29,7 +32,7 @@ class _Running:
         object.__setattr__(self, "_arguments", arguments)
 
     def _attach(self, delivery: Delivery) -> None:
-        """Called by the worker, and again when a step has changed how many attempts are left."""
+        """Link the message to its delivery. Called again when a step has changed how many attempts are left."""
         object.__setattr__(self, "_delivery", delivery)
         object.__setattr__(self, "is_last_attempt", delivery.is_last_attempt)
 

@@ -1,4 +1,4 @@
-"""`unique=`: a call has a key in the localkv, which the sender writes in the transaction of the message.
+"""Deduplication with `unique=`: the sender writes a key to the localkv, in the transaction of the message.
 
 The key stays locked until the commit. The worker deletes it before the task starts, and so waits for the sender.
 """
@@ -19,11 +19,11 @@ from qstore.tasks.message import OutgoingMessage
 from qstore.tasks.sent import Sent
 
 KEY_LIFETIME = 90 * 86400
-"""Seconds after a message's delay for which its key exists, if the message is deleted before a worker gets it."""
+"""Seconds for which a key outlasts its message's delay. It expires only if no worker ever gets the message."""
 
 
 def key_of(scope: str, task: str, unique: str, *, has_period: bool) -> str:
-    """Return the key in the localkv. `scope` tells apart the tasks of several `Tasks` on one base."""
+    """Return the localkv key for a `unique` value. `scope` tells apart the tasks of several `Tasks` on one base."""
     kind = "unique_for" if has_period else "unique"
     rest = f"{scope}:{quote(task, safe='')}:{unique}"  # a colon in the name would make two keys equal
     key = f"qstore:{kind}:{rest}"
@@ -31,7 +31,7 @@ def key_of(scope: str, task: str, unique: str, *, has_period: bool) -> str:
 
 
 def take_key(stores: CallStores, message: OutgoingMessage) -> Sent | None:
-    """Lock the key of a message. Returns the earlier call that makes it superfluous, or None if it must be sent."""
+    """Lock the unique key of a message. Returns the earlier call that it duplicates, or None if it must be sent."""
     localkv, period = stores.localkv, message.options.unique_for
     if period is None:
         id = localkv.increment(message.key, 0)
@@ -69,7 +69,7 @@ def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> b
     parked = Parked(stores).get(old.queue, old.id) if stores.activity.has_calls() else None
     limit_queues = message.tasks.limit_queues_of(StoredCall(old.queue, old.id, old.task, dict(fields)))
     is_moved = old.group != (message.group if options.is_ordered else None)
-    # Under the same limit, it stays parked. After each wake-up, a worker would claim it, which frees its key.
+    # Under the same limit, the call stays parked. After a wake-up, a worker would claim it, which frees its key.
     must_wake = parked is not None and all(each.key != parked.key for each in limit_queues)
     if options.expires is not None or message.debounces:
         due_at = stores.now() if parked else _debounce(stores, old, message)  # a parked call has been due
@@ -81,7 +81,7 @@ def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> b
         return False
     end_calls(stores, [old], "replaced", has_rows=must_wake or is_moved)
     if is_moved:
-        queue.delete(old.id)  # here, it could overlap with the calls of its new group
+        queue.delete(old.id)  # in its old group, it could run beside the calls of its new group
         return False
     if must_wake:
         queue.make_due([old.id])
@@ -89,7 +89,7 @@ def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> b
 
 
 def _debounce(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> float:
-    """Move a waiting call if the message has `max_delay`. Returns when the call is due, or now if it is due already."""
+    """Postpone a waiting call if the message has `max_delay`. Returns when the call is due, at the earliest now."""
     queue = stores.queue(old.queue)
     rows, now = queue._lock([old.id]), stores.now()
     if not (isinstance(queue, LocalQueueRepository) and rows and (due_at := rows[0].due_at) and due_at > now):

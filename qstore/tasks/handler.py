@@ -50,26 +50,26 @@ from qstore.worker.outcomes import Dropped, Interrupted, LeaseLost
 from qstore.worker.runtime import Runtime
 
 POSTPONEMENT, LONGEST_POSTPONEMENT = 5, 3600
-"""Seconds for which a message waits for a worker that can read it: each time, and in all."""
+"""Seconds for which a call that this worker cannot run is left to other workers: each time, and in all."""
 
 POSTPONEMENT_KEY_LIFETIME = 30 * 86400
 
 STORE_ERRORS = (QstoreError, SQLAlchemyError)
 
 UNKNOWN_TASK = MessageOptions(max_attempts=None)
-"""Only a worker that has the task knows how many attempts it may take."""
+"""The options for a call of an unknown task. Only a worker that has the task knows its `max_attempts`."""
 
 NO_KIND = 'expected a message such as {"kind": "name of a task", "data": {…}}, found one without a kind'
 
 
 class TaskHandler(Handler):
-    """Calls the tasks of one queue. `stores` and `localkv`: those on the worker's engine."""
+    """Runs the calls of one queue. `stores` and `localkv` are repositories on the worker's engine."""
 
     label = "tasks"
     can_report_later = True
     waker: Waker
     history: float | None = None
-    """The worker's option of this name, in seconds."""
+    """Seconds for which successes are kept: the worker's option `history`."""
 
     def __init__(
         self,
@@ -171,7 +171,7 @@ class TaskHandler(Handler):
             raise
         finally:
             if free_slots is not None:
-                with suppress(*STORE_ERRORS), used_for(Use.QSTORE):  # then the place ends with the lease
+                with suppress(*STORE_ERRORS), used_for(Use.QSTORE):  # after an error, the slot ends with the lease
                     free_slots()
 
     @override
@@ -181,7 +181,7 @@ class TaskHandler(Handler):
     @override
     def on_failure(self, delivery: Delivery, error: BaseException, runtime: Runtime, *, is_dead: bool) -> None:
         def call_middleware() -> None:
-            session_of_attempt.set(None)  # it has ended, or belongs to a task that hangs
+            session_of_attempt.set(None)  # the session has ended, or belongs to a task that hangs
             message = (has_run and current_message()) or self._message_without_run(delivery)
             for each in self._tasks.middleware:
                 try:
@@ -196,7 +196,7 @@ class TaskHandler(Handler):
             runtime.run_in(copy_context() if context is None else context, call_middleware)
 
     def _message_without_run(self, delivery: Delivery) -> CurrentMessage:
-        """Return the message of a call that has failed before its task, for example after a crash."""
+        """Return the `CurrentMessage` of a call that has failed before its task started, as after a crash."""
         message, most = delivery.message, delivery.rules.max_attempts
         if not isinstance(stored := message.parsed, StoredCall):
             return CurrentMessage(message.id, self._queue, "", message.group, message.attempt, True, None, {})
@@ -233,7 +233,7 @@ class TaskHandler(Handler):
                 raise
 
     def _read(self, delivery: Delivery, stored: StoredCall) -> RunningCall:
-        """Raises Retry or Reject if this worker cannot run the call."""
+        """Decode a call for this run. Raises Retry or Reject if this worker cannot run it."""
         rules = delivery.rules
         try:
             call = RunningCall.read(
@@ -255,7 +255,7 @@ class TaskHandler(Handler):
 
     @contextmanager
     def _before_task(self, call: StoredCall) -> Iterator[None]:
-        """The task has not run, so an error of the store must not use up its attempts."""
+        """Turn a database error into a postponement: the task has not run, so it must not lose an attempt."""
         try:
             yield
         except LeaseLost:
@@ -267,7 +267,10 @@ class TaskHandler(Handler):
             raise Retry(POSTPONEMENT, count=False) from error
 
     def _postpone(self, call: StoredCall, error: InvalidInput, *, was_run: bool) -> Never:
-        """Leave a message to a worker with newer code, for an hour. `was_run`: by a worker that has then crashed."""
+        """Leave a call to a worker with newer code. After an hour of postponements, make it a dead letter.
+
+        `was_run`: another worker has run the call and crashed, so the hour begins again.
+        """
         key, localkv = postponement_key(call.ref), self._stores.localkv
         with suppress(*STORE_ERRORS):  # the next delivery notes the time
             now = localkv.now()
@@ -289,10 +292,13 @@ async def _keep_result(call: RunningCall, value: Awaitable[object]) -> None:
 
 
 async def _run_in_thread(call: RunningCall, first: object, delivery: Delivery) -> Any:
-    """Run a sync task. An executor would limit the concurrency, and a task that hangs would block the exit."""
+    """Run a sync task in a daemon thread of its own.
+
+    An executor would limit the concurrency, and a task that hangs in it would block the exit of the process.
+    """
     result: Future[Any] = Future()
     result.set_running_or_notify_cancel()
-    errors: list[BaseException] = []  # in the future, an error would form a cycle that keeps the task's variables
+    errors: list[BaseException] = []  # in the Future, an error would form a cycle that keeps the task's variables
     loop = asyncio.get_running_loop()
 
     def run() -> None:

@@ -18,7 +18,7 @@ from qstore.worker.outcomes import describe
 from qstore.worker.store.history import error_line
 
 LONGEST_RESPONSE = 8192
-"""Bytes of the text of an HTTP response."""
+"""The most bytes that are stored of the text of an HTTP response."""
 
 DEEPEST, MOST_ITEMS = 4, 100
 """Limits for errors inside errors, and for the lists and tuples that hold them."""
@@ -26,7 +26,7 @@ DEEPEST, MOST_ITEMS = 4, 100
 Stored = dict[str, Any]
 
 Refuse = Callable[[str], Never]
-"""Raises an error because the task has used the attribute with this name, which was not stored."""
+"""The type of a function that raises an error because the task has used an attribute that was not stored."""
 
 _UNTYPED = Parameters.of_result(object.__call__)
 
@@ -79,7 +79,7 @@ def _dump_attribute(name: str, value: Any, depth: int) -> Stored:
 
 
 def _dump_value(value: object, depth: int) -> Stored:
-    """Return an empty dict for a value that is not stored."""
+    """Return the stored form of an attribute or argument of an error, or an empty dict if it cannot be stored."""
     if isinstance(value, BaseException):
         return {"error": _dump_error(value, depth + 1)} if depth < DEEPEST else {}
     if isinstance(value, Enum):
@@ -102,7 +102,10 @@ def _name_of(cls: type) -> list[str]:
 
 
 def _subclasses(base: type, name: list[str]) -> Iterator[Any]:
-    """Yield the classes that have a name. A class inside a function exists once for each call of the function."""
+    """Yield the subclasses of `base` with this module and qualified name.
+
+    There can be several, because a class that is defined in a function exists once for each call of the function.
+    """
     if _name_of(base) == name and _STAND_IN not in vars(base):
         yield base
     subclasses: list[type] = type.__subclasses__(base)
@@ -115,7 +118,11 @@ def _missing(name: str) -> Never:
 
 
 class _Loader:
-    """Builds one error. Until it is complete, `refuse` only tells that `str` needs a value that was not stored."""
+    """Rebuilds one error from its JSON.
+
+    Until the error is complete, `refuse` raises a plain AttributeError, because the loader's own test of `str(error)`
+    can use an attribute that was not stored.
+    """
 
     def __init__(self) -> None:
         self.refuse: Refuse = _missing
@@ -177,14 +184,17 @@ class _Loader:
 
 
 def _stand_in(classes: tuple[type, ...], text: str, attributes: dict[str, Any]) -> type:
-    """Return a subclass with a fixed `str`, whose class attributes hide the read-only fields of a C type."""
+    """Return a subclass of `classes` whose `str` is `text`.
+
+    It has the attributes as class attributes, which hide the read-only fields of a C type.
+    """
     first = classes[0]
     names = {"__module__": first.__module__, "__qualname__": first.__qualname__, _STAND_IN: True}
     return type(first.__name__, classes, {**attributes, **names, "__str__": lambda _: text})
 
 
 class _NotStored:
-    """Stands for an attribute of a kept error that was not stored. It can only be printed."""
+    """A placeholder for an attribute of a replayed error that was not stored. It can only be printed."""
 
     def __init__(self, name: str, loader: _Loader) -> None:
         self._name, self._loader = name, loader

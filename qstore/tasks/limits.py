@@ -13,7 +13,7 @@ from qstore.tasks.parameters import Parameters
 from qstore.validation import Seconds, check_int, check_text, seconds
 
 LONGEST_VALUE = 100
-"""Characters of an argument's JSON in a key. A longer one is hashed."""
+"""The most characters of an argument's JSON in the key of a limit. A longer value is hashed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,10 @@ class Limit:
 
 
 class TaskLimit:
-    """A named limit of one task. `scope`: the first queue, which tells apart several `Tasks` on one base."""
+    """A `Limit` that is bound to the parameters of one task.
+
+    `scope` is the name of the first queue, which tells apart several `Tasks` on one base.
+    """
 
     def __init__(self, limit: Limit, scope: str, parameters: Parameters) -> None:
         self._limit, self._parameters = limit, parameters
@@ -75,7 +78,7 @@ class TaskLimit:
         """The beginning of the limit's keys."""
 
     def queue_of(self, call: StoredCall) -> LimitQueue:
-        """Return the line in which a call waits. InvalidInput if its arguments are malformed."""
+        """Return the `LimitQueue` for the call's value of `by`. InvalidInput if its arguments are malformed."""
         limit = self._limit
         waits_for = f"its turn under the limit {limit.name}"
         if limit.by is None:

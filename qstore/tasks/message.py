@@ -1,4 +1,4 @@
-"""A message before it is written, and its options."""
+"""The message of a call before it is written to its queue, and the options of its send."""
 
 from __future__ import annotations
 
@@ -120,7 +120,10 @@ class SendOptions:
 
 @dataclass(eq=False, slots=True)
 class OutgoingMessage:
-    """The message of a call. `fields`: its JSON object. `key`: in the localkv; empty if it is not unique."""
+    """The message of a call before it is written.
+
+    `fields` is its JSON object. `key` is its deduplication key in the localkv, or empty without `unique`.
+    """
 
     tasks: TaskQueues
     options: SendOptions
@@ -128,7 +131,7 @@ class OutgoingMessage:
     fields: Fields
     key: str
     delay: float = 0
-    """The seconds for which the queue hides it. It is set when the message is written."""
+    """The seconds for which the queue hides the message. They are computed when it is written."""
     repeats: tuple[SendOptions, ...] = ()
     """The options of the later sends in the same commit that have replaced the contents of this message."""
 
@@ -137,11 +140,11 @@ class OutgoingMessage:
 
     @property
     def debounces(self) -> list[SendOptions]:
-        """The options of those of its sends that have `max_delay`."""
+        """The options that have `max_delay`, among those of this send and of its `repeats`."""
         return [options for options in (self.options, *self.repeats) if options.max_delay is not None]
 
     def debounced(self, delay: float, *, age: float = 0) -> float:
-        """Return the delay that a call has after this message. A call that is due stays due.
+        """Return the delay of a waiting call after this message has debounced it. A call that is due stays due.
 
         `delay`: the seconds until the call is due without this message. `age`: the seconds since its first send.
         """

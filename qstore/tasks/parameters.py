@@ -33,10 +33,10 @@ from qstore.tasks.annotations import (
 )
 
 UNRESOLVED = (NameError, AttributeError, TypeError, SyntaxError)
-"""What the evaluation of an annotation can raise."""
+"""The errors that the evaluation of an annotation can raise."""
 
 SESSIONS = {False: ("Session", "scoped_session"), True: ("AsyncSession", "async_scoped_session")}
-"""SQLAlchemy's classes for a sync and an async function. The async ones can be imported only with the extra."""
+"""The names of SQLAlchemy's session classes, by whether a task is async. Importing the async ones needs an extra."""
 
 RESULT = "return"
 """The name of the return value. No parameter can have it."""
@@ -48,7 +48,10 @@ _is_in_class = re.compile(r"[^>]\.[^.]*$").search
 
 
 class Parameters:
-    """Reads annotations only when they are needed, so they can name classes that the module defines later."""
+    """Encodes and decodes the arguments and the result of a function, by its annotations.
+
+    It evaluates annotations only when they are needed, so they can name classes that the module defines later.
+    """
 
     def __init__(self, function: Callable[..., Any], *, takes_context: bool) -> None:
         inner = inspect.unwrap(function)
@@ -107,7 +110,7 @@ class Parameters:
 
     @cached_property
     def _sent(self) -> inspect.Signature:
-        """The parameters whose arguments are in the message. Those of `Unpack` take the place of `**kwargs`."""
+        """The parameters whose arguments are in the message. The keys of `Unpack[…]` replace `**kwargs`."""
         parameters = list(self.all.values())[self.takes_context or self.takes_session :]
         if self._rest is not None:
             try:
@@ -141,14 +144,14 @@ class Parameters:
         return arguments
 
     def encode(self, arguments: Mapping[str, Any]) -> tuple[dict[str, Any], list[Mark]]:
-        """Return the JSON values of arguments, and their marks. InvalidInput if one would not arrive as it is."""
+        """Return the JSON values of arguments, and their type marks. InvalidInput if one would arrive changed."""
         self._check_names(arguments)
         marks: list[Mark] = []
         data = {name: json.loads(self._dump(name, value, marks)) for name, value in arguments.items()}
         return data, marks
 
     def decode(self, data: Any, marks: Any = None) -> dict[str, Any]:
-        """Return the arguments for the results of `encode`. InvalidInput if they do not fit the function."""
+        """Rebuild the arguments from what `encode` has returned. InvalidInput if they do not fit the function."""
         self._check_names(data)
         return self._decode(data, marks)
 
@@ -171,7 +174,7 @@ class Parameters:
 
     @staticmethod
     def of_result(function: Callable[..., Any]) -> Parameters:
-        """Return what encodes the results of any callable, by its return annotation."""
+        """Return a `Parameters` that encodes the results of any callable, by its return annotation."""
         inner = inspect.unwrap(function)
         while isinstance(inner, partial):
             inner = inspect.unwrap(inner.func)
@@ -207,7 +210,7 @@ class Parameters:
         return [first, *args] if self.takes_session or self.takes_context else args, kwargs
 
     def problems(self) -> list[str]:
-        """Return why calls cannot be sent. A parameter with a default may have a type that no message can hold."""
+        """List why calls cannot be sent. A parameter with a default may have a type that no message can hold."""
         try:
             parameters = self._sent.parameters
         except InvalidInput as error:
@@ -232,7 +235,10 @@ class Parameters:
                 raise self._mismatch(f", but {name} is missing")
 
     def takes(self, name: object) -> bool:
-        """Whether a call can have an argument of this name. `**kwargs` takes any but that of the session or context."""
+        """Whether a call can have an argument of this name.
+
+        `**kwargs` takes any name except the session's or context's.
+        """
         if name in self._named:
             return True
         return self._takes_any_name and isinstance(name, str) and self.all.get(name, self._rest) is self._rest
@@ -262,7 +268,7 @@ class Parameters:
         if type(checked) is not type(value):
             expected, found = type(checked).__name__, type(value).__name__
             raise InvalidType(name, f"expected {expected}, as {self._name} has it, found {found}. Convert it first")
-        return dump_with_types(name, value, adapter, marks)  # it names the part that differs
+        return dump_with_types(name, value, adapter, marks)  # its error names the part that differs
 
     def _adapter(self, name: str) -> TypeAdapter[Any]:
         if (adapter := self._adapters.get(name)) is not None:

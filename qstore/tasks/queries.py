@@ -38,7 +38,7 @@ KEEP = timedelta(days=7)
 
 
 class Conditions(TypedDict, total=False):
-    """The filter of `find`, `cancel_all` and `retry_all`."""
+    """The keyword arguments with which `find`, `cancel_all` and `retry_all` filter calls."""
 
     task: str | Task[..., Any] | None
     queue: str | None
@@ -50,7 +50,7 @@ class Conditions(TypedDict, total=False):
 
 
 class CallQueries(Catalog):
-    """The part of `Tasks` that is about calls which have been sent."""
+    """The base class of `Tasks` with the methods that read and change calls which have been sent."""
 
     @cached_property
     def Call(self) -> type[model.Call]:  # noqa: N802  it is a class
@@ -290,7 +290,7 @@ class CallQueries(Catalog):
         )
 
     def _own_ref(self) -> str | None:
-        """In a task of this `Tasks`, return the ref of its call."""
+        """Return the ref of the running call, or None outside of a task of this `Tasks`."""
         call = current_call.get(None)
         return call.stored.ref if call is not None and call.task.tasks is self else None
 
@@ -303,7 +303,7 @@ class CallQueries(Catalog):
         return CallFilter(**conditions | {"task": name}, encodings=partial(self._encodings, name))
 
     def _encodings(self, task: str | None, name: str, value: Any) -> list[Any]:
-        """Return how the tasks that have this parameter would send a value. Its annotation can have a serializer."""
+        """Encode a value as each task with this parameter would send it. An annotation can have its own serializer."""
         found = []
         for each in list(self.registered.values()):
             if task in (None, each.name, *each.former_names) and name in each.parameters.all:
@@ -312,7 +312,10 @@ class CallQueries(Catalog):
         return found
 
     def _run_on_calls(self, bind: Any, work: Callable[[Calls], Any]) -> Any:
-        """For an async bind, this returns a coroutine, except in a sync task of an async worker."""
+        """Call `work` with the `Calls` on a bind, and return its result.
+
+        For an async bind, this returns a coroutine, except in a sync task of an async worker.
+        """
         if isinstance(bind, (Session, Connection, scoped_session, Engine, sessionmaker)):
             return work(self.calls_on(bind))
         if not is_async(bind):

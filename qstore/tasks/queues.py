@@ -1,4 +1,4 @@
-"""The part of `Tasks` that knows its queues and stores, but no task."""
+"""The base class of `Tasks` that provides its queues, stores and middleware. It knows no task."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _ANY_JSON: TypeAdapter[Any] = TypeAdapter(Any)
 
 
 class TaskQueues(ABC):
-    """The queues of a `Tasks`, which sets these attributes."""
+    """The queues, stores and middleware of a `Tasks`. `Tasks.__init__` sets the attributes."""
 
     queues: tuple[str, ...]
     ordered_queues: tuple[str, ...]
@@ -35,7 +35,7 @@ class TaskQueues(ABC):
     stores: MountedStores
     clock: Clock | None
     middleware: tuple[Middleware, ...] = ()
-    """The first one is the outermost."""
+    """The middleware, from the outermost to the innermost."""
 
     def add_middleware(self, middleware: Middleware) -> None:
         """Let a middleware surround each later send and each later run of a task, also in workers that exist already.
@@ -51,23 +51,23 @@ class TaskQueues(ABC):
         self.middleware += (middleware,)
 
     def _instrument(self, middleware: Middleware) -> None:
-        """Put a middleware of qstore outside those of the application. It replaces an earlier one of its class."""
+        """Add a middleware of qstore as the outermost. It replaces an earlier middleware of the same class."""
         self.middleware = (middleware, *(each for each in self.middleware if type(each) is not type(middleware)))
 
     def check_queue(self, name: str | None, field: str = "queue") -> str:
-        """Return the name of a queue, or that of the default one for None. InvalidInput if it is unknown."""
+        """Check the name of a queue, and return it. None stands for the default queue."""
         return self.all_queues[0] if name is None else check_choice(field, name, self.all_queues)
 
     @abstractmethod
     def limit_queues_of(self, call: StoredCall) -> list[LimitQueue]:
-        """Return the lines in which a call can wait for its limits. There are none if it cannot be read."""
+        """Return the `LimitQueue` of each limit of a call, or an empty list if the call cannot be decoded."""
 
     @overload
     def repository(self, bind: Bind, name: str) -> SyncQueue: ...
     @overload
     def repository(self, bind: AsyncBind, name: str) -> AsyncQueue: ...
     def repository(self, bind: Bind | AsyncBind, name: str) -> SyncQueue | AsyncQueue:
-        """Return the repository of a queue. In an ordered one, the events are plain JSON values."""
+        """Return the repository of a queue. In an ordered queue, the events are plain JSON values."""
         if name in self.ordered_queues:
             return self.stores.transport(bind, name=name, event_type=_ANY_JSON, clock=self.clock)
         return self.stores.localqueue(bind, name=name, clock=self.clock)
@@ -85,7 +85,7 @@ class TaskQueues(ABC):
         return CallStores(self.all_queues, cache(partial(self.repository, bind)), partial(self.localkv, bind))
 
     def calls_on(self, bind: Bind) -> Calls:
-        """Return what finds and changes the calls of these queues."""
+        """Return a `Calls`, which finds, cancels and retries the calls of these queues through a bind."""
         mount = self.stores.naming
         queues = [MountedPlace(each.name, each.store, each.naming, mount, bind) for each in self._tables]
         return Calls([*queues, MountedPlace(LOCALKV.name, LOCALKV.name, mount, mount, bind)], self.clock)

@@ -1,4 +1,4 @@
-"""Reads the result of a call, and waits for it."""
+"""Reads the result of a call, and polls until the call has ended."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from qstore.tasks.sent import AnyCall, ref_of
 from qstore.validation import Seconds, seconds
 
 FIRST_PAUSE, LONGEST_PAUSE = 0.01, 0.25
-"""Seconds between two looks at the status."""
+"""Seconds between two polls of the status. The pause doubles from the first value to the second."""
 
 
 class Source(Protocol):
-    """What this module needs to know of a task."""
+    """The attributes of a `Task` that are needed to read its results."""
 
     name: str
     former_names: tuple[str, ...]
@@ -34,7 +34,7 @@ class Source(Protocol):
 
     @property
     def tasks(self) -> TaskQueues:
-        """The `Tasks` in which it is registered."""
+        """The `Tasks` in which the task is registered."""
 
 
 def read(task: Source, bind: Any, call: AnyCall, timeout: Seconds) -> Any:

@@ -1,4 +1,4 @@
-"""One run of a call, from the check of its conditions to its success. Workers and `tasks.drain` share this."""
+"""One run of a call, from the check of its deadline and dependencies to its success, in a worker or `tasks.drain`."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def check_ready(stores: CallStores, call: StoredCall, *, ignores_delay: bool = F
 
 
 def message_of(call: StoredCall, task: str, max_attempts: int | None) -> CurrentMessage:
-    """Return what the application sees of a call, still without its arguments."""
+    """Return the `CurrentMessage` of a call, still without its arguments."""
     return CurrentMessage(
         id=call.id,
         queue=call.queue,
@@ -78,7 +78,7 @@ class RunningCall:
     arguments: dict[str, Any]
     message: CurrentMessage
     stores: CallStores
-    """The stores of the worker, or of the session of `tasks.drain`."""
+    """The repositories on the worker's engine, or in the session of `tasks.drain`."""
     has_session: bool
     """False for a sync task of an async worker."""
     is_atomic: bool = True
@@ -87,7 +87,7 @@ class RunningCall:
     commit_in_test: Callable[[], None] | None = None
     """Only in `tasks.drain`: ends the savepoint that stands for the task's transaction."""
     history: float | None = KEPT_FOR
-    """Seconds for which the history has the call after its success."""
+    """Seconds for which the activity store keeps the call after its success."""
     _steps: StepLog | None = None
     _result: bytes | None = None
 
@@ -156,12 +156,12 @@ class RunningCall:
                     self.delivery.context = copy_context()
                 yield
             if self.delivery is not None:
-                self.delivery.context = None  # it refers to the delivery, so both would wait for the garbage collector
+                self.delivery.context = None  # it refers to the delivery, and only the garbage collector frees a cycle
         finally:
             current_call.reset(token)
 
     def steps(self, session: Session) -> StepLog:
-        """Return the steps of this run."""
+        """Return the `StepLog` of this run. The first call creates it."""
         if self._steps is None:
             clock = self.task.tasks.clock
             self._steps = StepLog(
@@ -171,14 +171,14 @@ class RunningCall:
         return self._steps
 
     def resume(self) -> None:
-        """Let the attempt count the earlier runs of a call that has `started_at`, and not the time between them."""
+        """For a call that resumes after a sleep or wait, count its earlier runs in its duration, but not the pauses."""
         if (delivery := self.delivery) is not None and (started_at := self.stored.started_at) is not None:
             delivery.earlier_runs = self.stored.run_time
             delivery.start_shift = max(self.stores.now() - started_at - delivery.earlier_runs - delivery.duration, 0)
             self._time_runs()  # also if this run ends before its first step
 
     def keep_result(self, value: object) -> None:
-        """Let the end of the call store its return value. Reject if that is impossible."""
+        """Encode the return value, so that the ack stores it. Raises Reject if it cannot be encoded."""
         try:
             self._result = self.stores.localkv._value(self.task.parameters.encode_result(value), "return")
         except InvalidInput as error:
@@ -186,10 +186,13 @@ class RunningCall:
         self._end_with_ack()
 
     def succeed(self, stores: CallStores, *, kept_for: float | None = None) -> None:
-        """End the call, in the transaction that removes its message. `kept_for`: for a task without `keep_result`."""
+        """Record the success of the call, in the transaction that removes its message.
+
+        `kept_for`: the seconds for which the record is kept if the task has no `keep_result`.
+        """
         has_rows = self._steps is not None or self.delivery is None or self.stored.started_at is not None
         kept_for = self.task.keep_result or kept_for
-        if self._steps is not None and self._steps.last_error is not None:  # for the trail
+        if self._steps is not None and self._steps.last_error is not None:  # so that `tasks.steps` shows it
             Steps(stores).save(self.stored.queue, self.stored.id, self._steps.last_error)
         end_calls(
             stores,
@@ -202,7 +205,7 @@ class RunningCall:
         )
 
     def _time_runs(self) -> None:
-        """Prepare each end of a run of a call with steps: a success ends the call, and the others store its times."""
+        """For a call with steps: let a success record the call's end, and any other outcome store its run time."""
         if (delivery := self.delivery) is None:
             return
 
@@ -213,7 +216,7 @@ class RunningCall:
         self._end_with_ack()
 
     def _end_with_ack(self) -> None:
-        """A call without steps and result has nothing to settle, so its ack is all."""
+        """Let the transaction of the ack also run `succeed`. A call without steps and result needs only the ack."""
 
         def write(join: Join) -> None:
             self.succeed(self.stores.joined(join))

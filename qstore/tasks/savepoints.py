@@ -29,9 +29,9 @@ ZOPE_EVENTS = (
 
 
 class Savepoints:
-    """One savepoint for the call, and inside it one for each transaction of the task.
+    """Emulates a task's transactions in `tasks.drain`: one savepoint for the call, and one inside it per transaction.
 
-    `connection`: that of the session to the queue's database.
+    `connection` is the session's connection to the database of the queue.
     """
 
     def __init__(self, session: Session, connection: Connection, *, atomic: bool) -> None:
@@ -43,9 +43,10 @@ class Savepoints:
 
     @contextmanager
     def in_place_of_commits(self) -> Iterator[None]:
-        """Replace methods of the session itself, so that this also works for a scoped session.
+        """Let the session's `commit`, `rollback`, `close` and `begin` act on savepoints during the block.
 
-        At the end, what was not committed is undone. After an exception in an atomic task, everything is.
+        The methods are replaced on the session object, so that this also works for a scoped session. At the end, what
+        was not committed is undone. After an exception in an atomic task, everything is undone.
         """
         own = vars(self._session)
         replaced = {"commit": self.commit, "rollback": self.rollback, "close": self._close, "begin": self._block}
@@ -76,11 +77,17 @@ class Savepoints:
             raise error
 
     def commit_for_worker(self) -> None:
-        """As `commit`, where a worker would commit. So the error of a listener after the commit is only logged."""
+        """Commit where a worker would commit.
+
+        As in a worker, the error of an `after_commit` listener is only logged.
+        """
         _log(self._commit(resets_role=True))
 
     def _commit(self, *, resets_role: bool) -> Exception | None:
-        """A real commit would also end `SET LOCAL ROLE`."""
+        """Release the savepoint, and begin the next.
+
+        `resets_role`: also end `SET LOCAL ROLE`, as a real commit does.
+        """
         error = self._release(self._current)
         if self._identity is not None and resets_role:
             self._connection.execute(SET_LOCAL, self._identity._asdict())
@@ -88,7 +95,7 @@ class Savepoints:
         return error
 
     def _release(self, savepoint: SessionTransaction) -> Exception | None:
-        """Returns the error of a listener of `after_commit`."""
+        """Release a savepoint. Returns the error of a listener of `after_commit`, if there is one."""
         try:
             savepoint.commit()
         except Exception as error:
@@ -150,7 +157,8 @@ def in_each_app_context(session: Session) -> Iterator[None]:
 def in_place_of_zope(session: Session, savepoints: Savepoints) -> Iterator[Callable[[], None]]:
     """Let the transaction managers of zope.sqlalchemy end savepoints, and not the test's transaction.
 
-    Yields a function that looks for new ones. If `around` or the task registers the session, this lasts for one call.
+    Yields a function that finds managers with which the session was registered since. If `around` or the task registers
+    the session, this registration lasts for one call.
     """
     of_test, followed = _registrations(session), set[Any]()
 
@@ -158,7 +166,7 @@ def in_place_of_zope(session: Session, savepoints: Savepoints) -> Iterator[Calla
         for registration in _registrations(session) - followed:
             followed.add(registration)
             manager = registration.transaction_manager
-            manager = getattr(manager, "manager", manager)  # the default one has another for each thread
+            manager = getattr(manager, "manager", manager)  # the default manager wraps one for each thread
             if registration not in of_test:
                 stack.callback(_unregister, session, registration)
             if "commit" not in vars(manager):
@@ -182,7 +190,7 @@ def _unregister(session: Session, registration: Any) -> None:
         if event.contains(session, name, listener := getattr(registration, name)):
             event.remove(session, name, listener)
     if current_transaction(registration.transaction_manager) is not None:
-        registration.transaction_manager.abort()  # until then, zope.sqlalchemy takes the session for joined
+        registration.transaction_manager.abort()  # until then, zope.sqlalchemy treats the session as joined
 
 
 @contextmanager

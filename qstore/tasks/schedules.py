@@ -30,16 +30,16 @@ from qstore.worker.events import log
 from qstore.write_session import in_own_transaction, write_session
 
 KEY_PREFIX = "qstore:schedule:"
-"""With the name of a schedule, the key of its `State` in the localkv."""
+"""This prefix and the name of a schedule are the localkv key of its `State`."""
 
 MESSAGE_PREFIX = "qstore:schedule-message:"
-"""With the name of a schedule, the key of its `StoredMessage`."""
+"""This prefix and the name of a schedule are the localkv key of its `StoredMessage`."""
 
 LONGEST_NAME = 256
 """Bytes of UTF-8."""
 
 LONGEST_PAUSE = 60.0
-"""Seconds between two looks without a tick. The store's clock can jump, and a machine can be suspended."""
+"""The most seconds between two polls of the schedules. The store's clock can jump, and a machine can be suspended."""
 
 PAUSE_WITH_CLOCK, PAUSE_AFTER_CONFLICT, PAUSE_AFTER_ERROR = 0.2, 1.0, 10.0
 
@@ -48,7 +48,7 @@ _NAMES: WeakKeyDictionary[object, set[str]] = WeakKeyDictionary()
 
 
 class SentTick(BaseModel, extra="allow"):
-    """The message of a tick."""
+    """Identifies the message that was sent for a tick."""
 
     queue: str
     id: int
@@ -56,14 +56,14 @@ class SentTick(BaseModel, extra="allow"):
 
 
 class State(BaseModel, extra="allow"):
-    """What the localkv has about a schedule, as JSON. Fields of later versions are kept."""
+    """The state of a schedule, which the localkv stores as JSON. Fields of later versions are kept."""
 
     task: str = ""
     queue: str = ""
     definition: str = ""
-    """As `task` and `queue`, that of the worker that has last started or taken a tick. It is only for display."""
+    """Only for display. The worker that has last started or taken a tick sets this, `task` and `queue`."""
     first_seen: dict[str, AwareDatetime] = {}
-    """For each definition, when a worker first had it."""
+    """For each definition, when a worker first ran with it. Earlier ticks of this definition are not sent."""
     last_tick: AwareDatetime | None = None
     """The latest tick that was sent or skipped."""
     last_sent: SentTick | None = None
@@ -82,26 +82,26 @@ class StoredMessage(BaseModel):
     group: str | None
     """None unless the queue is ordered."""
     message: dict[str, Any]
-    """Without the times, which each send adds."""
+    """The JSON object of the message, without the times, which each send adds."""
     expires: float | None = None
     last_run: SentTick | None = None
-    """The latest message that was sent on request. Its `tick` is the time of the request."""
+    """The latest message that "Run now" or `--run` has sent. Its `tick` is the time of the request."""
 
     @classmethod
     def read(cls, stored: bytes | None) -> StoredMessage | None:
-        """Decode the value of the key. None if it has another one, which the next worker replaces."""
+        """Decode the value of the localkv key. None if it is missing or malformed: the next worker replaces it."""
         try:
             return None if stored is None else cls.model_validate(json.loads(stored))
         except ValueError:
             return None
 
     def after_run(self, sent: Sent, now: float) -> StoredMessage:
-        """Return this with a message that was sent on request."""
+        """Return a copy whose `last_run` is a message that was sent on request."""
         run = SentTick(queue=sent.queue, id=sent.id, tick=datetime.fromtimestamp(now, UTC))
         return self.model_copy(update={"last_run": run})
 
     def encoded(self) -> bytes:
-        """Return the value of the key."""
+        """Return the JSON for the localkv."""
         return self.model_dump_json().encode()
 
 
@@ -116,16 +116,16 @@ class Schedule:
 
     @property
     def key(self) -> str:
-        """The key in the localkv."""
+        """The localkv key of the schedule's `State`."""
         return KEY_PREFIX + self.name
 
     @property
     def message_key(self) -> str:
-        """The key of the message in the localkv."""
+        """The localkv key of the schedule's `StoredMessage`."""
         return MESSAGE_PREFIX + self.name
 
     def message(self, old: StoredMessage | None) -> StoredMessage:
-        """Return the message as this process sends it, with the last run of the stored one."""
+        """Return the schedule's message as this process sends it. `last_run` is taken from the stored message `old`."""
         outgoing = self.task.message(self.arguments)
         [(group, fields)] = outgoing.calls
         return StoredMessage(
@@ -137,7 +137,7 @@ class Schedule:
         )
 
     def state(self, stored: bytes | None) -> State:
-        """Decode the value of the key."""
+        """Decode the stored `State`. Returns an empty state if none is stored."""
         try:
             return State() if stored is None else State.model_validate_json(stored)
         except ValidationError as error:
@@ -146,7 +146,7 @@ class Schedule:
             ) from error
 
     def described(self, state: State, now: datetime) -> State:
-        """Return the state with the definition of this process."""
+        """Return a copy of a state with the task, queue and timetable that this process has for the schedule."""
         definition = str(self.timetable)
         own = {"task": self.task.name, "queue": self.task.queue, "definition": definition}
         return state.model_copy(update={**own, "first_seen": {definition: now, **state.first_seen}})
@@ -169,7 +169,7 @@ class Schedules:
         timezone: str | ZoneInfo | None = None,
         arguments: Mapping[str, Any] | None = None,
     ) -> None:
-        """Check and register a schedule. The same one again changes nothing."""
+        """Check and register a schedule. Registering an equal schedule again changes nothing."""
         name = check_text("name", task.name if name is None else name, at_most=LONGEST_NAME)
         ticks = timetable(cron, every, timezone)
         if arguments is not None and not isinstance(arguments, Mapping):
@@ -187,7 +187,7 @@ class Schedules:
         self.registered[name] = schedule
 
     def periodic(self, queue: str) -> list[Callable[[Engine], float]]:
-        """Return the option `periodic` for a worker of a queue. It also finds schedules that are added later."""
+        """Return the periodic functions that send the ticks of a queue, also for schedules that are added later."""
         return [Ticker(self, queue)]
 
 
@@ -203,7 +203,7 @@ class Ticker:
         return f"the schedules of the queue {self._queue}"
 
     def __call__(self, engine: Engine) -> float:
-        """Send the ticks that are due. Returns the seconds until the next look."""
+        """Send the ticks that are due. Returns the seconds until the next poll."""
         pause = LONGEST_PAUSE if self._tasks.clock is None else PAUSE_WITH_CLOCK
         now, schedules, stored = self._read(engine)
         began = time.monotonic()
@@ -237,7 +237,7 @@ class Ticker:
         ]
 
     def run_now(self, engine: Engine, name: str) -> Sent:
-        """Send the message of a schedule. This moves no tick, and holds none back."""
+        """Send the message of a schedule now. This neither moves a tick nor makes the next tick be skipped."""
         schedule = self._schedules.registered[name]
         with write_session(engine) as session:
             localkv = self._tasks.localkv(session)
@@ -258,7 +258,10 @@ class Ticker:
         return datetime.fromtimestamp(localkv.now(), UTC), schedules, stored
 
     def _check(self, engine: Engine, schedule: Schedule, stored: dict[str, bytes], now: datetime) -> None:
-        """Write only if there is a reason. Old and new workers must not take turns in storing their definitions."""
+        """Send the tick of a schedule if it is due, and store the schedule's definition and message if they are new.
+
+        Otherwise this writes nothing, or old and new workers would keep overwriting each other's definitions.
+        """
         state, is_announced = schedule.state(stored.get(schedule.key)), schedule.name in self._announced
         if is_announced:
             is_new = str(schedule.timetable) not in state.first_seen
@@ -275,7 +278,10 @@ class Ticker:
         self._announced.add(schedule.name)
 
     def _advance(self, schedule: Schedule, session: Session) -> bool:
-        """Store the definition, and take the tick that is due. Returns False if another worker has changed the key."""
+        """Store the definition, and send or skip the due tick.
+
+        Returns False if another worker has changed the state.
+        """
         localkv = self._tasks.localkv(session)
         stored, now = localkv.get(schedule.key), datetime.fromtimestamp(localkv.now(), UTC)
         old = schedule.state(stored)
@@ -302,4 +308,4 @@ class Ticker:
             return False
         stores = self._tasks.call_stores(session)
         calls = [StoredCall.peeked(sent.queue, each) for each in stores.queue(sent.queue).peek([sent.id])]
-        return any(call is None or is_alive(stores, call) for call in calls)  # None: the stub of a task that still runs
+        return any(call is None or is_alive(stores, call) for call in calls)  # None: cancelled, but its task still runs

@@ -44,7 +44,7 @@ _OPTIONS_OF_CELERY = {"countdown": "delay", "eta": "at"}
 
 
 class Definition(Protocol):
-    """What a sender needs to know of its task."""
+    """The attributes and methods of a `Task` that a `Sender` needs."""
 
     name: str
     queue: str
@@ -53,7 +53,7 @@ class Definition(Protocol):
 
     @property
     def tasks(self) -> TaskQueues:
-        """The `Tasks` in which it is registered."""
+        """The `Tasks` in which the task is registered."""
 
     def named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name."""
@@ -213,7 +213,7 @@ class Sender(Generic[P]):
 
 
 class DefaultSender(Sender[P]):
-    """Sends calls without options, and creates the senders that have some. It is the base class of `Task`."""
+    """The base class of `Task`: it sends calls without options, and creates the senders with options."""
 
     def __init__(self, task: Definition) -> None:
         is_ordered = task.queue in task.tasks.ordered_queues
@@ -375,7 +375,7 @@ def in_transaction(bind: Any, naming: Naming, work: Callable[[Any], Any]) -> Any
 
 
 def check_bind(bind: object) -> None:
-    """Refuse what is no bind. A caller has usually forgotten it."""
+    """Raise InvalidType unless this is a session, connection or engine. Usually, the caller has forgotten it."""
     if not isinstance(bind, (Session, Connection, scoped_session, Engine, sessionmaker)) and not is_async(bind):
         raise InvalidType.of("bind", bind, "a session, connection or engine first, and then the arguments of the task")
 
@@ -399,7 +399,7 @@ async def _in_async_transaction(bind: Any, naming: Naming, work: Callable[[Any],
 
 
 def loop_to_send_on() -> asyncio.AbstractEventLoop | None:
-    """In the thread of such a task, return the worker's event loop. None where the caller can await."""
+    """In the thread of a sync task of an async worker, return the worker's event loop. None if the caller can await."""
     if (loop := loop_of_thread.get()) is not None:
         try:
             asyncio.get_running_loop()
@@ -415,7 +415,7 @@ def send_on(loop: asyncio.AbstractEventLoop, sending: Coroutine[Any, Any, Any]) 
 
 
 class _Finished(Coroutine[Any, Any, Any]):
-    """A result that is also a coroutine that returns it, because the task may pass it to `asyncio.run`."""
+    """Makes a result also a coroutine that returns this result, because a sync task may pass it to `asyncio.run`."""
 
     def send(self, _value: Any, /) -> Never:
         raise StopIteration(self)

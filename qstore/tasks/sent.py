@@ -29,7 +29,7 @@ class Sent:
 
 
 AnyCall = Sent | CallStatus | str
-"""The ways to name a call: what `send`, `status` or `find` has returned, or its `ref`."""
+"""Identifies a call: a result of `send`, `status` or `find`, or its `ref`."""
 
 
 def ref_of(call: AnyCall) -> str:

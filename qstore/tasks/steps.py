@@ -1,7 +1,7 @@
 """Runs the steps, sleeps and waits of a task, or replays them from their checkpoints.
 
-The rule: the steps do what they would do if the function ran once. So an error is kept when the task goes on after
-it, and no step begins once a run is interrupted.
+A replay must behave as if the task's function had run only once. So the error of a step is stored ("kept") when the
+task goes on after it, and no step begins once a run is interrupted.
 """
 
 from __future__ import annotations
@@ -76,11 +76,11 @@ class StepMisuse(Reject, QstoreError):
 
 
 class NotKept(StepMisuse, AttributeError):
-    """A task has used a part of a kept error that was not stored."""
+    """A task has used an attribute of a replayed error that was not stored with the error."""
 
 
 class Park(Interrupted):
-    """Ends a delivery, and parks its call for at most some seconds. `then` runs in the same transaction."""
+    """Ends a run, and parks its call until a wake-up, for at most `seconds`. `then` runs in the same transaction."""
 
     def __init__(
         self,
@@ -109,7 +109,10 @@ class _Raised(NamedTuple):
     checkpoint: Checkpoint
 
     def is_seen_as(self, error: BaseException) -> bool:
-        """Whether the task has got this error. `asyncio.timeout` turns the cancellation of a step into another."""
+        """Whether `error` is this error as the task sees it.
+
+        `asyncio.timeout` turns a cancellation into TimeoutError.
+        """
         is_timeout = isinstance(self.error, asyncio.CancelledError) and isinstance(error, TimeoutError)
         return error is self.error or is_timeout
 
@@ -125,18 +128,18 @@ class StepLog:
         self._seen: set[str] = set()
         self._current: str | None = None
         self._interruption: BaseException | None = None
-        """The exception with which the run ends, whatever the task does: an interruption or a mistake."""
+        """The exception that ends the run even if the task catches it: an interruption, or a misuse of steps."""
         self._unkept: _Raised | None = None
-        """The error of the last step. It is kept if the task begins another step."""
+        """The error of the last step, which is not stored yet. It is stored if the task begins another step."""
         self._kept_errors: list[_Raised] = []
         self._errors_of_waits: list[BaseException] = []
         self._cleanups: list[tuple[BaseException, str]] = []
-        """Errors, each with a step that has ended while the task was handling it."""
+        """The steps that have run in an `except` or `finally` block: the error being handled, and the step's name."""
 
     def run(
         self, name: str, function: Callable[..., Any], call: Callable[[], Any], handled: BaseException | None
     ) -> Any:
-        """Return the kept result of a step or raise its kept error. Without a checkpoint, call the function."""
+        """Replay a step: return its stored result, or raise its stored error. Without a checkpoint, run the step."""
         with self._step(name, handled, "step", "error") as kept:
             result = Parameters.of_result(function)
             outcome = kept or self._call_function(name, result, call)
@@ -152,7 +155,7 @@ class StepLog:
         raise outcome.error
 
     def sleep(self, name: str, seconds: float, handled: BaseException | None) -> None:
-        """Raise Park until a time has passed since the first run came here."""
+        """Raise Park until `seconds` have passed since the first run reached this sleep."""
         checkpoints = self._checkpoints
         with self._step(name, handled, "sleep") as step:
             if step is not None and (checkpoints.is_in_test or (step.until or 0) <= checkpoints.now() - 1):
@@ -213,8 +216,9 @@ class StepLog:
     def finish(self, error: BaseException | None) -> None:
         """Called when the task has returned or raised. Raises the interruption of the run, if there was one.
 
-        If the task's own code has raised while it handled a kept error, the next run calls that step again. That
-        includes `Retry`, with which the task would otherwise get the same error for ever.
+        If the task's own code has raised while it handled the stored error of a step, that error is marked as
+        forgotten, so the next run calls the step again. This includes `Retry`, with which the task would otherwise get
+        the same error for ever.
         """
         if self._interruption is not error:
             self._raise_if_interrupted()
@@ -290,7 +294,7 @@ class StepLog:
         return kept.get(name)
 
     def _call_function(self, name: str, result: Parameters, call: Callable[[], Any]) -> Checkpoint | _Raised:
-        """Keep the result of a step, or return its error. That includes errors of its flush and its commit."""
+        """Run a step, and store its result or return its error. Errors of its flush and its commit count as its own."""
         checkpoints = self._checkpoints
         checkpoints.message.raise_if_stopped()
         if self._call.deadline is not None and not checkpoints.kept:
@@ -298,14 +302,14 @@ class StepLog:
         started_at, has_returned = checkpoints.next_start(), False
         try:
             value, has_returned = call(), True
-            self._raise_if_interrupted()  # the function can have caught it
+            self._raise_if_interrupted()  # the function can have caught the interruption
             return checkpoints.keep(
                 Checkpoint(name, "step", _encode(name, result, value), checkpoints.now(), started_at)
             )
         except BaseException as error:
             checkpoints.roll_back()
             is_cancelled, delivery = isinstance(error, asyncio.CancelledError), checkpoints.message._attached_delivery()
-            # If the commit was cancelled, nobody knows whether it has happened.
+            # A commit that was cancelled or has failed can still have stored the result, so store no error.
             if has_returned and (is_cancelled or (delivery is not None and delivery.has_store_failed)):
                 raise
             if self._interruption is not None or self._interrupts(error):
@@ -314,7 +318,7 @@ class StepLog:
             return _Raised(error, Checkpoint(name, "error", stored, checkpoints.now(), started_at))
 
     def _interrupts(self, error: BaseException) -> bool:
-        """Whether an exception is about this run, and says nothing about the task's work."""
+        """Whether an exception only interrupts this run, as a shutdown does, and so is not stored as a step's error."""
         if any(error is each.error for each in self._kept_errors):
             return False
         if isinstance(error, BaseExceptionGroup):
@@ -359,7 +363,7 @@ def _with_contexts(error: BaseException) -> Iterator[BaseException]:
 
 
 def _retry_after(cancellation: BaseException) -> Retry:
-    """Return the end of a run in which `asyncio.timeout` has cancelled a statement of qstore."""
+    """Return the Retry that ends a run in which `asyncio.timeout` has cancelled a statement of qstore."""
     retry = Retry()
     retry.__cause__ = TimeoutError("a timeout of the task has passed while a step was loaded or stored")
     retry.__context__ = cancellation
@@ -371,7 +375,7 @@ def _utc(seconds: float) -> str:
 
 
 def _encode(name: str, result: Parameters, value: object) -> str:
-    """Return the JSON of a result. Sent calls need no annotation, and their list can have any length."""
+    """Return the JSON of a step's result. A `Sent`, or a list of them of any length, needs no annotation."""
     if type(value) is Sent:
         return json.dumps({"data": {"return": asdict(value)}, "sent": True})
     if type(value) is list and value and all(type(each) is Sent for each in value):

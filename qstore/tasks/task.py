@@ -33,7 +33,7 @@ LONGEST_NAME = 200
 
 
 class TaskOptions(TypedDict, total=False):
-    """The arguments of `@tasks.task`, except `context`, which changes the type of the result."""
+    """The options that `Tasks.task` documents, except `context`, which changes the type of the decorated task."""
 
     name: str
     former_names: Iterable[str]
@@ -95,7 +95,7 @@ class Task(DefaultSender[P], Generic[P, F]):
             self._check_parameter("group", self.group)
         self.limits: tuple[Limit, ...] = self._named_limits(_limits_in(options))
         self.limit: Limit | None = next(iter(self.limits), None)
-        """The first of `limits`."""
+        """The first of the task's `limits`, or None."""
         bound = (TaskLimit(each, tasks.all_queues[0], parameters) for each in self.limits)
         self.task_limits = sorted(bound, key=lambda each: lock_order(each.prefix))
 
@@ -112,7 +112,7 @@ class Task(DefaultSender[P], Generic[P, F]):
             return self.function(*args, **kwargs)
 
         def __getattr__(self, name: str) -> Any:
-            """Help with the names that other task queues have for `send`."""
+            """Point to `send` in the error for `delay`, `apply_async` and other task queues' names for it."""
             is_send = name in ("delay", "apply_async", "defer", "enqueue")
             advice = ". Use send(session, …), or options(delay=…).send(session, …)" if is_send else ""
             raise AttributeError(f"a task has no attribute {name!r}{advice}")
@@ -220,7 +220,7 @@ class Task(DefaultSender[P], Generic[P, F]):
 
 
 class Catalog(TaskQueues):
-    """The part of `Tasks` that knows its tasks."""
+    """The base class of `Tasks` that looks up the registered tasks."""
 
     registered: dict[str, Task[..., Any]]
     """The tasks by name."""
@@ -239,7 +239,7 @@ class Catalog(TaskQueues):
             return []
 
     def problems(self) -> list[str]:
-        """Return why the calls of some tasks cannot be sent."""
+        """List each parameter whose type keeps the calls of its task from being sent."""
         tasks = self.registered.copy()
         return [f"{name}: {each}" for name, task in tasks.items() for each in task.parameters.problems()]
 

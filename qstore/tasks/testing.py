@@ -57,7 +57,7 @@ class SentCall:
 
 
 class _Entry(NamedTuple):
-    """A message that waits. `depth`: the length of the chain of tasks that has sent it."""
+    """A message that `drain` has yet to run. `depth`: the length of the chain of tasks that has sent it."""
 
     queue: str
     message: QueuedMessage
@@ -65,7 +65,7 @@ class _Entry(NamedTuple):
 
 
 def sent(tasks: Catalog, bind: CallerTransaction) -> list[SentCall]:
-    """Return the waiting messages."""
+    """Implement `Tasks.sent`: decode the messages that wait in the queues."""
     calls = []
     for queue, message in _waiting(tasks, bind, {}):
         if (call := StoredCall.peeked(queue, message)) is None:
@@ -80,7 +80,7 @@ def sent(tasks: Catalog, bind: CallerTransaction) -> list[SentCall]:
 
 
 def drain(tasks: Catalog, session: Session, given: object, around: Around | None, *, time_out: bool) -> int:
-    """Run the waiting messages and those that they send. `given`: the session that tasks get. It can be async."""
+    """Implement `Tasks.drain`. `given` is the session that tasks get: `session` itself, or its AsyncSession."""
     count, last_ids, stores = 0, dict[str, int](), tasks.call_stores(session)
     session.flush()
     loaded = {} if given is session else {state: set(state.dict) for state in session.identity_map.all_states()}
@@ -114,7 +114,7 @@ def drain(tasks: Catalog, session: Session, given: object, around: Around | None
 
 
 def _woken(stores: CallStores, parked: dict[tuple[str, object], list[_Entry]]) -> deque[_Entry]:
-    """Wake calls as a worker does, and take out those that are no longer parked."""
+    """Wake calls as a worker does. Removes the calls that are no longer parked from `parked`, and returns them."""
     has_more = bool(parked)
     while has_more:
         wake_due(stores, found := Parked(stores).poll())
@@ -126,7 +126,7 @@ def _woken(stores: CallStores, parked: dict[tuple[str, object], list[_Entry]]) -
 
 
 def _time_out(stores: CallStores, calls: list[CallId]) -> None:
-    """Let the timeouts of those parked calls pass that wait for a signal."""
+    """For each of these parked calls that waits for a signal, let its timeout pass now."""
     waiting = [call for call in calls if (row := Parked(stores).get(*call)) is not None and row.reason == "signal"]
     for queue, ids in by_queue(waiting).items():
         Steps(stores).end_waits(queue, ids, None)
@@ -135,7 +135,10 @@ def _time_out(stores: CallStores, calls: list[CallId]) -> None:
 
 
 def _reload(session: Session, loaded: dict[InstanceState[Any], set[str]]) -> None:
-    """Load the columns of all objects, and what else they had loaded. Async code cannot read an expired attribute."""
+    """Refresh the columns of all objects in the session, and the other attributes that they had loaded before.
+
+    Async code cannot read an expired attribute.
+    """
     for state in session.identity_map.all_states():
         earlier, mapper = loaded.get(state, set()), state.mapper
         names = {each.key for each in mapper.column_attrs if not each.deferred} | earlier.intersection(
@@ -146,7 +149,7 @@ def _reload(session: Session, loaded: dict[InstanceState[Any], set[str]]) -> Non
 
 
 def _waiting(tasks: Catalog, bind: CallerTransaction, last_ids: dict[str, int]) -> Iterator[tuple[str, QueuedMessage]]:
-    """Yield the messages after the last id of each queue, and note the new last ids."""
+    """Yield the waiting messages of each queue that come after its entry in `last_ids`, and update `last_ids`."""
     session = bind() if isinstance(bind, scoped_session) else bind
     if isinstance(session, Session) and has_pending(session):
         write_pending(session)

@@ -1,4 +1,4 @@
-"""When the ticks of a schedule are: a cron expression in a time zone, or an interval."""
+"""Computes the times of a schedule's ticks, from a cron expression in a time zone or from an interval."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Interval:
 
 
 def timetable(cron: str | None, every: Seconds | None, timezone: str | tzinfo | None) -> Cron | Interval:
-    """Check the definition of a schedule."""
+    """Check the definition of a schedule, and return its `Cron` or `Interval`."""
     if cron is not None:
         if every is not None:
             raise InvalidInput(

@@ -1,4 +1,4 @@
-"""Wakes the parked calls whose reason has gone, and sweeps up after crashes. Each worker of tasks does both."""
+"""Wakes the parked calls that need not wait any longer, and cleans up after crashes. Each worker of tasks does both."""
 
 from __future__ import annotations
 
@@ -20,18 +20,21 @@ from qstore.errors import StoreBusy
 from qstore.tasks.task import Catalog
 
 PAUSE, IDLE_PAUSE, SHORTEST_PAUSE = 0.6, 1.0, 0.01
-"""Seconds between two looks: while there are rows, while there are none, and for a rate."""
+"""Seconds between two polls.
+
+They apply while the tables of parked calls, steps and limits have rows, while they are empty, and as the minimum.
+"""
 
 SWEEP_INTERVAL = 20.0
 
 
 class Waker:
-    """A periodic function with a thread or task of its own. Its looks take a constant number of statements."""
+    """A periodic function that polls for parked calls to wake. A poll takes a constant number of statements."""
 
     def __init__(self, tasks: Catalog) -> None:
         self._tasks = tasks
         self.on_woken: dict[str, Callable[[], None]] = {}
-        """Lets the claim of a queue look at once."""
+        """For each queue, a function that ends the wait of its claim, so that a woken call starts at once."""
         self._stores: tuple[Engine, CallStores] | None = None
         self._swept_at = self._due_at = -math.inf
 
@@ -39,7 +42,7 @@ class Waker:
         return "the waking of parked calls"
 
     def __call__(self, engine: Engine) -> float:
-        """Look once. Returns the seconds until the next look."""
+        """Poll once. Returns the seconds until the next poll."""
         try:
             self.poll(engine)
         except StoreBusy:
@@ -47,7 +50,7 @@ class Waker:
         return self._due_at - time.monotonic()
 
     def poll(self, engine: Engine) -> bool:
-        """Returns whether it has found anything that lets a call go on."""
+        """Wake the parked calls that can go on. Returns whether any was woken, or more are left to check."""
         if self._stores is None or self._stores[0] is not engine:
             self._stores = engine, self._tasks.call_stores(engine)
         stores, now = self._stores[1], time.monotonic()
@@ -107,7 +110,10 @@ class Waker:
         return woken | _wake(stores, [call for line in outdated for call in Parked(stores).asleep("limit", line)])
 
     def _poll_when_rate_frees(self, backlog: Backlog, period: float) -> None:
-        """While the woken calls do not start, for example in a paused queue, the pause doubles with each look."""
+        """Schedule the next poll for the time at which a rate limit allows another start.
+
+        While the woken calls do not start, for example in a paused queue, the pause doubles with each poll.
+        """
         seconds = max(period, backlog.woken_ago or 0) if backlog.rate_frees_in is None else backlog.rate_frees_in
         self._due_at = min(self._due_at, time.monotonic() + max(seconds, SHORTEST_PAUSE))
 

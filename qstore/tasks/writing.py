@@ -1,4 +1,7 @@
-"""Writes messages, with few statements. It locks the keys and then the groups, each in a fixed order."""
+"""Writes the messages of calls to their queues, with few statements.
+
+To avoid deadlocks, it locks the unique keys and then the groups, each in a fixed order.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from qstore.transport import TransportRepository
 
 
 def write(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> list[Sent]:
-    """Write in a sync session or connection. Each queue gets its messages in order. A repeated key counts once."""
+    """Write messages in a sync session or connection, in order for each queue. A repeated unique key counts once."""
     messages, sent, taken = _without_repeated_keys(messages), dict[OutgoingMessage, Sent](), list[OutgoingMessage]()
     stores = {tasks: tasks.call_stores(transaction) for tasks in {message.tasks for message in messages}}
     _add_times(stores, messages)
@@ -63,14 +66,14 @@ def _add_times(all_stores: dict[TaskQueues, CallStores], messages: list[Outgoing
                 fields["expires_at"] = options.deadline(due_at)
                 if options.after:
                     message.delay = until_deadline(message.delay, fields["expires_at"] - now)
-        if options.is_ordered:  # by the host's clock: reading that of PostgreSQL would take a round trip
+        if options.is_ordered:  # by this machine's clock: reading PostgreSQL's would take a round trip
             fields["sent_at"] = round((tasks.clock or time.time)(), 3)
     for tasks in {each.tasks for each in messages if each.options.expires is not None or each.options.after}:
         all_stores[tasks].activity.require_calls()
 
 
 def _without_repeated_keys(messages: list[OutgoingMessage]) -> list[OutgoingMessage]:
-    """Keep the first message of each key. A later one with `replace` gives it its contents."""
+    """Keep the first message of each unique key. A later message with `replace` overwrites its contents."""
     kept: dict[object, OutgoingMessage] = {}
     for number, message in enumerate(messages):
         key = (message.tasks, message.key) if message.key else number
@@ -84,7 +87,7 @@ def _without_repeated_keys(messages: list[OutgoingMessage]) -> list[OutgoingMess
 
 
 def _rank(tasks: TaskQueues, name: str) -> tuple[str, str, str]:
-    """The place of a key or queue in the order of locks. It is the same in all processes."""
+    """Return the sort key of a unique key or a queue in the order of locks, which is the same in all processes."""
     naming = tasks.stores.naming
     return naming.schema or "", naming.prefix or "", name
 
