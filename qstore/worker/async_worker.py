@@ -37,18 +37,18 @@ CANCELLATION_TIME = 5.0
 """Seconds in which cancelled handlers can clean up when the worker stops."""
 
 LONGEST_CLEANUP = 60.0
-"""The same while the worker runs. If all handlers need longer, they ignore their cancellation."""
+"""Seconds in which cancelled handlers can clean up while the worker runs. After that, they count as hanging."""
 
 
 class AsyncTransport(Protocol[M_co]):
-    """An AsyncTransportRepository, whose messages are leases with its type of events."""
+    """The type of an AsyncTransportRepository, from which type checkers infer the handler's type of message."""
 
     async def claim_many(self, worker_id: str, max_groups: int, visibility: Seconds = 30) -> Sequence[M_co]:
         """Lease messages."""
 
 
 class AsyncLocalQueue(Protocol[M_co]):
-    """An AsyncLocalQueueRepository."""
+    """The type of an AsyncLocalQueueRepository, from which type checkers infer the handler's type of message."""
 
     async def receive(self, max_messages: int = 1, *, visibility_timeout: Seconds = 30) -> Sequence[M_co]:
         """Receive messages."""
@@ -260,7 +260,7 @@ class AsyncWorker(BaseWorker):
         task.add_done_callback(lambda _: self._change.set())
 
     async def _wait_for_handlers(self, run: Run, handlers: dict[Dispatcher, set[asyncio.Task[None]]]) -> None:
-        """Wait until all tasks have ended, except those whose handlers do not end."""
+        """Wait until the asyncio tasks of all handlers have ended, or only hanging handlers are left."""
         while any(handlers.values()) and not run.is_overdue:
             for dispatcher, tasks in handlers.items():
                 if not run.is_stopped and (text := dispatcher.hanging(len(tasks), LONGEST_CLEANUP)):

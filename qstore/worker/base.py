@@ -1,4 +1,4 @@
-"""What `Worker` and `AsyncWorker` share: their queues, and the lifespans around a run."""
+"""The base class of `Worker` and `AsyncWorker`, and the code that enters their `lifespan`."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class BaseWorker(ABC):
 
     @property
     def all_settings(self) -> tuple[Settings, ...]:
-        """The settings of each queue. `settings` are those of the first."""
+        """The settings of each queue. The attribute `settings` has those of the first queue."""
         return (self.settings, *self._others)
 
     @property
@@ -116,7 +116,7 @@ class BaseWorker(ABC):
 
     @abstractmethod
     def _prepare(self) -> None:
-        """Create what this kind of worker keeps between its runs."""
+        """Create the state that a sync or an async worker keeps between its runs."""
 
     def _with(self, all_settings: list[Settings]) -> Self:
         BaseWorker.__init__(self, *map(copy, all_settings))
@@ -166,7 +166,7 @@ async def async_lifespans(all_settings: Sequence[Settings]) -> AsyncIterator[Non
 
 
 def _functions(all_settings: Sequence[Settings]) -> list[Callable[[], object]]:
-    """Return each function once, also if several queues have it."""
+    """Return each `lifespan` function once, also if several queues have it."""
     functions = [each.lifespan for each in all_settings if each.lifespan is not None]
     return [function for index, function in enumerate(functions) if function not in functions[:index]]
 

@@ -29,7 +29,7 @@ Received = Lease[Any] | ReceivedMessage
 """A message as its queue returns it, and as the application gets it."""
 
 LONGEST_KIND = 256
-"""Characters."""
+"""The most characters of a message's `kind` that are recorded."""
 
 _FIRST_FIELD = re.compile(rb'\{"kind": ?"([ !#-\[\]-~]{1,256})"[,}]').match
 
@@ -39,7 +39,7 @@ class Message:
 
     def __init__(self, received: Received) -> None:
         self.received = received
-        """With the newest lease."""
+        """The message as its queue has returned it. A renewal replaces a `Lease` with the new one."""
         self.attempt, self.previous_lease_expired = received.attempt, received.previous_lease_expired
         if isinstance(received, Lease):
             self.id, self.group, self.kind = received.seq, received.group_id, _kind_in(received._raw)
@@ -52,9 +52,9 @@ class Message:
     kind: str | None
     """The field `kind` of its JSON, as the activity store keeps it."""
     parsed: object = None
-    """What the handler has read from the payload in `rules_for`."""
+    """The result of `Handler.rules_for` parsing the payload: for a task, its `StoredCall`."""
     is_gone = False
-    """Whether the worker has found that it was acked or deleted, and not cancelled."""
+    """Whether the worker has found that other code has acked or deleted the message. A cancellation does not count."""
 
     @cached_property
     def payload(self) -> Any:
@@ -66,7 +66,7 @@ class Message:
 
     @property
     def enqueued_at(self) -> float | None:
-        """The epoch seconds at which it was sent. The transport does not know them."""
+        """The epoch seconds at which the message was sent. None in the transport, which does not store them."""
         stored = None if isinstance(self.received, Lease) else self.received._enqueued_at
         return stored / 1000 if isinstance(stored, int) and 0 <= stored < 2**47 else None
 
@@ -75,7 +75,7 @@ class Message:
 
 
 def _kind_in(data: object) -> str | None:
-    """Seldom parses the JSON, because it runs for each message."""
+    """Return the field `kind` of a JSON payload. This runs for each message, so it avoids parsing where it can."""
     if not isinstance(data, bytes):
         return None
     if found := _FIRST_FIELD(data):
@@ -124,7 +124,7 @@ class Rules:
     atomic: bool = True
 
     def replaced(self, options: MessageOptions) -> Rules:
-        """Check the options, and return the rules with them."""
+        """Check the options of a message, and return these rules with the options applied."""
         checked = check_options(options)
         return replace(self, **checked) if checked else self
 
@@ -149,7 +149,7 @@ def check_max_attempts(value: Any) -> int | None:
 
 
 def check_retry_delay(value: Any) -> Any:
-    """Return a delay as a function of the attempt."""
+    """Check the option `retry_delay`, and return it as a function of the attempt."""
     if callable(value):
         return value
     try:
@@ -161,7 +161,7 @@ def check_retry_delay(value: Any) -> Any:
 
 
 def check_retry_on(value: Any) -> Any:
-    """Check that `except` would accept the value."""
+    """Check that the option `retry_on` is an exception class, or a tuple of them."""
     for each in value if isinstance(value, tuple) else (value,):
         if not (isinstance(each, type) and issubclass(each, BaseException)):
             raise InvalidType.of("retry_on", each, "a class of exceptions, or a tuple of them")
@@ -174,7 +174,7 @@ def check_timeout(value: Any) -> float:
 
 
 def check_atomic(value: Any) -> bool:
-    """Check the kind of a handler's session."""
+    """Check that the option `atomic` is a bool."""
     if not isinstance(value, bool):
         raise InvalidType.of("atomic", value, "bool")
     return value
@@ -193,10 +193,10 @@ Write = Callable[[Join], None]
 
 
 class State(Enum):
-    """Where a delivery is. The lease is renewed only in the first two states."""
+    """The state of a delivery. The lease is renewed only in the first two states."""
 
     WAITING = auto()
-    """It was claimed, and waits for a thread."""
+    """The message was claimed, and waits for a thread."""
     RUNNING = auto()
     DECIDED = auto()
     """The handler has ended, and its thread tells the store what happens to the message."""
@@ -211,7 +211,10 @@ class State(Enum):
 
 
 class Delivery:
-    """The thread of the handler and the thread that renews the leases share it. Only its methods change the state."""
+    """A claimed message on its way through a worker, from the claim to the ack or nack.
+
+    The handler's thread and the renewal thread share this object. Only its methods change `state`.
+    """
 
     def __init__(
         self,
@@ -238,43 +241,43 @@ class Delivery:
         self.decided_at = math.inf
         """When the handler ended. From then on, the worker only has to write the outcome to the store."""
         self.ends_at = math.inf
-        """When the worker takes the message from its thread: it has waited too long, or its handler has."""
+        """When the worker takes the message from its thread: the end of its timeout, or of its wait as a prefetch."""
         self.interrupt: Callable[[], object] | None = None
-        """Ends the handler as far as that is possible."""
+        """Cancels an async handler, or frees the write lock of a sync handler, whose thread cannot be stopped."""
         self.is_unrecorded = False
         """Whether the handler runs again because its success could not be recorded."""
         self.is_unreported = False
-        """Whether the ack has joined a batch, and the result is still to be reported."""
+        """Whether the ack has joined a batch, and the outcome is still to be logged and passed to `on_event`."""
         self.had_conflict = False
-        """Whether the handler runs again because of another transaction."""
+        """Whether the handler runs again because of a conflict with another transaction."""
         self.has_committed = False
         """Whether a handler with `atomic=False` has committed a write."""
         self._ended: float | None = None
 
     context: Context | None = None
-    """The context variables of a task that runs in middleware."""
+    """The context variables that middleware has set for the task, for `on_failure`."""
     is_cancelled = False
     has_store_failed = False
-    """Whether a statement of the worker has failed in the session. `retry_on` does not judge such an attempt."""
+    """Whether a statement of the worker has failed in the handler's session. Then `retry_on` does not apply."""
     is_stopping = False
     """Whether the worker shuts down."""
     progress: tuple[str, bytes] | None = None
-    """The key and the value that the localkv should have while the handler runs."""
+    """The latest progress that the task has reported, as a key and a value for the localkv."""
     earlier_runs = 0.0
     """Seconds for which the handler has run in earlier deliveries of this attempt."""
     start_shift = 0.0
-    """Seconds by which the recorded start of this attempt is later than the first start. They are no waiting time."""
+    """Seconds that the attempt has spent in sleeps and waits. The history must not count them as time in the queue."""
     save_run_time: Callable[[float], Write] | None = None
-    """Returns the write that stores `earlier_runs` for the next delivery. None if the handler has no steps."""
+    """Takes a run time, and returns the write that stores it as the next `earlier_runs`. None without steps."""
     longest_delay = math.inf
-    """Seconds. A later retry could not start any more."""
+    """The most seconds by which a retry is delayed, because the call's deadline passes then."""
     last_writes: tuple[Write, ...] = ()
-    """They run in the transaction of the ack."""
+    """Further writes for the transaction of the ack, such as the result of a task."""
     retry_warning: str | None = None
     """Logged if the worker tries the message again after this run."""
 
     def ignore_attempts(self, count: int) -> None:
-        """Let the first attempts of the message not count, because its handler has made progress since."""
+        """Leave the first `count` attempts out of `max_attempts` and the backoff, because a step has finished since."""
         self.counted_attempt = self.message.attempt - count
         self.is_last_attempt = self.rules.is_last(self.counted_attempt)
 
@@ -285,7 +288,10 @@ class Delivery:
 
     @property
     def can_be_repeated(self) -> bool:
-        """Whether a quicker ack may fail, because the handler can simply run again. Not if it already does."""
+        """Whether the handler can simply run again if its ack fails, so that the ack can skip its safeguards.
+
+        This is false if the handler is already running again, has committed, or may run only once.
+        """
         is_first_run = self.message.attempt == 1 and not (self.had_conflict or self.is_unrecorded)
         return is_first_run and not self.has_committed and self.rules.max_attempts != 1
 
@@ -300,7 +306,7 @@ class Delivery:
         return self.state in (State.WAITING, State.RUNNING) and time.monotonic() >= self.renew_at
 
     def lease_length(self, visibility: float) -> float:
-        """Return the seconds of any renewal. A lease that is no longer renewed must outlast the run."""
+        """Return the seconds for which to extend the lease. After its last renewal, it must outlast the timeout."""
         return visibility + (max(0, self.ends_at - time.monotonic()) if self.renew_at == math.inf else 0)
 
     def postpone_renewal(self) -> None:
@@ -308,7 +314,7 @@ class Delivery:
         self.renew_at = max(self.renew_at, time.monotonic() + self._renewal_interval)
 
     def start(self) -> bool:
-        """Note that the handler starts. Like the next methods, it returns False if the state does not allow this."""
+        """Note that the handler starts. Like `decide`, `repeat`, `finish` and `abandon`, False in a wrong state."""
         with self.lock:
             if self.state is not State.WAITING:
                 return False
@@ -321,7 +327,7 @@ class Delivery:
         return self._move(State.DECIDED, State.WAITING, State.RUNNING, State.DECIDED)
 
     def repeat(self) -> bool:
-        """Run the handler again, after a conflict."""
+        """Note that the handler runs again, after a conflict."""
         return self._move(State.RUNNING, State.RUNNING, State.DECIDED)
 
     def finish(self) -> bool:

@@ -1,4 +1,4 @@
-"""What a worker tells about its work: log records and events."""
+"""The log records of a worker, and its events for `on_event`."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ class Reporter:
         self._worker_id, self._queue, self._on_event, self._runtime = worker_id, queue, on_event, runtime
         self._finished = count()
         self.is_cancelled: Callable[[Delivery], bool] = lambda _: False
-        """Tells why a message was lost."""
+        """Finds out whether a message was lost because it was cancelled."""
         self.has_listener = on_event is not None
 
     def count_finished(self) -> int:
@@ -141,7 +141,7 @@ class Reporter:
             return
         message = delivery.message
         duration = 0.0 if name == "started" else delivery.duration
-        # Before the log record: Sentry drops the second event for one error, and that of `on_failure` must stay.
+        # Before the log record: Sentry keeps only the first event for an error, which must be that of `on_failure`.
         if name in ("failed", "dead-lettered") and error is not None:
             self._handler.on_failure(delivery, error, self._runtime, is_dead=name == "dead-lettered")
         if name in TEXTS:

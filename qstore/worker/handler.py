@@ -1,4 +1,4 @@
-"""The application's code for the messages of one queue, and the session that this code can ask for."""
+"""`Handler`, the interface through which a worker calls the application's code, and `current_session`."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ GetSession = Callable[[], Any]
 
 
 class Capabilities(NamedTuple):
-    """What a worker can do in one queue."""
+    """The names of the tasks and schedules that a worker knows in one queue. The heartbeat records them."""
 
     kinds: list[str]
     schedules: list[str]
 
 
 class Handler:
-    """What a worker calls for each message. `qstore.tasks` has a subclass that finds the task of the message."""
+    """The hooks that a worker calls for the messages of one queue. `qstore.tasks` has a subclass that runs tasks."""
 
     label: str
-    """What the log calls the handler."""
+    """The name of the handler in log records."""
 
     shared_periodic: Sequence[PeriodicFunction] = ()
     """Periodic functions of the whole worker. If several queues have the same list object, it counts once."""
@@ -62,11 +62,11 @@ class Handler:
         return False
 
     def warnings(self) -> list[str]:
-        """Return what the worker logs when it starts."""
+        """Return the warnings that the worker logs when it starts."""
         return []
 
     def name_of(self, message: Message) -> str:  # noqa: ARG002  for subclasses
-        """Return what advice calls the code for a message."""
+        """Return the name of a message's task or handler, for warnings and error messages."""
         return f"the handler {self.label}"
 
     def history_of(self, message: Message, *, has_succeeded: bool) -> tuple[str | None, float | None]:  # noqa: ARG002  for subclasses
@@ -74,7 +74,7 @@ class Handler:
         return None, message.enqueued_at
 
     def dead_letter_writes(self, message: Message) -> Sequence[Write]:  # noqa: ARG002  for subclasses
-        """Return what the transaction that makes a dead letter also writes to the activity store."""
+        """Return further writes to the activity store for the transaction that makes the message a dead letter."""
         return ()
 
     def can_be_atomic(self, *, by_default: bool) -> bool:
@@ -82,7 +82,7 @@ class Handler:
         return by_default
 
     def rules_for(self, message: Message, rules: Rules) -> Rules:  # noqa: ARG002  for subclasses
-        """Return the rules for a message. `rules`: those of the worker and its `options_for`."""
+        """Return the rules for a message. `rules` has the worker's settings and the result of its `options_for`."""
         return rules
 
     def uncounted_attempts(self, message: Message) -> int:  # noqa: ARG002  for subclasses
@@ -90,7 +90,7 @@ class Handler:
         return 0
 
     def surround(self, delivery: Delivery, write_with_lease: WriteWithLease) -> AbstractContextManager[object]:  # noqa: ARG002  for subclasses
-        """Surround an attempt, and the context manager of `around`."""
+        """Return a context manager that encloses an attempt, including the application's `around`."""
         return nullcontext()
 
     def call_of(self, message: Message) -> dict[str, str]:  # noqa: ARG002  for subclasses
@@ -112,7 +112,7 @@ class FunctionHandler(Handler):
         self._function = function
         self.label = getattr(function, "__qualname__", None) or repr(function)
 
-    def call(self, delivery: Delivery, get_session: GetSession | None, context: object) -> Any:  # noqa: ARG002  only tasks take it
+    def call(self, delivery: Delivery, get_session: GetSession | None, context: object) -> Any:  # noqa: ARG002  only tasks take a context
         """Pass the message, and the session if the worker has sessions."""
         received = delivery.message.received
         return self._function(received) if get_session is None else self._function(get_session(), received)

@@ -44,7 +44,7 @@ HANDLED = State.FINISHED, State.SUCCEEDED, State.LOST
 
 
 class Handling:
-    """Handles messages. Several threads or tasks share it."""
+    """Runs the handler of one queue for claimed messages. The threads or tasks of the queue share this object."""
 
     def __init__(
         self,
@@ -69,7 +69,7 @@ class Handling:
             self._sessions = Sessions(settings, runtime, write_lock, SessionLease(consumer, self.leases, history))
         self._acks_each = report.has_listener and not settings.handler.can_report_later
         self.usual_duration = 1.0
-        """How long handlers have taken recently. It rises at once, and falls slowly."""
+        """The seconds that handlers have recently taken, for the size of a prefetch. It rises at once, falls slowly."""
 
     @property
     def has_work(self) -> bool:
@@ -99,7 +99,7 @@ class Handling:
             self.cancellations.keep_stubs()
 
     def stop_cancelled(self) -> None:
-        """Take the messages that were cancelled from their handlers, and keep their stubs."""
+        """Take cancelled messages from their handlers, and renew or delete the placeholders that block their groups."""
         for delivery in self.cancellations.announced():
             if delivery.state in (State.WAITING, State.RUNNING):
                 self.cancellations.note(delivery)
@@ -129,7 +129,7 @@ class Handling:
             consumer.held.discard(delivery)
 
     def _count_attempts(self, delivery: Delivery) -> Reject | Retry | None:
-        """Find out how many attempts a message has left. Returns the reason why its handler must not start."""
+        """Find out how many attempts a message has left. Returns a Reject or Retry if its handler must not start."""
         if not delivery.rules.atomic:
             try:
                 delivery.ignore_attempts(self._settings.handler.uncounted_attempts(delivery.message))
@@ -149,7 +149,7 @@ class Handling:
         return delivery.start()
 
     def _is_cancelled(self, delivery: Delivery) -> bool:
-        """Before a handler runs again: a cancellation can be the reason why its transaction has failed."""
+        """Check for a cancellation before a handler runs again, because it can be why the transaction has failed."""
         if self.cancellations.check(delivery) and delivery.decide():
             self._report("lost", delivery)
         return delivery.is_cancelled
@@ -169,7 +169,7 @@ class Handling:
             if delivery.state in HANDLED:
                 text = "%s was handled, but a listener or `around` has failed after the commit"
                 self._report.log(logging.ERROR, text, delivery, error=error)
-            elif delivery.has_committed:  # a repeat without an attempt could commit the same again and again
+            elif delivery.has_committed:  # an uncounted repeat could commit the same changes again and again
                 self._fail(delivery, error)
                 return True
             elif isinstance(error, NotRecorded) and delivery.repeat():
@@ -210,7 +210,7 @@ class Handling:
             self._consumer.held.discard(delivery)
         elif self._acks_each or delivery.is_last_attempt:  # after a last attempt, a crash makes a dead letter
             self.acks.send()
-            if delivery.state is State.FINISHED:  # it is locked
+            if delivery.state is State.FINISHED:  # another transaction has locked the message
                 return
             delivery.is_unreported = False
         else:

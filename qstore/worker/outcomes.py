@@ -1,4 +1,4 @@
-"""What a handler can raise, and what an error means."""
+"""The exceptions with which a handler decides about its message, and functions that classify its other errors."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class Interrupted(BaseException):
     count = False
 
     def write(self, join: Join) -> None:
-        """Runs in the transaction that gives the message back."""
+        """Do further writes in the transaction that gives the message back. Subclasses override this."""
 
 
 class LeaseLost(QstoreError):
@@ -91,7 +91,7 @@ class LeaseLost(QstoreError):
 
 
 class Dropped(Exception):
-    """The message is removed, and its handler does not run. `event`: what the worker reports, if anything."""
+    """Removes a message without running its handler. `event`: the name of the `WorkerEvent` to report, if any."""
 
     def __init__(self, event: Literal["expired", "cancelled"] | None = None, reason: str = "") -> None:
         self.event = event
@@ -99,7 +99,10 @@ class Dropped(Exception):
 
 
 def decision(error: BaseException) -> Reject | Retry | Interrupted | None:
-    """What the handler has asked for. In a group, a Reject always counts, and a Retry if there is no other error."""
+    """Return the Reject, Retry or Interrupted in a handler's error, or None for an ordinary error.
+
+    In an exception group, a Reject always counts, and a Retry only if there is no other error.
+    """
     errors = list(_leaves(error))
     retries = [each for each in errors if isinstance(each, (Retry, Interrupted))]
     if len(retries) == len(errors):
@@ -149,14 +152,14 @@ def is_disconnect(error: BaseException) -> bool:
 
 
 def is_of_other_database(error: BaseException, own: URL) -> bool:
-    """Whether an error was raised in an engine of SQLAlchemy, and in none with this URL. Only its frames tell that."""
+    """Whether the traceback of an error passes through SQLAlchemy engines, none of them for the database `own`."""
     owners = (frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__))
     urls = [each.engine.url for each in owners if isinstance(each, (Connection, Engine))]
     return bool(urls) and all((url.host, url.port, url.database) != (own.host, own.port, own.database) for url in urls)
 
 
 def _is_of_driver(error: BaseException | None) -> bool:
-    """A listener of SQLAlchemy's `handle_error` can raise the errors of a driver without their wrapper."""
+    """Whether an error is that of a PostgreSQL driver. A `handle_error` listener can raise it without its wrapper."""
     return type(error).__module__.startswith(("psycopg", "asyncpg", "sqlalchemy.dialects.postgresql"))
 
 

@@ -18,7 +18,10 @@ Reason = Literal["timeout", "quota"]
 
 
 class Process:
-    """A process without a parent that replaces it. A child of `qstore work --processes` has a subclass."""
+    """The hooks through which a worker reports to a supervising parent process. Here they do nothing.
+
+    A child of `qstore work --processes` has a subclass, and can be replaced.
+    """
 
     is_replaceable = False
     has_timed_out = False
@@ -31,7 +34,7 @@ class Process:
         """Note that a handler with this timeout is about to start."""
 
     def beat(self, timeout: float) -> None:
-        """Note that the worker is not blocked. `timeout`: the longest one of its messages, or 0 if it has none."""
+        """Send a heartbeat to the parent. `timeout`: the longest timeout of the held messages, or 0 without any."""
 
     def retire(self, reason: Reason) -> None:
         """Ask for a replacement. This process only finishes its handlers."""
@@ -67,7 +70,7 @@ class _Listener:
 
 @dataclass
 class _SignalState:
-    """What one process does with signals. Async workers share it."""
+    """The signal handling of one process. Several async workers can share it."""
 
     listeners: list[_Listener] = field(default_factory=list)
     previous: dict[int, Any] = field(default_factory=dict)

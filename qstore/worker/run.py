@@ -1,8 +1,8 @@
-"""One run of a worker.
+"""One run of a worker, from `run` or `drain` until it stops.
 
-Each queue has a lane. Several threads or tasks run `handle_messages` for a lane, or for the lanes that share them. The
-services in `background` have one each. The thread or task that has started the run calls `supervise`. It never waits
-for the store, so the run ends in time whatever the server does.
+Each queue has a `Lane`. Several threads or tasks run `handle_messages` for each dispatcher, and each service in
+`background` has one thread or task. The thread or task that has started the run calls `supervise`. It never waits for
+the store, so the run ends in time whatever the server does.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
 
 Mode = Literal["run", "drain", "background"]
-"""`drain` raises each error. `run` raises those before the first claim. In the background, the worker only logs."""
+"""Decides about errors: `drain` raises each, `run` only those before the first claim, and `background` none."""
 
 Dispatcher = Lane | SharedThreads
-"""What has threads or tasks of its own: one queue, or the queues with one `total_concurrency`."""
+"""Gives messages to a set of threads or tasks: from one queue, or from the queues with one `total_concurrency`."""
 
 HEALTHY_FOR = 30.0
 """Seconds without progress for which a worker counts as healthy."""
@@ -60,7 +60,7 @@ class Run:
             "leases": Renewal(runtime, self.lanes),
             "activity": Heartbeat(runtime, self.lanes),
         }
-        """What runs beside the handlers, each in a thread or task of its own."""
+        """The background services by name. Each runs in a thread or task of its own."""
         if mode != "drain":
             self.services |= periodic_services(runtime, self.lanes)
         if self._failover.servers:
@@ -125,7 +125,7 @@ class Run:
         return sum(lane.report.count_finished() for lane in self.lanes)
 
     def handle_messages(self, dispatcher: Dispatcher) -> None:
-        """In one thread or task of a group, handle messages until the run is stopped."""
+        """In one thread or task of a dispatcher, handle messages until the run is stopped."""
         while True:
             try:
                 if not (deliveries := dispatcher.handle_next()):
@@ -138,13 +138,13 @@ class Run:
                 dispatcher.on_error(error)
                 if not self.is_stopped:
                     self._runtime.pause(1)
-            except BaseException as error:  # noqa: BLE001  the same
+            except BaseException as error:  # noqa: BLE001  the thread that started the run raises it
                 self._error = self._error or error
                 self.stop()
                 return
 
     def supervise(self) -> None:
-        """Notice what holds up the renewal thread. To be called about ten times a second."""
+        """Watch for a stalled process, silent connections and timeouts. To be called about ten times a second."""
         now = time.monotonic()
         stalled, self._supervised_at = now - self._supervised_at, now
         if stalled > self._longest_stall:

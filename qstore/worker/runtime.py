@@ -1,7 +1,7 @@
-"""What differs between a worker with threads and one with asyncio tasks.
+"""Hides the differences between a worker with threads and a worker with asyncio tasks.
 
-The rest of the worker is written once, as sync code. For tasks it runs in greenlets, as in SQLAlchemy's asyncio
-extension.
+The rest of the worker is written once, as sync code. In an async worker, it runs in greenlets, as in SQLAlchemy's
+asyncio extension.
 """
 
 from __future__ import annotations
@@ -43,17 +43,17 @@ class Event(Protocol):
     """The methods of `threading.Event` that the worker uses."""
 
     def set(self) -> None:
-        """Wake those that wait."""
+        """Set the event, and wake all waiters."""
 
     def wait(self, timeout: float) -> bool:
-        """Returns whether the event is set."""
+        """Wait for at most `timeout` seconds. Returns whether the event is set."""
 
 
 class Wakeup(Protocol):
     """An event for one waiter, which clears it. Any thread and a signal handler can set it."""
 
     def set(self) -> None:
-        """End the wait, or the next one."""
+        """End the present wait or, if there is none, the next wait."""
 
     def wait(self, timeout: float) -> object:
         """Wait until it is set, and clear it."""
@@ -73,11 +73,11 @@ class Surrounding:
 
 
 class Runtime(ABC):
-    """Runs the calls of a worker."""
+    """Provides locks, sleeps and calls for the worker's sync code, either with threads or with asyncio."""
 
     is_async = False
     stalled: str
-    """What has happened if the worker's own code did not run for a while."""
+    """For a warning: the likely cause if the worker's own code did not run for a while."""
 
     def __init__(self) -> None:
         self._process = os.getpid()
@@ -118,7 +118,7 @@ class Runtime(ABC):
 
     @abstractmethod
     def finish(self, result: Any) -> Any:
-        """Return the result of a call. A task awaits it first, if that is possible."""
+        """Return the result of a call. In an async worker, an awaitable result is awaited first."""
 
     def call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Call a method of the repository."""
@@ -289,7 +289,7 @@ class _AwaitedEvent:
 
 
 class _ThreadWakeup:
-    """A lock that is released to set it. A signal handler could deadlock in `threading.Event.set`."""
+    """A `Wakeup` that is set by releasing a lock. A signal handler could deadlock in `threading.Event.set`."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

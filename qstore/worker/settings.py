@@ -69,7 +69,7 @@ class WorkerOptions(QueueOptions, total=False):
 
 @dataclass(frozen=True, eq=False)
 class TotalConcurrency:
-    """The queues whose settings have the same object share so many threads or tasks."""
+    """The number of threads or tasks that several queues share. Their settings refer to the same object."""
 
     concurrency: int
 
@@ -100,7 +100,7 @@ class Settings:
     atomic: bool = True
     total: TotalConcurrency | None = None
     priority: int = 0
-    """Among the queues with the same `total`."""
+    """The priority of the queue among the queues with the same `total`."""
     process: Process = field(default_factory=Process)
     quota: Quota = field(default_factory=Quota)
 
@@ -279,7 +279,7 @@ def _is_async(function: Callable[..., object]) -> bool:
 
 
 def _signature(handler: Callable[..., object]) -> inspect.Signature:
-    """The parameters of the outermost function: a decorator can pass others to the function inside."""
+    """Return the signature of the outermost wrapper, because a decorator can pass other arguments to the function."""
     if sys.version_info >= (3, 14):  # the annotations can name types that are imported only for type checkers
         from annotationlib import Format  # noqa: PLC0415  it is new in this version
 

@@ -31,14 +31,14 @@ TIME_TO_STOP = 5.0
 
 
 class Transport(Protocol[M_co]):
-    """A TransportRepository, whose messages are leases with its type of events."""
+    """The type of a TransportRepository, from which type checkers infer the handler's type of message."""
 
     def claim_many(self, worker_id: str, max_groups: int, visibility: Seconds = 30) -> Sequence[M_co]:
         """Lease messages."""
 
 
 class LocalQueue(Protocol[M_co]):
-    """A LocalQueueRepository."""
+    """The type of a LocalQueueRepository, from which type checkers infer the handler's type of message."""
 
     def receive(self, max_messages: int = 1, *, visibility_timeout: Seconds = 30) -> Sequence[M_co]:
         """Receive messages."""
@@ -227,7 +227,7 @@ class Worker(BaseWorker):
             raise
 
     def _supervise(self, run: Run, handlers: dict[Dispatcher, set[threading.Thread]]) -> None:
-        """Wait until all threads have ended, except those whose handlers do not end."""
+        """Wait until the threads of all handlers have ended, or only hanging handlers are left."""
         while any(handlers.values()) and not run.is_overdue:
             for dispatcher, threads in handlers.items():
                 if not run.is_stopped and (text := dispatcher.hanging(len(threads), TIME_TO_STOP)):

@@ -1,1 +1,1 @@
-"""What runs beside the handlers, each in a thread or task of its own."""
+"""The background services of a worker: lease renewal, heartbeat, periodic functions and failover detection."""

@@ -1,6 +1,6 @@
-"""Breaks the connections of a run on which PostgreSQL no longer answers, as after a failover.
+"""Closes a worker's connections on which PostgreSQL no longer answers, as after a failover.
 
-Their calls then fail, and the worker goes on with new connections.
+The statements that wait on them then fail, and the worker goes on with new connections.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
 
 LONGEST_SILENCE, LONGEST_SILENCE_AFTER_GRACE = 30.0, 2.0
-"""Seconds for which a statement of the worker waits for the server's answer."""
+"""Seconds for which a statement of the worker waits for the server's answer: normally, and after the grace period."""
 
 PATIENCE = 10.0
-"""Seconds for which a handler can use a connection before the worker looks whether the server still has its session."""
+"""Seconds for which a handler can use a connection before the worker checks that the server still has its session."""
 
 INTERVAL = 1.0
 
 
 class Failover:
-    """Create it before the pools of the lanes, which inherit its listeners."""
+    """Detects dead connections to PostgreSQL. Create it before the worker's own pools, which inherit its listeners."""
 
     def __init__(self, runtime: Runtime, all_settings: Sequence[Settings]) -> None:
         engines = (engine_behind(each.queue) for each in all_settings)
@@ -46,7 +46,7 @@ class Failover:
         self._ended, self._has_ended = runtime.new_event(), False
 
     def end_silent_calls(self, lane: Lane) -> None:
-        """Let the worker's own statements fail if they have had no answer. This does not block."""
+        """Make the worker's own statements for a queue fail if the server has not answered in time. Never blocks."""
         consumer, now = lane.consumer, time.monotonic()
         consumer.end_unwatched_wait()
         if (checkouts := self.servers.get(lane.engine)) is None:
@@ -70,7 +70,7 @@ class Failover:
                     self._check_server(engine, checkouts)
 
     def end(self) -> None:
-        """Begin no other look."""
+        """Make `run` return."""
         self._has_ended = True
         self._ended.set()
 

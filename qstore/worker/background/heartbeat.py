@@ -1,6 +1,7 @@
-"""The worker's heartbeat: it reads the pauses, writes presence, progress, totals and backlogs, and deletes old rows.
+"""The worker's heartbeat in the activity store.
 
-It has its own thread or task and connections, so it delays no renewal of a lease.
+It polls for pauses and cancellations, writes the worker's presence, the progress of tasks, totals and backlogs, and
+deletes old rows. It has its own thread or task and connections, so it delays no renewal of a lease.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ from qstore.worker.runtime import Runtime
 from qstore.worker.store.pauses import ActivityStatus, is_unavailable
 
 FIRST_ROUND = 0.2
-"""Seconds after the start. A shorter run writes only once, at its end."""
+"""Seconds from the worker's start to its first heartbeat. A shorter run writes only once, at its end."""
 
 TOTALS_INTERVAL, PRESENCE_INTERVAL = 5.0, 10.0
 
 MANY_ATTEMPTS = 5 * BATCH
-"""With as many new attempts, totals and pruning do not wait for their interval."""
+"""After this number of new attempts in a queue, totals are written and old rows deleted ahead of their interval."""
 
 IDLE_PRUNING_INTERVAL = 60.0
 """Seconds after which one more queue is pruned although it has no new attempts."""
@@ -37,23 +38,23 @@ REST = 0.02
 """Seconds between two batches of old rows, in which others can write."""
 
 LAST_PRUNING = 3.0
-"""Seconds for old rows at the end of a run."""
+"""The most seconds that a worker spends on deleting old rows when it stops."""
 
 
 @dataclass(eq=False)
 class _QueueState:
-    """What is left to do for one queue."""
+    """The heartbeat's pending writes for one queue."""
 
     lane: Lane
     progress: ProgressWriter
     totals: list[Total] = field(default_factory=list)
     backlog: int | None = None
-    """The last one that was written."""
+    """The number of ready messages that was last written, or None if it must be counted again."""
     has_old_rows: bool = True
 
 
 class Heartbeat:
-    """Works for all queues of a run. Idle queues need no statements of their own."""
+    """One heartbeat for all queues of a worker. Idle queues need no statements of their own."""
 
     def __init__(self, runtime: Runtime, lanes: Sequence[Lane]) -> None:
         self._runtime, self._states = runtime, [_QueueState(lane, ProgressWriter(lane)) for lane in lanes]
@@ -68,7 +69,10 @@ class Heartbeat:
         self._totals_at = self._presence_at = self._progress_at = self._started
         self._pruning_at, self._pruned = self._started + self._pruning_interval, 0
         self._unavailable: set[ActivityStatus] = set()
-        """The stores that have not answered in this round. Each other call would wait just as long."""
+        """The stores that have not answered in this round.
+
+        They are skipped, because each statement would wait again.
+        """
         self._ended, self._has_ended = runtime.new_event(), False
 
     def run(self) -> None:
@@ -91,7 +95,7 @@ class Heartbeat:
                 state.lane.heartbeat_queue.close()
 
     def end(self) -> None:
-        """Begin the last round."""
+        """Make `run` write its last round and return."""
         self._has_ended = True
         self._ended.set()
 
@@ -155,7 +159,7 @@ class Heartbeat:
         totals, state.totals = state.totals, []
         try:
             self._write(state.lane, state.lane.history.activity.heartbeat_repository.add_totals, totals)
-        except StoreBusy:  # after other errors, they can have been added
+        except StoreBusy:  # after other errors, the totals can have been added
             state.totals = totals
             raise
 
@@ -177,7 +181,7 @@ class Heartbeat:
             self._write(first, repository.note_stopped, first.settings.worker_id)
 
     def _prune(self) -> bool:
-        """Delete one batch for each queue. Returns whether there can be more."""
+        """Delete one batch of old rows for each queue. Returns whether there can be more."""
         for state in self._states:
             if state.has_old_rows:
                 self._do(state.lane, "delete old rows", partial(self._prune_one, state))
@@ -206,7 +210,7 @@ class Heartbeat:
                 self._unavailable.add(lane.history.activity)
 
     def _write(self, lane: Lane, method: Callable[..., Any], *args: object) -> Any:
-        """Write between two sessions of the handlers. On SQLite, busy handlers would never leave the lock free."""
+        """Write between two transactions of the handlers. On SQLite, busy handlers would never leave the lock free."""
         write_lock = lane.handling.write_lock
         try:
             while not (write_lock.wait_until_free(self) or self._has_ended):
@@ -217,7 +221,10 @@ class Heartbeat:
 
 
 def presence_of(lanes: Sequence[Lane], started: float) -> Presence:
-    """Describe the lanes that have the same worker id and activity store. `started`: a monotonic time."""
+    """Return the presence record of a worker: its queues, tasks, schedules and running messages.
+
+    `lanes` have the same worker id and activity store. `started` is the monotonic time of the worker's start.
+    """
     known = [each for lane in lanes if (each := lane.settings.handler.capabilities()) is not None]
     return Presence(
         worker_id=lanes[0].settings.worker_id,
@@ -242,7 +249,7 @@ LONGEST_PROGRESS_LIFETIME = 30 * 86400
 
 
 class ProgressWriter:
-    """For one queue. The heartbeat calls it, so a handler never waits for the store."""
+    """Writes the progress that one queue's tasks report. The heartbeat calls it, so no task waits for the store."""
 
     def __init__(self, lane: Lane) -> None:
         self._lane = lane
@@ -251,11 +258,11 @@ class ProgressWriter:
 
     @property
     def has_work(self) -> bool:
-        """Whether a handler has reported progress, or has left some behind."""
+        """Whether a running handler has reported progress, or the progress of an ended handler is still stored."""
         return bool(self._written or self._reported())
 
     def write(self, call: Callable[..., Any]) -> None:
-        """Write the values that have changed. `call`: calls a method of a repository."""
+        """Write the progress that has changed, and delete that of ended handlers. `call` runs a repository's method."""
         lane, reported = self._lane, self._reported()
         if self._localkv is None and (localkv := lane.settings.handler.localkv) is not None:
             self._localkv = with_own_pool(localkv, shared_with=lane.heartbeat_queue.repository)

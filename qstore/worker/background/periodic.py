@@ -1,6 +1,6 @@
-"""Calls periodic functions: those of the application, the schedules, and the waking of parked calls.
+"""Calls periodic functions: the application's `periodic`, the ticks of schedules, and the waking of parked calls.
 
-Each of the three has its own thread or task and connections, so none of them delays another, or a lease.
+Each of these three services has its own thread or task and connections, so it delays no other, and no lease renewal.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SHORTEST_PAUSE, LONGEST_PAUSE = 1.0, 30.0
 """Seconds until a function is called again after an error. The pause doubles while it fails."""
 
 LONGEST_WAIT = 3600.0
-"""Seconds of one wait. A thread cannot wait for an infinite time."""
+"""The most seconds of one wait. A function can return infinity, for which a thread cannot wait."""
 
 
 @dataclass
@@ -36,18 +36,18 @@ class _Job:
     lane: Lane
     due_at: float = -math.inf
     pause: float = 0
-    """After the last call, if it has failed."""
+    """The backoff in seconds after the last call of the function, or 0 if that call has succeeded."""
     stuck_since: float = math.inf
-    """When the first call has begun that is still running or has failed."""
+    """The start of the first call since the last success. Infinite while no call runs or has failed."""
 
     @property
     def is_own(self) -> bool:
-        """Whether the function belongs to qstore, as that of the schedules does. Its statements are never slow."""
+        """Whether the function is part of qstore, such as a `Ticker`. Then its statements are never slow."""
         return type(self.function).__module__.startswith("qstore.")
 
 
 class Periodic:
-    """Calls one function at a time, each when it is due."""
+    """A service that calls periodic functions one at a time, each when it is due."""
 
     def __init__(self, runtime: Runtime, jobs: Sequence[_Job]) -> None:
         self._runtime, self._jobs = runtime, jobs
@@ -56,7 +56,7 @@ class Periodic:
 
     @property
     def progress_at(self) -> float:
-        """Since when qstore's own functions have not reached the store."""
+        """For the health check: since when one of qstore's own functions has been running or failing."""
         return min((each.stuck_since for each in self._jobs if each.is_own), default=math.inf)
 
     def run(self) -> None:
@@ -74,11 +74,11 @@ class Periodic:
                 engine.pool.dispose()  # `engine.dispose` would call the listeners of the application's engine
 
     def end(self) -> None:
-        """Begin no other call."""
+        """Make `run` return after the function that it is calling."""
         self._ended.set()
 
     def _call(self, job: _Job) -> float:
-        """Returns the seconds until the next call."""
+        """Call a function, and log its error. Returns the seconds until its next call."""
         engine = self._engines[job.lane.engine]
         job.stuck_since = min(job.stuck_since, time.monotonic())
         try:
@@ -115,7 +115,7 @@ def periodic_services(runtime: Runtime, lanes: Sequence[Lane]) -> dict[str, Peri
 
 
 def _seconds_until(result: object) -> float:
-    """A negative time means that the next call is overdue."""
+    """Check the result of a periodic function, and return it in seconds. A negative time becomes 0."""
     wait = result.total_seconds() if isinstance(result, timedelta) else result
     if isinstance(wait, bool) or not isinstance(wait, (int, float)) or math.isnan(wait):
         raise InvalidType.of("periodic", result, "the seconds until the next call as its result")

@@ -1,4 +1,4 @@
-"""Keeps the leases, timeouts and acks on time while handlers run. It has a thread or task of its own."""
+"""The renewal thread or task: while handlers run, it renews leases, enforces timeouts, and sends waiting acks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ CHECK_INTERVAL = 10.0
 
 
 class Renewal:
-    """Runs each duty once in a round, for all queues. A duty that is needed less often looks at the time itself."""
+    """Runs each duty ten times a second for all busy queues.
+
+    A duty that is needed less often checks the time itself.
+    """
 
     def __init__(self, runtime: Runtime, lanes: Sequence[Lane]) -> None:
         self._lanes = lanes
@@ -39,7 +42,7 @@ class Renewal:
                 lane.consumer.own.close()
 
     def end(self) -> None:
-        """Begin no other round."""
+        """Make `run` return after its present round."""
         self._ended.set()
 
     def _round(self) -> None:
@@ -62,7 +65,7 @@ class Renewal:
                 self._pause = PAUSE_AFTER_ERROR
 
     def _check_store(self, lane: Lane) -> None:
-        """Keep `is_healthy` true while all handlers are busy, and no lease is due."""
+        """Ping the store, so that `is_healthy` stays true while all handlers are busy and no renewal is due."""
         consumer, now = lane.consumer, time.monotonic()
         if now - max(consumer.reached_at, self._checked_at[lane]) < CHECK_INTERVAL or not consumer.held:
             return

@@ -1,4 +1,4 @@
-"""Claims messages. One thread or task at a time does this, for itself and for the idle ones."""
+"""Claims and prefetches messages. One thread or task at a time claims, for itself and for the idle threads."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ PAUSED_INTERVAL = 0.2
 """Seconds between two checks whether a paused queue was resumed, or the worker stopped."""
 
 BATCH_TIME = 0.06
-"""Seconds that a thread may need for the messages that it takes at a time."""
+"""A thread prefetches as many messages as it can probably handle in these seconds."""
 
 MAX_BATCH = 100
 
@@ -40,26 +40,26 @@ MAX_PREFETCH = 2 * MAX_BATCH
 """Messages that can wait for a busy thread. If the handlers become slower, the worker has to give them back."""
 
 LONGEST_WAIT = 0.2
-"""Seconds after which the other messages of a thread go back to the queue, if one takes longer than expected."""
+"""Seconds after which prefetched messages go back to the queue, if their thread is busy with a slow handler."""
 
 SUSPICIOUS_ATTEMPT = 3
 """The attempt at which a message is handled alone if its lease has expired, or the last attempt if that is earlier."""
 
 
 class Claims:
-    """What the queues of a run know of each other."""
+    """The state that all queues of a worker share, to tell when they are drained and to isolate crashing messages."""
 
     def __init__(self, *, is_draining: bool) -> None:
         self.is_draining = is_draining
         self.members: list[Claiming] = []
         self.latest = object()
-        """Stands for the last claim that has found messages."""
+        """A token that is replaced whenever a claim finds messages."""
         self.suspect = threading.Lock()
         """A thread holds it while it handles a message that may crash the process. Other threads do not wait for it."""
 
     @property
     def is_quiet(self) -> bool:
-        """Whether no queue holds a message, or has found one at its last claim."""
+        """Whether each queue holds no message, and has found none at its last claim."""
         return all(each.is_quiet for each in self.members)
 
     def count_held(self) -> int:
@@ -89,16 +89,16 @@ class Claiming:
         self._idle_threads: deque[None] = deque()
         """An item for each thread that waits for messages. Unlike an integer, a deque needs no lock."""
         self._claims_only_one = False
-        """Whether to claim only one message, because the last one was handled alone."""
+        """Whether to claim only one message, because the last message may crash the process, and so may the next."""
         self._expects_last_attempts = settings.max_attempts == 1
         """Whether to claim only for free threads. After a crash, each message at its last attempt is a dead letter."""
         self.alone: Delivery | None = None
         """The message that is being handled alone. The other threads wait until its handler ends."""
         self._was_empty = False
         self.empty_after: object = None
-        """The `latest` claim, if this queue was empty after all of its messages were handled."""
+        """The value of `Claims.latest` at which this queue was found empty while no handler was running."""
         self.has_claimed = False
-        """Whether the store has worked. Then a server that accepts only reads is one that was replaced just now."""
+        """Whether a claim has ever worked. After that, a read-only server means a failover, and not a wrong setup."""
 
     @property
     def is_quiet(self) -> bool:
@@ -107,7 +107,7 @@ class Claiming:
 
     @property
     def is_abandoned(self) -> bool:
-        """For the `WriteLock`: whether a claim should stop waiting for its turn."""
+        """For the `WriteLock`: whether a claim should stop waiting for the lock."""
         return self._consumer.is_stopped
 
     def next(self) -> list[Delivery]:
@@ -140,7 +140,11 @@ class Claiming:
         return True
 
     def end_drain(self, latest: object) -> None:
-        """Note that the queue was empty although no handler has run since the claim `latest`, or wake parked calls."""
+        """Called when a draining worker has found the queue empty while no handler was running.
+
+        If parked calls can be woken, all queues must claim again. Otherwise, the queue counts as drained until
+        `Claims.latest` changes from `latest`.
+        """
         self._was_empty = True
         if self._runtime.call_with_engine(self._settings.handler.wake_for_drain, self._consumer.own.engine):
             self._claims.latest = object()
@@ -161,7 +165,7 @@ class Claiming:
         """Claim messages. If there are none, wait until a handler can have made some available."""
         claims, consumer = self._claims, self._consumer
         latest, count_held = claims.latest, len(consumer.held)
-        if self.empty_after is latest:  # the other queues have yet to look
+        if self.empty_after is latest:  # the other queues have yet to claim
             self._runtime.pause(POLL_INTERVAL)
             return
         is_last_poll = not claims.count_held()
@@ -186,7 +190,7 @@ class Claiming:
         return max(1, min(int(BATCH_TIME / max(self._handling.usual_duration, 1e-6)), MAX_BATCH))
 
     def _idle(self) -> int:
-        """Count the idle threads: those that wait for messages, or those that the held messages leave free."""
+        """Count the idle threads: those that wait for messages or, if that is more, those without a held message."""
         free = self._settings.concurrency - len(self._consumer.held) - len(self._consumer.abandoned)
         return max(len(self._idle_threads), free)
 
@@ -234,7 +238,10 @@ class Claiming:
             self.handle_alone(suspect)
 
     def _hold(self, messages: list[Message], idle: int) -> tuple[list[Delivery], Delivery | None]:
-        """Keep claimed messages. Returns those for the idle threads, or the message that must be handled alone."""
+        """Create the deliveries for claimed messages, and give back the messages that must not be prefetched.
+
+        Returns the deliveries for the idle threads, or a single one that may crash the process and must run alone.
+        """
         consumer, new_lock, visibility = self._consumer, self._runtime.new_lock, self._settings.visibility
         name = consumer.queue.name if len(self._claims.members) > 1 else None
         claimed = [Delivery(each, self._rules_for(each), new_lock(), visibility, name) for each in messages]
@@ -259,9 +266,9 @@ class Claiming:
         return self._settings.handler.rules_for(message, rules)
 
     def handle_alone(self, delivery: Delivery) -> None:
-        """Handle a message while no other handler of this queue runs, and no other queue has such a message.
+        """Handle a message that may crash the process, in isolation.
 
-        No other thread of the queue claims at the same time.
+        No other handler or claim of this queue runs meanwhile, and no such message of another queue.
         """
         consumer, suspect = self._consumer, self._claims.suspect
         while len(consumer.held) > 1 and not consumer.is_stopped:

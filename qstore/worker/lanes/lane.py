@@ -1,4 +1,4 @@
-"""The part of a run that belongs to one queue."""
+"""`Lane`: all that a running worker has for one of its queues."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ from qstore.worker.store.write_lock import WriteLock
 
 
 class Lane:
-    """One queue with its handler and its messages. It shares connections and write turns with the `earlier` lanes."""
+    """The claims, handlers, acks and history of one queue in a running worker.
+
+    It shares connection pools and the `WriteLock` with those of the `earlier` lanes that use the same database.
+    """
 
     def __init__(
         self,
@@ -60,7 +63,7 @@ class Lane:
 
     @property
     def progress_at(self) -> float:
-        """When its claims and acks have last made progress."""
+        """When the queue's claims and acks have last made progress."""
         return self.consumer.progress_at
 
     def handle_next(self) -> list[Delivery]:
@@ -72,11 +75,11 @@ class Lane:
         return deliveries
 
     def hanging(self, threads: int, seconds: float) -> str | None:
-        """Return the text for an error if all its threads are in handlers that hang."""
+        """Return the text for an error if the handlers in all `threads` are `seconds` beyond their timeouts."""
         return self.overrun(seconds) if self.is_stuck(threads) else None
 
     def is_stuck(self, threads: int) -> bool:
-        """Whether all threads or tasks that the lane still has are in abandoned handlers, or wait for one."""
+        """Whether all remaining threads or tasks run handlers whose messages were taken away, or wait for one."""
         return len(self.consumer.abandoned) >= threads or self.claiming.alone in self.consumer.abandoned
 
     def overrun(self, seconds: float) -> str | None:

@@ -31,33 +31,33 @@ class _Member:
         self.suspect: Delivery | None = None
         """A message that may crash the process. It waits without a thread until the queue's other handlers end."""
         self.alone: Delivery | None = None
-        """The suspect, from its claim until its handler has ended. Meanwhile, the queue claims nothing."""
+        """The `suspect` from its claim until its handler has ended. Meanwhile, the queue claims nothing."""
         self.due_at = self.served_at = self.failed_at = self.failing_since = -math.inf
         self._was_empty = False
 
     @property
     def room(self) -> int:
-        """How many more threads its `concurrency` allows."""
+        """How many more threads the queue's `concurrency` allows."""
         return self.lane.settings.concurrency - len(self.batches)
 
     @property
     def is_open(self) -> bool:
-        """Whether it has room, and neither handles a message alone nor backs off after an error."""
+        """Whether the queue may use another thread, handles no message alone, and is not backing off after an error."""
         return self.room > 0 and self.alone is None and time.monotonic() >= self.failed_at + CLAIM_INTERVAL
 
     @property
     def can_claim(self) -> bool:
-        """Whether it may have messages, and may start them."""
+        """Whether the queue may have messages, and may start them."""
         return time.monotonic() >= self.due_at and self.is_open and not self.lane.history.is_paused()
 
     @property
     def answered_at(self) -> float:
-        """When the database has last answered. A paused queue only reads its pause."""
+        """When the database has last answered for this queue. For a paused queue, the poll of the pauses counts."""
         activity, answered_at = self.lane.history.activity, self.lane.consumer.answered_at
         return max(answered_at, activity.polled_at) if self.lane.history.queue in activity.paused else answered_at
 
     def claim(self, threads: int, *, watches: bool) -> list[list[Delivery]]:
-        """Return the messages for up to so many threads. `watches`: whether to watch the queue if it is empty."""
+        """Claim a batch for each of up to `threads` threads. `watches`: if the queue is empty, wait for a wake-up."""
         self.due_at = time.monotonic() + IDLE_WAIT  # before the claim, so that a wake-up during it counts
         try:
             batches, suspect = self.lane.claiming.claim_for(threads)
@@ -88,7 +88,7 @@ class _Member:
 
 
 class SharedThreads:
-    """The queues of one `tasks.worker` with `total_concurrency`. A run treats it like a `Lane`."""
+    """The `Dispatcher` for the queues of one `tasks.worker` with `total_concurrency`."""
 
     def __init__(self, lanes: Sequence[Lane], concurrency: int, runtime: Runtime, claims: Claims) -> None:
         self.concurrency, self.on_error = concurrency, lanes[0].on_error
@@ -100,7 +100,10 @@ class SharedThreads:
 
     @property
     def progress_at(self) -> float:
-        """As `Consumer.progress_at`. A starved queue makes no claims, so the answers to all queues count for it."""
+        """When the claims and acks have last made progress.
+
+        A starved queue makes no claims, so the database's answer for any queue counts for all of them.
+        """
         recently = time.monotonic() - FAILURE_MEMORY
         failing = [each.failing_since for each in self._members if each.failed_at > recently]
         decided = [each.decided_at for lane in self._lanes for each in tuple(lane.consumer.held)]
@@ -159,7 +162,11 @@ class SharedThreads:
         self._assigned.append((member, batch))
 
     def _assign_suspect(self) -> bool:
-        """Give a thread to a suspect that no longer waits for other handlers. After a stop, the thread returns it."""
+        """Give a thread to a message that must run alone, once the other handlers of its queue have ended.
+
+        If the worker has stopped, the thread returns the message to the queue. Returns whether there was such a
+        message.
+        """
         for member in self._members:
             if member.suspect is not None and (len(member.lane.consumer.held) <= 1 or self._is_stopped):
                 self._assign(member, [member.suspect])
@@ -169,7 +176,7 @@ class SharedThreads:
 
     def _claim(self) -> None:
         """Claim messages of the highest queue that has some. Equal queues take turns, and divide the free threads."""
-        # Count first: the look must see the calls that the handlers of these threads have sent.
+        # Count first: the poll must see the calls that the handlers of these threads have sent.
         free = self.concurrency - sum(len(each.batches) for each in self._members)
         self._poll([each for each in self._members if time.monotonic() >= each.failed_at + CLAIM_INTERVAL])
         due = sorted((it for it in self._members if it.can_claim), key=lambda it: (-it.priority, it.served_at))
@@ -201,7 +208,10 @@ class SharedThreads:
                 member.due_at = -math.inf
 
     def _note_start(self, member: _Member) -> None:
-        """Once a claim has worked, errors no longer end the run. A low queue can get its first claim hours later."""
+        """Once a claim has worked, count all queues without an error as started, so that errors no longer end the run.
+
+        A queue with a low priority can get its first claim hours later.
+        """
         if member.lane.claiming.has_claimed:
             for each in self._members:
                 each.lane.claiming.has_claimed |= each.failed_at == -math.inf
@@ -209,7 +219,7 @@ class SharedThreads:
     def _drain(self) -> None:
         """Look for messages, and then wait until a handler has ended. If none runs, claim a last time in each queue."""
         claims, latest, load = self._claims, self._claims.latest, self._load()
-        if all(lane.claiming.empty_after is latest for lane in self._lanes):  # other queues have yet to look
+        if all(lane.claiming.empty_after is latest for lane in self._lanes):  # other queues have yet to claim
             self._runtime.pause(POLL_INTERVAL)
             return
         if is_last_poll := not any(load):
@@ -225,5 +235,5 @@ class SharedThreads:
             self._runtime.pause(POLL_INTERVAL)
 
     def _load(self) -> tuple[int, int]:
-        """Return how many messages the run holds, and how many queues are not open."""
+        """Return how many messages the worker holds, and how many queues cannot take another thread now."""
         return self._claims.count_held(), sum(not each.is_open for each in self._members)

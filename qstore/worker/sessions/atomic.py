@@ -62,7 +62,7 @@ class _HeldConnection(NamedTuple):
 
 
 class AtomicSession(HandlerSession):
-    """Holds the transaction of a session until the ack."""
+    """Keeps the database transaction of an atomic handler's session open until the ack."""
 
     def __init__(
         self, session: Any, engine: Engine, delivery: Delivery, lease: LeaseOfSession, write_lock: WriteLock
@@ -73,9 +73,9 @@ class AtomicSession(HandlerSession):
         self._zope = transaction_manager(self._session)
         """The transaction manager, if zope.sqlalchemy manages the session. Only it may commit the session."""
         self._held: dict[Engine, _HeldConnection] = {}
-        """One connection. On PostgreSQL, each engine for the schema of a tenant adds another."""
+        """The connection of each engine. There is one, unless the handler uses engines for the schemas of tenants."""
         self._handing_over = threading.Lock()
-        """Held while the connection is given up, which the thread that abandons the handler can do too."""
+        """Locked while the connection is released, which the thread that abandons the handler can do too."""
         self._committed: set[Engine] = set()
         """The engines on which the handler has committed."""
         self.has_returned = self.has_committed_write = self._is_closed = False
@@ -234,7 +234,7 @@ class AtomicSession(HandlerSession):
             self._write_lock.release(self._delivery)
 
     def _close_by_handler(self, session: Any) -> Any:
-        """In place of `session.close()`, which would drop changes. It keeps them, except during an exception."""
+        """Replaces `session.close()`, which would drop the changes. This keeps them, except during an exception."""
         has_failed = sys.exception() is not None
         if session is self._session:
             return self._end_transaction(session, has_failed=has_failed)
@@ -282,7 +282,10 @@ class _Savepoint:
 
 
 class _Commit:
-    """The worker's transaction. It notes its commit, because a listener can raise an exception afterwards."""
+    """Commits the real transactions when the worker commits the session.
+
+    It marks the delivery as succeeded at once, because a listener can raise an exception after the commit.
+    """
 
     def __init__(self, acking: _HeldConnection, held: dict[Engine, _HeldConnection], delivery: Delivery) -> None:
         self._acking, self._held, self._delivery = acking, held, delivery

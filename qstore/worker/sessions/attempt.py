@@ -1,4 +1,4 @@
-"""The sessions of handlers. An attempt gets one only if it needs one, and the ack joins it only if it was used."""
+"""Creates the session of an attempt at its first use. The ack joins its transaction only if the session was used."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ BLOCKED_BY_ITSELF = (
 
 
 class Sessions:
-    """What the sessions of one queue's handlers share."""
+    """Creates the `HandlerSession` objects for one queue, and logs advice about how handlers use them."""
 
     def __init__(self, settings: Settings, runtime: Runtime, write_lock: WriteLock, lease: SessionLease) -> None:
         if settings.handler.can_be_atomic(by_default=settings.atomic or settings.options_for is not None):
@@ -53,7 +53,7 @@ class Sessions:
         self._queue, self.name_of, self.factory = settings.queue, settings.handler.name_of, settings.session
         self.is_scoped = hasattr(self.factory, "remove")
         self._sample = None if self.is_scoped else sync_session(self.factory())
-        """A session that is never used. It also has the listeners that are added to its class later."""
+        """An unused session, to check for commit listeners. It also has those that are added to its class later."""
         self._advised_at: dict[str, float] = {}
 
     @property
@@ -62,7 +62,7 @@ class Sessions:
         return self._sample is None or _watches_commits(self._sample)
 
     def track(self, session: Any, delivery: Delivery, *, atomic: bool) -> HandlerSession:
-        """Make a session that of a handler. InvalidInput if it is on another database than the queue."""
+        """Wrap a handler's session, to control its commits. InvalidInput if it is not on the queue's database."""
         engine = engine_behind(self._queue.within(session))
         if atomic:
             return AtomicSession(session, engine, delivery, self._lease, self._write_lock)
@@ -99,7 +99,7 @@ class AttemptSession:
         return self._session
 
     def begin(self) -> None:
-        """Prepare for the handler. It can use a scoped session without asking for it."""
+        """Called before the handler. A scoped session is tracked from now on, because any code can reach it."""
         if self._session is not None or self._sessions.is_scoped:
             self.for_handler()
 
@@ -128,7 +128,7 @@ class AttemptSession:
         tracked.commit()
 
     def explain(self, error: BaseException) -> None:
-        """Raise another exception in place of that of the handler or its commit, or add advice to it."""
+        """If the session has caused the error of a handler or its commit, raise a clearer error or add advice."""
         tracked, delivery = self._tracked, self._delivery
         if isinstance(tracked, AtomicSession):
             if tracked.holds_write_lock and is_conflict(error) and not tracked.has_returned:

@@ -1,4 +1,4 @@
-"""What both kinds of session share: the worker follows the session of each running handler through its events."""
+"""The base class of atomic and ordinary sessions, which track a handler's session through SQLAlchemy's events."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NO_TRANSACTIONS = (
 
 
 class LeaseOfSession(Protocol):
-    """What a session does with the lease of its message. Each method can raise LeaseLost."""
+    """The operations on a message's lease that its handler's session needs. Each method can raise LeaseLost."""
 
     def ack(self, delivery: Delivery, connection: Connection) -> None:
         """Ack the message in a transaction."""
@@ -38,9 +38,10 @@ class LeaseOfSession(Protocol):
 
 
 class HandlerSession(ABC):
-    """The session of one run of a handler. `session`: a Session or an AsyncSession. `engine`: its engine for the queue.
+    """Controls the transactions of the session in one run of a handler.
 
-    Creating it runs no statement, so async code can do this without an await.
+    `session` is a Session or an AsyncSession, and `engine` is its engine for the queue's database. Creating this object
+    runs no statement, so async code can do it without an await.
     """
 
     holds_write_lock = False
@@ -87,7 +88,7 @@ class HandlerSession(ABC):
         """From another thread, free SQLite's write lock, and make the later writes of the abandoned handler fail."""
 
     def detach(self) -> None:
-        """Follow the session no longer."""
+        """Stop tracking the session."""
         del _open[self._session]
         write_contexts.pop(self._session, None)
 
@@ -95,7 +96,7 @@ class HandlerSession(ABC):
     def _after_begin(self, transaction: SessionTransaction, connection: Connection) -> None: ...
 
     def _after_commit(self) -> None:  # noqa: B027  for one subclass
-        """Called before the application's listeners, which can raise an exception."""
+        """Called after each commit, before the application's listeners, which can raise an exception."""
 
     @abstractmethod
     def _after_end(self, transaction: SessionTransaction) -> None: ...
@@ -108,7 +109,7 @@ class HandlerSession(ABC):
         )
 
     def _end_with(self, manager: Any, *, commits: bool) -> None:
-        """End the transaction of zope's manager. An explicit one gets another, for a `with manager:` in `around`."""
+        """Commit or abort through zope's manager. An explicit manager begins anew, for `with manager:` in `around`."""
         if current_transaction(manager) is None or (manager is self.reopened and not commits):
             return
         manager.commit() if commits else manager.abort()
@@ -124,7 +125,7 @@ def sync_session(session: Any) -> Session:
 
 
 def handler_session_of(session: Session) -> HandlerSession | None:
-    """Return what follows the session of a running handler. None for other sessions."""
+    """Return the `HandlerSession` that tracks a running handler's session. None for other sessions."""
     return _open.get(session)
 
 
@@ -136,10 +137,10 @@ def has_uncommitted_changes(session: Session) -> bool:
 
 
 def disable_writes(connection: Connection) -> None:
-    """From another thread, roll back on SQLite, and make later writes fail.
+    """From another thread, roll back a connection to SQLite, and make its later writes fail.
 
-    They would take the lock again or, with some engines, be committed at once. Do not close the connection: if the
-    handler's thread is using it, the process crashes. That thread closes it, because the pool no longer has it.
+    Those writes would take the lock again or, with some engines, be committed at once. Do not close the connection: if
+    the handler's thread is using it, the process crashes. That thread closes it, because the pool no longer has it.
     """
     with suppress(*ERRORS):
         connection.detach()
@@ -153,12 +154,15 @@ def _options(engine: Engine) -> dict[str, Any]:
 
 
 _open: dict[Session, HandlerSession] = {}
-"""The sessions of running handlers. Listeners on each of them would add a tenth to the time of a quick handler."""
+"""The sessions of running handlers, for the listeners on the class `Session`.
+
+Listeners on each session object would add a tenth to the time of a quick handler.
+"""
 
 
 @cache
 def listen_to_sessions() -> None:
-    """Let each `HandlerSession` follow its session. Not at import: a process without a worker needs no listeners."""
+    """Add the listeners that track handlers' sessions. Not at import: a process without a worker needs none."""
     event.listen(Session, "after_begin", _after_begin)
     event.listen(Session, "after_commit", _after_commit, insert=True)
     event.listen(Session, "after_transaction_end", _after_end)

@@ -22,7 +22,7 @@ SCHEMAS = "schema_translate_map"
 
 
 class SessionLease:
-    """The `LeaseOfSession` of one queue."""
+    """Acks and renews the leases of one queue in its handlers' transactions. It implements `LeaseOfSession`."""
 
     def __init__(self, consumer: Consumer, leases: Leases, history: History) -> None:
         self._consumer, self._history = consumer, history
@@ -49,7 +49,7 @@ class SessionLease:
             if write is not None:
                 write(lambda repository: on_connection(repository, connection))
 
-        # On PostgreSQL, the renewal could otherwise change the lease again and again. SQLite's lock keeps it out.
+        # On PostgreSQL, the renewal thread could otherwise keep changing the lease. SQLite's write lock prevents that.
         with delivery.lock if self._engine.name == "postgresql" else nullcontext():
             self._run(delivery, connection, renew)
 
@@ -77,7 +77,7 @@ class SessionLease:
         if found != wanted:
             connection.execution_options(schema_translate_map=wanted)
             stack.callback(connection.execution_options, schema_translate_map=found)
-        # Reading the settings takes a round trip. If an ack fails for lack of it, the handler runs again.
+        # Checking the role takes a round trip. If an ack fails because the check was skipped, the handler runs again.
         kind, known = delivery.message.kind, self._changes_identity
         if known.get(kind, True) or not delivery.rules.atomic or not delivery.can_be_repeated:
             differs = stack.enter_context(acting_as(connection, self._identity))

@@ -1,7 +1,7 @@
 """The session of a handler with `atomic=False`: its commits are real.
 
-A commit that has written renews the lease in its own transaction, so a worker that has lost the message commits
-nothing. The last one has the ack instead. This uses only public interfaces of SQLAlchemy.
+A commit that has written also renews the lease in the same transaction, so a worker that has lost the message commits
+nothing. The last commit has the ack instead. This uses only public interfaces of SQLAlchemy.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ from qstore.worker.sessions.base import (
 
 
 class OrdinarySession(HandlerSession):
-    """Checks each commit, just before the driver sends it. `locks_first`: on SQLite, each transaction does."""
+    """Checks the lease at each commit of a handler, just before the driver sends the commit.
+
+    `locks_first`: on SQLite, each transaction takes the write lock at its start.
+    """
 
     def __init__(
         self, session: Any, engine: Engine, delivery: Delivery, lease: LeaseOfSession, *, locks_first: bool
@@ -47,15 +50,15 @@ class OrdinarySession(HandlerSession):
         self._writes: dict[Connection, Writes] = {}
         """The connections of the present transaction."""
         self._checked: set[Connection] = set()
-        """Those that are still to be committed after a check."""
+        """The connections for which the lease is already checked, and which have yet to commit."""
         self._in_file: Connection | None = None
         """The connection to the queue's SQLite file, while its transaction lasts."""
         self._wrote_at: float | None = None
-        """When this connection has first written, and so has taken the write lock."""
+        """When the connection to SQLite has first written, and so has taken the write lock."""
         self._ending = threading.Lock()
         self._has_returned = self._is_lost = self._is_writing = self._is_acking = self._is_committed = False
         self._write: Write | None = None
-        """That of `commit_with`, until a commit has taken it."""
+        """The write that `commit_with` has got, until a commit has included it."""
 
     @property
     @override
@@ -83,10 +86,11 @@ class OrdinarySession(HandlerSession):
         self._commit()
 
     def commit_with(self, write: Write | None) -> None:
-        """Commit for the worker, while the handler runs. `write` must not be lost, and has the worker's own settings.
+        """Commit the session while the handler runs, together with a write of the worker, such as a checkpoint.
 
-        It is part of the commit if the handler has written to the queue's database. Otherwise, it follows in a
-        transaction of the worker, so that the handler's snapshot and isolation level cannot make it fail.
+        The write uses the worker's role and schema. It is part of the commit if the handler has written to the queue's
+        database. Otherwise, it follows in a transaction of the worker, so that the handler's snapshot and isolation
+        level cannot make it fail.
         """
         self._write = write
         try:
@@ -99,8 +103,8 @@ class OrdinarySession(HandlerSession):
             self._write = None
 
     def _commit(self) -> None:
-        """An error of a listener after the commit is only logged: it must not repeat the handler or its step."""
-        session, manager = self._session, transaction_manager(self._session)  # the handler can have registered it
+        """Commit the session. A listener's error after the commit is only logged, so that no work is repeated."""
+        session, manager = self._session, transaction_manager(self._session)  # the handler can have joined zope
         self._refuse_if_lost()
         self._is_committed = False
         try:
@@ -112,7 +116,7 @@ class OrdinarySession(HandlerSession):
                 with translating_errors(self._engine):
                     session.commit()
                 return
-            with suppress(InvalidInput):  # it is read-only
+            with suppress(InvalidInput):  # the session is read-only
                 announce_write(session)
             follow_transaction(manager, session)
             self._end_with(manager, commits=True)
@@ -180,7 +184,7 @@ class OrdinarySession(HandlerSession):
             self._wrote_at = time.monotonic()
 
     def _leave_file(self, connection: Connection) -> None:
-        """The connection goes back to the pool next, where `abort` must not reach it."""
+        """Forget the SQLite connection at the end of its transaction. `abort` must not reach it in the pool."""
         with self._ending:
             if connection is self._in_file:
                 if self._wrote_at is not None:
@@ -237,7 +241,7 @@ class OrdinarySession(HandlerSession):
             self._writes, self._checked, self._is_writing = {}, set(), False
 
     def _roll_back_drivers(self) -> None:
-        """After a failed commit, SQLAlchemy takes the transaction for ended, and the pool may not roll it back."""
+        """Roll back in the drivers: after a failed commit, SQLAlchemy and its pool may leave the transaction open."""
         for connection in self._writes:
             if not (connection.closed or connection.invalidated):
                 with suppress(connection.dialect.loaded_dbapi.Error):

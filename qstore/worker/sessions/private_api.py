@@ -44,7 +44,7 @@ def join_at_first_use(transaction: SessionTransaction, before_connect: Callable[
 
 
 class _ConnectionsWithHook(dict[Any, Any]):
-    """The connections of a session's transaction. Before it connects to an engine, the session looks it up here."""
+    """Replaces `SessionTransaction._connections`, to call a hook when the session looks up an unconnected engine."""
 
     def __init__(self, before_connect: Callable[[Any], None]) -> None:
         self._before_connect = before_connect
@@ -73,7 +73,7 @@ EXPECTED = ["engine.connect", "first.commit", "second.rollback"]
 
 
 def _trial() -> list[str]:
-    """Use a session as the atomic session does. It has no database, and the application's listeners do not see it."""
+    """Use the private API on mock connections, and return the calls that they get. No listener sees this session."""
     calls: list[str] = []
 
     def stand_in(name: str, *methods: str, **attributes: Any) -> Any:

@@ -1,1 +1,1 @@
-"""What a worker tells its queue and the activity store: acks, renewals, retries, dead letters and history."""
+"""A worker's operations on its queues and the activity store: acks, renewals, retries, dead letters and history."""

@@ -25,7 +25,10 @@ from qstore.worker.store.write_lock import WriteLock
 
 
 class Acks:
-    """Any thread sends the acks of all threads. The thread of a handler reports its own, unless it is busy for long."""
+    """The pending acks of one queue. Any thread sends those of all threads in one batch.
+
+    Each handler's thread reports the outcomes of its own messages. If it stays busy, the renewal thread reports them.
+    """
 
     def __init__(
         self, runtime: Runtime, consumer: Consumer, write_lock: WriteLock, history: History, report: Reporter
@@ -72,7 +75,7 @@ class Acks:
         self._unreported[delivery] = context
 
     def report_acked(self, deliveries: Iterable[Delivery]) -> None:
-        """Report those of `report_later` whose ack is over."""
+        """Report each of these deliveries that `report_later` has got, if its ack has succeeded or failed by now."""
         for delivery in deliveries:
             if delivery.state is not State.FINISHED and (context := self._unreported.pop(delivery, None)) is not None:
                 if self._report.has_listener:
@@ -81,7 +84,10 @@ class Acks:
                     self.report(delivery)
 
     def catch_up(self) -> None:
-        """Work for the threads that have gone on to a slow handler. This does not wait for an unavailable store."""
+        """Send and report acks for threads that are busy with a slow handler.
+
+        Does not wait for an unavailable store.
+        """
         self.report_acked(tuple(self._unreported))  # first: a thread gets a moment to report the next ones by itself
         if (self._waiting or self._locked) and not self._is_sending:
             with self._lock:
@@ -96,7 +102,7 @@ class Acks:
         self.report_acked(tuple(self._unreported))
 
     def _send_batch(self) -> bool:
-        """Returns False if the acks have to be repeated."""
+        """Ack the waiting messages. Returns False if the store is not available, so that this must be repeated."""
         consumer = self._consumer
         if not self._write_lock.wait_until_free(self) and time.monotonic() < consumer.stops_at:
             return False  # no other worker can claim the messages while a session holds the write lock
@@ -123,13 +129,13 @@ class Acks:
         return True
 
     def _ack(self, batch: list[Delivery]) -> list[Delivery]:
-        """Returns the messages that are locked, and are to be tried again."""
+        """Ack messages. Returns those that another transaction has locked, which are to be tried again."""
         consumer, succeeding = self._consumer, partial(self._history.succeeding, self._consumer.own)
         if len(batch) > 1:
             try:
                 consumer.call(succeeding(Queue.ack_many, batch), [each.message for each in batch])
             except (*STALE, RowLocked):
-                pass  # find out below which ones
+                pass  # the single acks below find out which messages are stale or locked
             else:
                 for each in batch:
                     each.succeed()

@@ -17,16 +17,20 @@ from qstore.worker.store.write_lock import WriteLock
 
 
 class Cancellations:
-    """Those of one queue. `qstore.calls.cancelling` has removed the message, or has left a stub in its place."""
+    """Tracks the cancelled messages that the worker holds in one queue.
+
+    `qstore.calls.cancelling` deletes such a message. In an ordered queue, it leaves a stub: a placeholder message that
+    blocks the group while the cancelled handler still runs.
+    """
 
     def __init__(self, runtime: Runtime, consumer: Consumer, activity: ActivityStatus, write_lock: WriteLock) -> None:
         self._runtime, self._consumer, self._activity, self._write_lock = runtime, consumer, activity, write_lock
         self.stubs: dict[Delivery, Delivery] = {}
-        """For each cancelled message of the transport. A stub has a lease of its own, which the handler cannot use."""
+        """The stub of each cancelled delivery. A stub has a lease of its own, which the handler cannot use."""
         activity.held.append(consumer.held)
 
     def announced(self) -> list[Delivery]:
-        """Return the messages that the worker holds, and that the last look at the pauses has found cancelled."""
+        """Return the held messages that the heartbeat's last poll has found cancelled."""
         if not (cancelled := self._activity.cancelled):
             return []
         name = self._consumer.queue.name
@@ -43,7 +47,7 @@ class Cancellations:
         return delivery.is_cancelled
 
     def note(self, delivery: Delivery) -> None:
-        """Note that a message was cancelled."""
+        """Mark a delivery as cancelled. In an ordered queue, take over the lease of its stub."""
         lease, delivery.is_cancelled = delivery.message.received, True
         if isinstance(lease, Lease):
             message = Message(replace(lease, worker_id=STUB_HOLDER + lease.worker_id))
@@ -52,7 +56,7 @@ class Cancellations:
             self.stubs.setdefault(delivery, stub)
 
     def keep_stubs(self) -> None:
-        """Renew the stubs whose handlers still run in time, and delete the others."""
+        """Renew the lease of each stub whose handler still runs within its timeout, and delete the other stubs."""
         consumer = self._consumer
         try:
             for delivery, stub in tuple(self.stubs.items()):

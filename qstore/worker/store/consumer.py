@@ -1,4 +1,4 @@
-"""The worker as a consumer of one queue: the messages that it holds, and its patience with an unavailable store."""
+"""Claims, renews and returns the messages of one queue, and retries these operations while the store is unavailable."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Ts = TypeVarTuple("Ts")
 R = TypeVar("R")
 
 STALE = (StaleLease, StaleReceipt)
-"""The errors if the worker no longer has a message."""
+"""The errors that a queue raises if the worker no longer has a message."""
 
 TRANSIENT = (StoreBusy, StoreFull, BackendUnsupported, OSError, *ERRORS)
 """Errors after which a call may succeed later: a lock timeout, a full disk, a server that restarts or is a replica."""
@@ -30,7 +30,7 @@ RETRY_PAUSE = 0.1
 """Seconds until a call is repeated after such an error."""
 
 MOST_RENEWALS = 5
-"""How often a call can find that the renewal thread or a commit of the handler has just renewed the lease."""
+"""How often an operation is tried with a newer lease, after the renewal thread or a commit has just replaced it."""
 
 LONGEST_UNWATCHED = 3.0
 """Seconds after which the worker claims again if the watcher has not confirmed that the queue is empty."""
@@ -46,15 +46,15 @@ class Consumer:
         self.own = own
         """The queue for claims, renewals and batches of acks. It needs no connection of the application's pool."""
         self.held: set[Delivery] = set()
-        """The messages that the worker has claimed, until the store knows what happens to them."""
+        """The messages that the worker has claimed, until their ack, nack or return is stored."""
         self.abandoned: set[Delivery] = set()
-        """Messages that were taken from their handlers, while these are still running."""
+        """Messages that were taken from their handlers, as after a timeout, while the handlers are still running."""
         self.stops_at = math.inf
         """When the grace period ends, after the worker was stopped."""
         self.is_shutting_down = False
-        """Whether handlers should stop early. Not if the process is only replaced."""
+        """Whether handlers should stop early. It stays false if the process is only being replaced."""
         self.reached_at = -math.inf
-        """When the last call has succeeded."""
+        """When an operation on the queue has last succeeded."""
         self.check_cancelled: Callable[[Delivery], bool] = lambda _: False
         """Finds out whether a message was lost because it was cancelled."""
         self._wait = EndableWait()
@@ -71,13 +71,13 @@ class Consumer:
 
     @property
     def answered_at(self) -> float:
-        """When the store has last answered a call, or the watcher of a waiting claim."""
+        """When the store has last answered an operation, or a poll of the watcher on which a claim waits."""
         call = self._wait.call
         return self.reached_at if call is None else max(self.reached_at, call.empty_at)
 
     @property
     def progress_at(self) -> float:
-        """When the store has last answered. If a message waits for its ack or nack since before that: since then."""
+        """For the health check: `answered_at`, or the earlier time since which a message waits for its ack or nack."""
         return min([self.answered_at, *(each.decided_at for each in tuple(self.held))])
 
     def stop(self, ends: float) -> None:
@@ -102,7 +102,7 @@ class Consumer:
             self._wait.end()
 
     def claim(self, count: int, wait: float) -> list[Message]:
-        """Take messages."""
+        """Claim up to `count` messages. If there are none, wait for at most `wait` seconds."""
         if wait:
             wait = self._wait = EndableWait(wait)
             wait.begins_asleep = self._has_emptied and bool(self.held)  # a handler that has ended can have sent more
@@ -114,7 +114,7 @@ class Consumer:
         return found
 
     def watch(self, seconds: float, notify: Callable[[], object], *, backs_off: bool) -> None:
-        """In place of a claim that waits: call a function when there may be a message, or when the wait is ended.
+        """Have the watcher call `notify` when there may be a message, or when the wait is ended. This does not block.
 
         `backs_off`: whether the last watch has reported a message that no claim could take.
         """
@@ -151,18 +151,19 @@ class Consumer:
         raise StoreBusy(f"{delivery}: its handler keeps renewing the lease")
 
     def renew(self, delivery: Delivery, queue: Queue | None = None) -> None:
-        """Renew a lease. StaleLease or StaleReceipt also if the handler itself has returned the message.
+        """Renew a lease. StaleLease or StaleReceipt if it is lost, also if the handler has returned the message.
 
-        `queue`: for a transaction that can still fail, in place of the worker's own connection.
+        `queue`: renew through this queue, whose transaction can still fail, and not on the worker's own connection.
         """
         self.call_with_lease((queue or self.own).renew, delivery, delivery.lease_length(self.visibility))
         if queue is None:
             delivery.postpone_renewal()
 
     def settle(self, method: Callable[[Message, *Ts], None], delivery: Delivery, *args: *Ts) -> bool | None:
-        """Tell the store what happens to a message. Returns False if the worker has lost it, and None if it is gone.
+        """Store the outcome of a message with `method`, such as a nack.
 
-        While the store is not available, repeat the call until the lease expires or the grace period ends.
+        Returns False if the worker has lost the message, and None if the message no longer exists. While the store is
+        not available, this repeats the operation until the lease expires or the grace period ends.
         """
         ends = time.monotonic() + self.visibility
         while True:
@@ -182,13 +183,16 @@ class Consumer:
         try:
             self.call(queue.give_back, delivery.message, delay)
         except STALE:
-            self.check_cancelled(delivery)  # its stub would hold up its group
+            self.check_cancelled(delivery)  # if it was cancelled, its placeholder would block its group
         except TRANSIENT:
             return False
         return True
 
     def give_back_many(self, queue: Queue, deliveries: Sequence[Delivery]) -> bool:
-        """As `give_back`, in one transaction. Only a message that is stale or locked needs a call of its own."""
+        """Return several unstarted messages in one transaction, and stale or locked ones singly.
+
+        Otherwise as `give_back`.
+        """
         try:
             returned = self.call(queue.give_back_many, [each.message for each in deliveries])
         except TRANSIENT:
@@ -196,7 +200,7 @@ class Consumer:
         return all(self.give_back(queue, each) for each in deliveries if each.message.id not in returned)
 
     def end_unwatched_wait(self) -> None:
-        """If the watcher's connection is silent, claim again. This finds the messages, or that the server is silent."""
+        """End a claim's wait if the watcher has stopped polling. The next claim finds messages, or a dead server."""
         wait = self._wait
         if wait.call is not None and not wait.is_ended and time.monotonic() - wait.call.empty_at > LONGEST_UNWATCHED:
             wait.end()

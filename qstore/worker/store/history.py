@@ -31,18 +31,18 @@ T = TypeVar("T")
 CRASHED = "the worker ended or lost the lease, and reported no result"
 
 MOST_KINDS = 1000
-"""Kinds that get totals of their own. An application can have a field `kind` that differs in each message."""
+"""The most kinds that get totals of their own. An application can have a field `kind` that differs in each message."""
 
 RECORD = "record an attempt"
 
 
 class NotRecorded(Exception):
-    """An error of the activity store has ended the handler's transaction. Repeat it without the row."""
+    """An error of the activity store has ended the handler's transaction. Run the handler again, without a record."""
 
 
 @dataclass(slots=True)
 class Tally:
-    """The attempts of one kind that are not yet in the totals."""
+    """Counts the attempts of one kind of message that are not yet written to the totals."""
 
     succeeded: int = 0
     failed: int = 0
@@ -51,7 +51,7 @@ class Tally:
 
 
 class History:
-    """One queue's part in the activity store. Several threads or tasks share it."""
+    """Records and counts the attempts of one queue, and tells whether it is paused. Threads or tasks share it."""
 
     def __init__(self, settings: Settings, runtime: Runtime, activity: ActivityStatus) -> None:
         self._settings, self._runtime, self.activity = settings, runtime, activity
@@ -61,9 +61,9 @@ class History:
         self._kinds: set[str | None] = {None}
         self._counting = threading.Lock()
         self._crashes: deque[tuple[int, int]] = deque(maxlen=1000)
-        """Those that are recorded. A message that is given back comes again with the same attempt."""
+        """The id and attempt of recently recorded crashes. A message that is given back comes with the same attempt."""
         self._has_worked = False
-        """Whether the last row in a handler's session was written without an error."""
+        """Whether the last attempt that was recorded in a handler's session was written without an error."""
 
     def is_paused(self) -> bool:
         """Whether no handler of the queue may start."""
@@ -74,7 +74,7 @@ class History:
     def succeeding(
         self, queue: Queue, ack: Callable[[Queue, T], None], deliveries: Sequence[Delivery]
     ) -> Callable[[T], None]:
-        """Return a method of the queue that acks. With `history`, it also records the successes."""
+        """Return a function that calls `ack` with the `last_writes`, and with `history` also records the successes."""
         writes = [write for each in deliveries for write in each.last_writes]
         if not (self._settings.history and self.activity.exists):
             return partial(ack, queue.with_writes(writes))
@@ -100,7 +100,7 @@ class History:
         return partial(self._call_and_record, queue, method, [attempt], writes, needs_writes=False)
 
     def postponing(self, delivery: Delivery) -> list[Write]:
-        """Return the writes that let the attempt count a run which ends in a sleep, a wait or another postponement."""
+        """Return the writes that store the run time so far, when a run ends in a sleep, a wait or a postponement."""
         return (
             []
             if delivery.save_run_time is None
@@ -108,7 +108,7 @@ class History:
         )
 
     def ack_in_session(self, consumer: Consumer, delivery: Delivery, connection: Connection) -> None:
-        """Ack and record a success in the handler's transaction. NotRecorded if the row has ended this transaction."""
+        """Ack and record a success in the handler's transaction. NotRecorded if recording has ended the transaction."""
         queue = consumer.queue.on(connection)
         if not (self._settings.history and self.activity.exists) or delivery.is_unrecorded:
             consumer.call_with_lease(queue.ack, delivery)
@@ -118,7 +118,7 @@ class History:
             consumer.call_with_lease(queue.ack, delivery)
             try:
                 queue.repository.activity.record(self._attempt(delivery, "succeeded"))
-            except Exception as error:  # it undoes only itself, except after errors such as a full disk
+            except Exception as error:  # SQLite undoes only this statement, except after errors such as a full disk
                 self.activity.failed(RECORD, error)
                 if connection.invalidated or not is_in_transaction(connection):
                     raise NotRecorded from error
@@ -148,7 +148,7 @@ class History:
             self._has_worked = True
 
     def record_crash(self, delivery: Delivery) -> None:
-        """Record the previous attempt, whose lease has expired. Now, because this one can crash the process too."""
+        """Record the previous attempt, whose lease has expired. Do it first, because this attempt can crash too."""
         if not self.activity.exists or (key := (delivery.message.id, delivery.message.attempt)) in self._crashes:
             return
         self._crashes.append(key)
@@ -178,18 +178,21 @@ class History:
 
     @property
     def counted(self) -> int:
-        """The attempts that are not yet in the totals."""
+        """The number of attempts that are not yet in the totals."""
         with self._counting:
             return sum(each.succeeded + each.failed for each in self._tallies.values())
 
     def take_tallies(self) -> dict[str | None, Tally]:
-        """Return what was counted for each kind, and begin again."""
+        """Return the tally of each kind, and reset the tallies."""
         with self._counting:
             taken, self._tallies = self._tallies, {}
         return taken
 
     def _attempt(self, delivery: Delivery, outcome: str, error: str | None = None, trace: str | None = None) -> Attempt:
-        """A delivery whose handler has not started stands for the previous one, whose worker is not known."""
+        """Build the record of an attempt.
+
+        If the handler has not started, it describes the previous, crashed attempt.
+        """
         message, is_own = delivery.message, delivery.started is not None
         data, sent_at = self._settings.handler.history_of(message, has_succeeded=outcome == "succeeded")
         return Attempt(

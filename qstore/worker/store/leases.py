@@ -21,7 +21,7 @@ RENEWAL_RETRY = 1.0
 
 
 class Leases:
-    """The leases of one queue."""
+    """Renews the leases and enforces the timeouts of one queue. The renewal thread calls most of the methods."""
 
     def __init__(
         self, settings: Settings, consumer: Consumer, write_lock: WriteLock, retries: Retries, report: Reporter
@@ -35,19 +35,19 @@ class Leases:
         )
         self._is_sqlite = consumer.queue.engine.name == "sqlite"
         self._taken: list[tuple[Delivery, bool]] = []
-        """Messages of late handlers, and whether the reason was their timeout."""
+        """The messages that were taken from their handlers, each with True after a timeout and False after `grace`."""
         self._surplus: list[Delivery] = []
         """Prefetched messages that were taken from their threads. They count as held until they are given back."""
 
     @property
     def has_work(self) -> bool:
-        """Whether the other methods can have anything to do."""
+        """Whether the worker holds a message, or a renewal waits for SQLite's write lock."""
         return bool(self._consumer.held) or self in self._write_lock.urgent_waiters
 
     def take_from_late_handlers(self) -> None:
         """Take the messages from handlers that run beyond `timeout`, or beyond the grace period."""
         consumer, now = self._consumer, time.monotonic()
-        # The state first: a delivery that waits gets a new `ends_at` when its handler starts.
+        # Check the state first: a delivery that waits gets a new `ends_at` when its handler starts.
         running = [each for each in tuple(consumer.held) if each.state is State.RUNNING]
         late = [each for each in running if now >= min(each.ends_at, consumer.stops_at)]
         for delivery in filter(self._take_from_handler, late):
@@ -56,7 +56,7 @@ class Leases:
                 self._settings.process.has_timed_out = True
 
     def retry_late_messages(self) -> None:
-        """Return the messages that were taken to the queue."""
+        """Record a failed attempt for each message that `take_from_late_handlers` has taken."""
         consumer, taken, self._taken = self._consumer, self._taken, []
         for delivery, is_timeout in taken:
             if is_timeout:
@@ -75,7 +75,7 @@ class Leases:
             return  # no other worker can claim while a session holds the write lock
         try:
             self._surplus += [each for each in late if each.abandon(State.WAITING)]
-            # Without the store, each call would wait. First look whether the worker should stop.
+            # If the store is unavailable, each renewal would wait. End the round, so that timeouts are checked first.
             if self._give_back_surplus():
                 for delivery in due:
                     if not self._renew(delivery):
@@ -114,7 +114,10 @@ class Leases:
         return True
 
     def _give_back_surplus(self) -> bool:
-        """Returns False if the store is not available. The next rounds then try again, until the leases expire."""
+        """Return the prefetched messages that have waited too long to the queue.
+
+        Returns False if the store is not available. The next rounds then try again, until the leases expire.
+        """
         consumer, surplus, self._surplus = self._consumer, self._surplus, []
         try:
             if not surplus or consumer.give_back_many(consumer.own, surplus):
@@ -146,13 +149,13 @@ class Leases:
         return True
 
     def take(self, delivery: Delivery, reason: str) -> None:
-        """Take a message that the worker has lost from its handler."""
+        """Interrupt the handler of a message that the worker has lost, and report the loss."""
         if delivery.abandon(State.WAITING) or self._take_from_handler(delivery):
             self._consumer.held.discard(delivery)
             self._report("lost", delivery, reason=reason)
 
     def _take_from_handler(self, delivery: Delivery) -> bool:
-        """Returns False if the handler does not run."""
+        """Mark a delivery as abandoned, and interrupt its handler. Returns False if the handler does not run."""
         if delivery.state is not State.RUNNING:
             return False
         self._consumer.abandoned.add(delivery)  # first: the handler's thread removes it when it sees the new state

@@ -1,4 +1,4 @@
-"""What a run knows about one activity store: whether it exists, which queues are paused, and what is cancelled."""
+"""Polls an activity store: whether it exists, which queues are paused, and which held messages are cancelled."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from qstore.worker.events import log
 from qstore.worker.runtime import Runtime
 
 PAUSES_INTERVAL = 1.0
-"""Seconds between two looks at the pauses."""
+"""Seconds between two polls of the pauses."""
 
 OUTDATED_AFTER = 1.5
-"""Seconds after which a handler's thread looks by itself before it starts a message."""
+"""Seconds without a poll after which a handler's thread polls by itself before it starts a message."""
 
 MISSING_INTERVAL = 5.0
-"""Seconds between two looks for a store that does not exist."""
+"""Seconds between two polls while the activity store does not exist."""
 
 WARNING_INTERVAL = 60.0
 
@@ -44,25 +44,25 @@ class ActivityStatus:
         self.held: list[set[Delivery]] = []
         """The messages that the run holds, for each queue."""
         self.cancelled: Collection[tuple[str, int]] = ()
-        """The queue and the id of those that were cancelled."""
+        """The queue and the id of each cancelled call in the range of the held messages."""
         self.polled_at = -math.inf
-        """When the store has last answered a look."""
+        """When the store has last answered a poll."""
         self.next_poll = self.outdated_at = -math.inf
         self.progress_at = time.monotonic()
         """When the database has last answered the heartbeat, also with an error."""
         self._is_confirmed = False
-        """Whether the store has existed at the last look, and no call has failed since."""
+        """Whether the store has existed at the last poll, and no operation has failed since."""
         self._polling = runtime.new_lock()
         self._warned_at: dict[str, float] = {}
 
     def poll_if_outdated(self, repository: Any) -> None:
-        """Look in the thread of a handler: at the start, and while the heartbeat waits for the store."""
+        """Poll in the thread of a handler if the heartbeat has not: at the start, and while it waits for the store."""
         with self._polling:
             if time.monotonic() >= self.outdated_at:
                 self.poll(repository)
 
     def poll(self, repository: Any) -> bool:
-        """Read the pauses of all queues. After an error, the known ones stay. Returns whether the store answers."""
+        """Read the pauses and cancellations. After an error, the old values stay. Returns whether the store answers."""
         call, answers = self._runtime.call, True
         try:
             if not self._is_confirmed:

@@ -1,4 +1,4 @@
-"""The one type that the worker has for a transport or a localqueue, sync or async. Its calls are never awaited."""
+"""Gives the worker one sync interface to a transport or a localqueue, whether its repository is sync or async."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from qstore.worker.runtime import Runtime
 
 
 class Queue:
-    """Calls a repository. An ack or a renewal fails unless the worker still holds the message."""
+    """Adapts the repository of a queue. An ack or a renewal fails unless the worker still holds the message."""
 
     def __init__(self, repository: AnyRepository, runtime: Runtime, *, skips_locks: bool = False) -> None:
         self.repository, self._skips_locks = repository, skips_locks
@@ -38,9 +38,10 @@ class Queue:
         return engine_behind(self.repository)
 
     def with_own_pool(self, shared_with: Queue | None) -> Queue:
-        """Return the queue on connections outside of the application's pool: new ones, or those of another queue.
+        """Return the queue on connections outside of the application's pool: a new pool, or that of `shared_with`.
 
-        On PostgreSQL, its acks raise RowLocked in place of a wait, because all threads share them.
+        On PostgreSQL, its acks raise RowLocked instead of waiting for a lock, because one batch has the acks of all
+        threads.
         """
         repository = with_own_pool(self._methods, shared_with=shared_with and shared_with._methods)
         return Queue(repository, self._runtime, skips_locks=self.engine.name == "postgresql")
@@ -63,7 +64,7 @@ class Queue:
         return self.followed_by(write_all) if writes else self
 
     def claim(self, worker_id: str, count: int, visibility: float, min_priority: int, wait: float) -> list[Message]:
-        """Take messages. If there are none, wait for one."""
+        """Claim up to `count` messages. If there are none, wait for at most `wait` seconds."""
         claim = self._runtime.claim
         if self._is_ordered:
             found = claim(self._methods.claim_many, worker_id, count, visibility, min_priority, wait=wait)
@@ -109,7 +110,10 @@ class Queue:
         self._call(give_back, message.received, delay)
 
     def give_back_many(self, messages: Sequence[Message]) -> set[int]:
-        """Return messages without an attempt, in one transaction. The result has their ids, unless stale or locked."""
+        """Return messages without an attempt, in one transaction.
+
+        The result has the ids, except stale or locked ones.
+        """
         return set(self._call(self._methods._give_back_many, [each.received for each in messages]))
 
     def dead_letter(self, message: Message, reason: str) -> None:
@@ -130,7 +134,11 @@ class Queue:
         self._call(self.repository.close)
 
     def _must_exist(self, message: Message) -> bool:
-        """A cancelled call leaves nothing in a localqueue. In a transport, its stub makes the lease stale."""
+        """Whether a nack or a dead letter must fail if the message no longer exists.
+
+        That is how the worker notices a cancellation in a localqueue. In a transport, a cancellation makes the lease
+        stale.
+        """
         return not (self._is_ordered or message.is_gone)
 
     def _of(self, repository: AnyRepository) -> Queue:

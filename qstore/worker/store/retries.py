@@ -1,4 +1,4 @@
-"""What happens to a message whose attempt has failed: another attempt, or a dead letter."""
+"""Decides between a retry and a dead letter after a failed attempt, and stores the outcome."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Ts = TypeVarTuple("Ts")
 
 
 class Retries:
-    """Tells the store about failures."""
+    """Stores and reports the failures and postponements of one queue."""
 
     def __init__(self, consumer: Consumer, report: Reporter, history: History) -> None:
         self._consumer, self._report, self._history = consumer, report, history
@@ -84,7 +84,10 @@ class Retries:
 
 
 def _allows_retry(delivery: Delivery, error: BaseException) -> bool:
-    """After a step has cleaned up, `retry_on=()` also holds for the errors that it otherwise leaves out."""
+    """Whether `retry_on` allows another attempt after this error.
+
+    After a step has run as a cleanup, `retry_on=()` also forbids the retry after a timeout or a database error.
+    """
     if delivery.retry_warning is not None and delivery.rules.retry_on == ():
         return isinstance(error, Retry)
     return is_retried(error, delivery.rules.retry_on)

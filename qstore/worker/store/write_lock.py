@@ -1,7 +1,7 @@
-"""The order in which the sessions of a worker take SQLite's write lock.
+"""Orders the access of a worker's sessions and claims to SQLite's write lock.
 
 SQLite has no queue for its lock: each connection sleeps and tries again. So the sessions and the claims wait for each
-other here, and the renewal of leases comes before them.
+other here, and lease renewals, acks and the heartbeat go before them.
 """
 
 from __future__ import annotations
@@ -13,38 +13,38 @@ from typing import Protocol
 from qstore.worker.runtime import Runtime
 
 LONGEST_YIELD = 0.5
-"""Seconds for which a session lets the renewal go first. With BEGIN IMMEDIATE, it has the write lock already."""
+"""The most seconds for which a session lets urgent waiters go first. With BEGIN IMMEDIATE, it already blocks them."""
 
 LONGEST_WAIT = 0.1
-"""Seconds after which a thread that waits looks whether it has something else to do."""
+"""Seconds after which a thread that waits for the lock checks whether it has something else to do."""
 
 POLL_INTERVAL = 0.002
 
 
 class Contender(Protocol):
-    """What takes a turn: the delivery of a session, or the claims of a queue."""
+    """A user of the `WriteLock`: the `Delivery` of a handler with a session, or the `Claiming` of a queue."""
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether the writer no longer needs its turn."""
+        """Whether the contender no longer needs the lock."""
 
 
 class WriteLock:
-    """Lets one session or claim at a time ask for the write lock."""
+    """A lock in this process that lets one session or claim at a time ask SQLite for its write lock."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime, self._lock = runtime, runtime.new_lock()
         self._releasing = threading.Lock()
         self._owner: Contender | None = None
         self.contenders: set[Contender] = set()
-        """The writers that have the turn, or wait for it."""
+        """The contenders that have this lock, or wait for it."""
         self.is_taken = False
-        """Whether a writer has the write lock, or waits for it in SQLite."""
+        """Whether a contender has SQLite's write lock, or waits for it in SQLite."""
         self.urgent_waiters: set[object] = set()
-        """Those that must renew a lease before the next session takes the lock."""
+        """The parts of the worker that must write before the next contender, for example to renew a lease."""
 
     def take(self, contender: Contender) -> bool:
-        """Wait for the turn of a writer. Returns False if the writer was abandoned."""
+        """Wait for the lock, and let the urgent waiters go first. Returns False if the contender was abandoned."""
         self.contenders.add(contender)
         while not self._lock.acquire(timeout=LONGEST_WAIT):
             if contender.is_abandoned:
@@ -58,7 +58,7 @@ class WriteLock:
         return not contender.is_abandoned
 
     def release(self, contender: Contender) -> None:
-        """End the turn of a writer, if it has one."""
+        """Release the lock, if this contender has it."""
         self.contenders.discard(contender)
         with self._releasing:
             if self._owner is contender:
