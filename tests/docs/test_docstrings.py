@@ -160,7 +160,11 @@ def is_record(entry: Any) -> bool:
     return has_fields and entry is not qstore.Limit
 
 
-CREATED_BY_QSTORE = (qstore.Task, qstore.Sender, qstore.View, qstore.DeadLetters, qstore.Activity, qstore.Browse)
+CREATED_BY_QSTORE = (
+    *(qstore.Task, qstore.Sender, qstore.steps.NoSignal),
+    *(qstore.View, qstore.DeadLetters, qstore.Activity, qstore.Browse),
+)
+"""Programs do not call these classes, so the parameters of their constructors are not documented."""
 
 
 def test_each_class_and_function_has_an_example() -> None:
