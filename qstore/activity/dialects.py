@@ -1,4 +1,4 @@
-"""What differs between SQLite and PostgreSQL, so that the activity store needs one SQL text for both."""
+"""The SQL that differs between SQLite and PostgreSQL, so that the activity store needs one text for both."""
 
 from __future__ import annotations
 
@@ -16,14 +16,17 @@ _NAIVE_EPOCH = _EPOCH.replace(tzinfo=None)
 
 
 class Dialect(dict[str, Statement]):
-    """Turns an SQL text into the statement for one database: `dialect[text]`. The text can contain these words.
+    """Turns an SQL text into the statement for one database: `dialect[text]`. It replaces these placeholders.
 
-    `<ago :name>`: the time that is `dialect.ago(tx, seconds)` before the store's. `<minute>`: the present minute.
-    `<time :name>`: a time that a statement has returned. `<bounded>`: a true condition that limits the wait for locks.
-    `<now>`: epoch seconds. `<among :ids>`: compares with a list. `<each :ids>`: a table of its `value`s.
-    `<epoch :name>`: the time `dialect.time(seconds)`.
-    `<in> (query)`: compares with the rows of a query. `<skip locked>`: leaves out rows that others have locked.
-    `<row id>`: the database's own address of a row. `<successes up to :id>`: a condition that uses their index.
+    - `<now>`: the store's time in epoch seconds. `<minute>`: the current minute.
+    - `<ago :name>`: a time before the store's time. Bind the result of `dialect.ago(tx, seconds)`.
+    - `<epoch :name>`: a time given in epoch seconds. Bind the result of `dialect.time(seconds)`.
+    - `<time :name>`: a time that an earlier statement has returned.
+    - `<bounded>`: a condition that is always true, and that limits the wait for locks on PostgreSQL.
+    - `<among :ids>`: `IN` a list of ids. `<each :ids>`: a table with these ids in the column `value`.
+    - `<in> (query)`: `IN` the rows of a query. `<skip locked>`: skips rows that other transactions have locked.
+    - `<row id>`: the database's own address of a row (`rowid` or `ctid`).
+    - `<successes up to :id>`: the succeeded attempts up to an id, written so that their index is used.
     """
 
     is_server: bool

@@ -19,7 +19,7 @@ class UtcDateTime(TypeDecorator[datetime]):
         return _in_utc(value)
 
     def process_result_value(self, value: datetime | None, dialect: Dialect) -> datetime | None:  # noqa: ARG002  the same on all
-        """Add the zone on SQLite, and replace that of the session on PostgreSQL."""
+        """Add the zone on SQLite, and convert from the session's zone on PostgreSQL."""
         return _in_utc(value)
 
 
@@ -41,7 +41,7 @@ class ActivityBase(DeclarativeBase):
 
 
 class ActivityAttempt(ActivityBase):
-    """One call of a handler for a message."""
+    """One attempt of a handler to handle a message."""
 
     __tablename__ = "attempts"
 
@@ -59,7 +59,7 @@ class ActivityAttempt(ActivityBase):
     duration: Mapped[float | None]
     """In seconds."""
     error: Mapped[str | None]
-    """One line."""
+    """The first line of the error."""
     traceback: Mapped[str | None]
 
 
@@ -83,7 +83,7 @@ class ActivityTotal(ActivityBase):
 
 
 class ActivityWorker(ActivityBase):
-    """What a worker has last said about itself. The lists are JSON text."""
+    """The last heartbeat of a worker. The lists are JSON text."""
 
     __tablename__ = "workers"
 
@@ -95,10 +95,10 @@ class ActivityWorker(ActivityBase):
     """NULL while the worker runs, and after it was killed."""
     version: Mapped[str]
     kinds: Mapped[str | None]
-    """The kinds for which it has a handler. NULL if it takes any."""
+    """The kinds for which the worker has a handler. NULL if it handles any kind."""
     schedules: Mapped[str]
     messages: Mapped[str]
-    """The messages that it is handling, each with `queue`, `id`, `kind` and `started_at`."""
+    """The messages that the worker is handling, each with `queue`, `id`, `kind` and `started_at`."""
 
 
 class ActivityPause(ActivityBase):

@@ -100,7 +100,10 @@ HAS_SUCCESSOR = """EXISTS (
         SELECT 1 FROM {workers} AS o WHERE o.queues = w.queues AND o.worker_id <> w.worker_id
            AND (o.seen_at > w.seen_at OR (o.seen_at = w.seen_at AND o.worker_id > w.worker_id)
                 OR (o.stopped_at IS NULL AND o.seen_at >= <ago :alive>)))"""
-"""Whether the row `w` is not needed to say since when its queues have had no worker."""
+"""Whether another worker of the same queues is alive, or was seen later than the worker `w`.
+
+If not, the row `w` is still needed: it tells since when its queues have had no worker.
+"""
 
 _FORGET_STOPPED = f"""
     DELETE FROM {{workers}} WHERE <bounded> AND worker_id <in> (
@@ -136,7 +139,7 @@ def record(tx: Transaction, sql: Dialect, row: Values) -> None:
 
 
 def ack_insert(tx: Transaction, context: StoreContext, row: Values) -> AckInsert:
-    """Return what adds an attempt that ends now, as a part of the ack of its message in the transaction `tx`."""
+    """Return the INSERT that records an attempt which ends now, to run inside the ack of its message in `tx`."""
     inserts = _inserts(tx, DIALECTS["postgresql"], [row], context)
     return AckInsert(_insert_one(context.names, inserts), {**row, "started_at": row["duration"]})
 
@@ -198,7 +201,7 @@ def note_worker(tx: Transaction, sql: Dialect, row: Values) -> None:
 
 
 def note_stopped(tx: Transaction, sql: Dialect, worker_id: str) -> None:
-    """Mark a worker as stopped, and delete the stopped ones that were not the last of their queues."""
+    """Mark a worker as stopped, and delete each stopped worker whose queues have had another worker since."""
     with tx.atomic():
         tx.change(sql[_NOTE_STOPPED], worker_id=worker_id, now=sql.ago(tx, 0))
         tx.change(sql[_FORGET_STOPPED], alive=sql.ago(tx, ALIVE))
@@ -211,7 +214,7 @@ def paused(tx: Transaction, sql: Dialect, only_queue: str | None) -> dict[str, P
 
 
 def pause(tx: Transaction, sql: Dialect, queue: str, reason: str, target: str) -> None:
-    """Pause a queue. A pause that exists keeps its time. `target`: the name of the database in an error."""
+    """Pause a queue. A paused queue keeps its `paused_at`. `target`: the name of the database in an error."""
     if not exists(tx, sql):
         raise FormatError(
             "a pause is saved in the activity store, which this database lacks. Run `qstore migrate upgrade PLACE"
@@ -227,7 +230,7 @@ def pause(tx: Transaction, sql: Dialect, queue: str, reason: str, target: str) -
 
 
 def resume(tx: Transaction, sql: Dialect, queue: str) -> bool:
-    """End the pause of a queue. Returns whether it had one."""
+    """End the pause of a queue. Returns whether the queue was paused."""
     if not exists(tx, sql):
         return False
     return bool(tx.change(sql[_RESUME_FILE]) if tx.context.naming.native else tx.change(sql[_RESUME], queue=queue))

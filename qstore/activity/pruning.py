@@ -17,14 +17,14 @@ OF_QUEUE = "{attempts} AS a WHERE queue = CAST(:queue AS text)"
 
 
 class Position(NamedTuple):
-    """The place of an attempt in the order in which attempts are deleted."""
+    """The sort key of an attempt in the order in which attempts are deleted."""
 
     started_at: Any
     id: int
 
 
 class Series(NamedTuple):
-    """The attempts of a queue that share a limit. Each field is SQL."""
+    """The SQL fragments for the successes, or for the failures, of a queue. Each series has its own limit."""
 
     rows: str
     rows_by_id: str
@@ -54,26 +54,27 @@ FAILURES = Series(
 
 
 class Count(NamedTuple):
-    """The result of the last complete count. It is valid until a tenth of the limit has been added."""
+    """The cached result of the last full count of a series. It is valid until a tenth of the limit has been added."""
 
     highest_id: int
     recent: int
-    """The rows among the last ids, which each call counts again."""
+    """The number of rows among the highest ids. `newest_beyond` counts them again to learn how many were added."""
     mark: Position | None
-    """The row that was a tenth of the limit away from being too many. None if there were fewer rows."""
+    """The row at nine tenths of the limit, counted from the newest row. None if the series had fewer rows."""
 
 
 Counts = dict[tuple[str, Series], Count]
-"""For each queue and series of one database."""
+"""The last full count of each queue and series in one database."""
 
 
 def newest_beyond(
     most: int, tx: Transaction, sql: Dialect, queue: str, series: Series, counts: Counts
 ) -> Position | None:
-    """Return the newest row that is not among the newest `most`.
+    """Return the position of the newest row that is not among the newest `most` rows of a series.
 
-    Each new row brings the mark one place closer to the limit, also if another worker deletes older rows. So a call
-    only counts the new rows, and goes the rest of the way from the mark.
+    A full count is slow, so `counts` remembers a row near the limit: the mark. Each new row brings the mark one
+    position closer to the limit, also if another worker deletes older rows. So this function only counts the new rows,
+    and skips the remaining number of rows from the mark.
     """
     margin = most // 10
     overlap = most // 100  # on PostgreSQL, an attempt can be committed after one with a higher id
@@ -104,16 +105,16 @@ RETENTION = 14 * 86_400
 """Seconds for which failures, totals and the last worker of a queue are kept."""
 
 WORKER_RETENTION = 86_400
-"""Seconds for which a worker that did not stop in order is kept, if its queues have had another one since."""
+"""Seconds for which a killed worker is kept if its queues have had another worker since."""
 
 MOST_ATTEMPTS = 100_000
-"""The successes that a queue keeps, and also the failures, besides those that their messages keep."""
+"""The most successes, and the most failures, that a queue keeps. `KEPT_FAILURES` can add to them."""
 
 MOST_WORKERS = 1000
-"""The workers that are kept although they are not alive."""
+"""The most rows of workers that are no longer alive."""
 
 KEPT_FAILURES = 20
-"""The last failures of a message or dead letter, which are kept as long as it exists."""
+"""How many of its last failures a message or dead letter keeps for as long as it exists."""
 
 BATCH = 1000
 """The rows that one statement deletes or examines."""
@@ -187,7 +188,7 @@ def prune(tx: Transaction, sql: Dialect, queue: Queue, history: float | None, co
 
 
 def _keep_failed_dependencies(tx: Transaction, sql: Dialect) -> None:
-    """Keep cancelled and expired calls for another day if a waiting call lists them, and must learn of their end."""
+    """Keep a cancelled or expired call for another day if a waiting call depends on it and needs its outcome."""
     soon, later = sql.ago(tx, -600), sql.ago(tx, -86_400)
     listed: dict[str, set[int]] = {}
     for (calls,) in tx.rows(sql[_STRICT_LISTS], soon=soon):
@@ -209,10 +210,11 @@ def _successes_to_delete(
 
 
 def _failures_to_delete(tx: Transaction, sql: Dialect, queue: Queue, counts: Counts) -> list[int]:
-    """Return the ids of some failures that are too old or too many, and that no message keeps.
+    """Return the ids of some failures that are too old or too many, and that no existing message keeps.
 
-    Messages can keep any number of failures, so a call cannot examine all of them. It examines those that have just
-    passed the limits, and the next part of a round through the older ones, whose messages may be gone by now.
+    Messages can keep any number of failures, so one run cannot examine all of them. Each run examines the failures that
+    have just passed the limits. It also examines the next batch of the older failures, in rotation, because their
+    messages may be gone by now.
     """
     beyond = [Position(*row) for row in tx.rows(sql[_FAILURE_TOO_OLD], queue=queue.name, oldest=sql.ago(tx, RETENTION))]
     if too_many := newest_beyond(MOST_ATTEMPTS, tx, sql, queue.name, FAILURES, counts):

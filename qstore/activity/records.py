@@ -20,11 +20,21 @@ ENDED_STATES = ("succeeded", "cancelled", "expired")
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """An attempt to handle a message, which has just ended after `duration` seconds.
+    """An attempt to handle a message that has just ended, for `ActivityRepository.record`.
 
-    `outcome`: `succeeded`, `failed` or `dead-lettered`. The store keeps the first line of `error`, and at most 16 KiB
-    of `traceback`. `data` (the arguments of a call as a JSON object) and `sent_at` (epoch seconds) are kept if the
-    database has the revision `activity.v1.1`.
+    Attributes:
+        queue: The name of the queue.
+        message_id: The `id` of the message, or its `seq` in a transport.
+        group_id: The group of the message, if its queue has groups.
+        kind: The kind of the message, such as the name of a task.
+        attempt: The number of this attempt.
+        outcome: `"succeeded"`, `"failed"` or `"dead-lettered"`.
+        worker_id: The worker that has made the attempt.
+        duration: How long the attempt took, in seconds.
+        error: The error of a failure. The store keeps its first line.
+        traceback: The traceback of a failure. The store keeps at most 16 KiB.
+        data: The arguments of a call as a JSON object. They are kept only with the revision `activity.v1.1`.
+        sent_at: When the call was sent, in epoch seconds. It is kept only with the revision `activity.v1.1`.
     """
 
     queue: str
@@ -43,10 +53,19 @@ class Attempt:
 
 @dataclass(frozen=True, slots=True)
 class EndedCall:
-    """A call that has just ended, and that stays known for `keep` seconds.
+    """A call that has just ended, for `ActivityRepository.note_ended`.
 
-    `state`: `succeeded`, `cancelled` or `expired`. `data` and `sent_at`: as in `Attempt`. `was_running`: a worker had
-    the message when it was cancelled.
+    Attributes:
+        queue: The name of the queue.
+        message_id: The `id` or `seq` of the call's message.
+        kind: The name of the task.
+        group_id: The group of the call in an ordered queue.
+        state: `"succeeded"`, `"cancelled"` or `"expired"`.
+        data: The arguments as a JSON object, or None.
+        attempts: The number of attempts.
+        sent_at: When the call was sent, in epoch seconds.
+        keep: For how many seconds the call can still be found.
+        was_running: Whether a worker had the message when the call was cancelled.
     """
 
     queue: str
@@ -63,7 +82,16 @@ class EndedCall:
 
 @dataclass(frozen=True, slots=True)
 class Total:
-    """The attempts of one kind that a worker has counted since it last wrote its totals. Durations are seconds."""
+    """The attempts that a worker has counted since it last called `ActivityRepository.add_totals`.
+
+    Attributes:
+        queue: The name of the queue.
+        kind: The kind of the messages, or None for messages without a kind.
+        succeeded: The number of attempts that succeeded.
+        failed: The number of attempts that failed, including the last attempt of a dead letter.
+        total_duration: The seconds of all these attempts together.
+        longest_duration: The seconds of the longest attempt.
+    """
 
     queue: str
     kind: str | None
@@ -75,7 +103,14 @@ class Total:
 
 @dataclass(frozen=True, slots=True)
 class RunningMessage:
-    """A message whose handler has been running for `duration` seconds."""
+    """A message that a worker is handling, in `Presence.messages`.
+
+    Attributes:
+        queue: The name of the queue.
+        id: The `id` or `seq` of the message.
+        kind: The kind of the message, such as the name of a task.
+        duration: For how many seconds its handler has been running.
+    """
 
     queue: str
     id: int
@@ -85,7 +120,17 @@ class RunningMessage:
 
 @dataclass(frozen=True, slots=True)
 class Presence:
-    """What a worker says about itself. `uptime`: the seconds since it started. `kinds`: None if it takes any kind."""
+    """The heartbeat of a worker, for `ActivityRepository.note_worker`.
+
+    Attributes:
+        worker_id: The name of the worker.
+        queues: The names of the queues that the worker serves.
+        uptime: The seconds since the worker started.
+        version: The worker's version of qstore.
+        kinds: The kinds of messages that the worker can handle, or None if it handles any kind.
+        schedules: The names of the worker's schedules.
+        messages: The messages that the worker is handling now.
+    """
 
     worker_id: str
     queues: Sequence[str]
@@ -98,7 +143,13 @@ class Presence:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Why a queue is paused, and since when (in UTC)."""
+    """The pause of a queue, as `ActivityRepository.paused` returns it.
+
+    Attributes:
+        queue: The name of the queue.
+        reason: The text that was passed to `pause`. It can be empty.
+        paused_at: When the pause began, in UTC.
+    """
 
     queue: str
     reason: str
@@ -157,7 +208,7 @@ def of_attempt(attempt: Attempt) -> Values:
 
 
 def of_ended(calls: Iterable[EndedCall]) -> list[Values]:
-    """Return the values of rows in `calls`: the last entry for each call, in the order in which all lock the rows."""
+    """Return the values of rows in `calls`: the last entry for each call, sorted so that writers cannot deadlock."""
     rows: dict[tuple[str, int], Values] = {}
     for call in check_list("calls", calls, "EndedCall"):
         if not isinstance(call, EndedCall):
@@ -179,7 +230,7 @@ def of_ended(calls: Iterable[EndedCall]) -> list[Values]:
 
 
 def _sent_at(time: float | None) -> float | None:
-    """Return None for a number that is no time. It comes from a message, which any program can have written."""
+    """Check `sent_at`. A number out of range becomes None, because any program can have written the message."""
     if time is None:
         return None
     if not isinstance(time, (int, float)):
@@ -188,7 +239,7 @@ def _sent_at(time: float | None) -> float | None:
 
 
 def of_totals(totals: Iterable[Total]) -> list[Values]:
-    """Return the values to add to `totals`: one entry for each row, in the order in which all workers lock the rows."""
+    """Return the values to add to `totals`: one entry for each row, sorted so that workers cannot deadlock."""
     rows: dict[tuple[str, str], Values] = {}
     for total in check_list("totals", totals, "Total"):
         if not isinstance(total, Total):
@@ -236,7 +287,7 @@ def _names(field: str, names: Iterable[str]) -> list[str | None]:
 
 
 def _storable(field: str, text: str | None, at_most: int = LONGEST_NAME) -> str | None:
-    """Escape what a database refuses. Of a text with more than `at_most` bytes, keep the beginning and the end."""
+    """Escape the characters that a database refuses, and cut the middle out of a text of more than `at_most` bytes."""
     if text is None:
         return None
     if type(text) is str and text.isascii() and len(text) <= at_most and "\0" not in text:  # the usual case

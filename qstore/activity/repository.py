@@ -30,16 +30,25 @@ class AnyQueue(Protocol):
 
 
 class ActivityRepository(Repository[Any]):
-    """What the workers of a mount or file have done (`activity.v1`): attempts, totals, presence and pauses.
+    """Writes the activity store (`activity.v1`): the attempts, totals and heartbeats of workers, and ended calls.
 
-    Get it from `queue.activity` or `stores.activity(bind)`. Workers write to it, and a `View` reads it. All times come
-    from the store's clock.
+    Get it from `queue.activity` or `stores.activity(bind)`. Workers write to it, and a `View` reads it. You need it
+    only to record the work of your own `receive` or `claim` loop. All times come from the store's clock.
+
+    Example:
+        ```python
+        from qstore.activity import Attempt
+
+        activity = tasks.stores.activity(engine)
+        activity.record(Attempt("default", 41, None, "charge", 1, "failed", "my-loop", 0.2, error="no answer"))
+        print(view.activity.attempts(message_id=41)[0]["error"])
+        ```
     """
 
     _modules: ClassVar[dict[str, Dialect]] = DIALECTS
 
     _only_queue: str | None = None
-    """The name under which the queue of a native file was opened. Another process can use another name for it."""
+    """The name under which the queue of a native file was opened. Another process can use another name."""
 
     def __init__(self, bind: Bind | Database, *, naming: Naming | None = None, clock: Clock | None = None) -> None:
         """Use an existing store. Without `naming`, its tables have the names that `open` gives them."""
@@ -51,24 +60,24 @@ class ActivityRepository(Repository[Any]):
         return DIALECTS[self._database.dialect]
 
     def exists(self) -> bool:
-        """Whether the database has the store. If not, the other methods raise FormatError.
+        """Return whether the database has the activity store. If not, the other methods raise `FormatError`.
 
-        It causes no SQL error, so your own transaction stays usable.
+        This causes no SQL error, so your own transaction stays usable.
         """
         return self._database.read(operations.exists, self._sql)
 
     def has_calls(self) -> bool:
-        """Whether the database has the revision `activity.v1.1`. While it is missing, this looks once a minute."""
+        """Whether the database has the revision `activity.v1.1`. A missing revision is checked again once a minute."""
         return self._database.read(revision.has_calls, self._sql)
 
     def require_calls(self) -> None:
-        """FormatError, which names the command to run, if the database lacks the revision `activity.v1.1`."""
+        """Raise `FormatError`, with the command to run, if the database lacks the revision `activity.v1.1`."""
         return self._database.read(revision.require_calls, self._sql, str(self._database))
 
     def record(self, attempt: Attempt) -> None:
         """Add an attempt that has just ended."""
         row = records.of_attempt(attempt)
-        if not self._context.found and (row["data"], row["sent_at"]) != (None, None):  # it begins with a read
+        if not self._context.found and (row["data"], row["sent_at"]) != (None, None):  # reads the catalog first
             return self._database.write(operations.record, self._sql, row)
         return self._database.delete_row(operations.record, self._sql, row)
 
@@ -78,7 +87,11 @@ class ActivityRepository(Repository[Any]):
         return self._database.write(operations.record_many, self._sql, checked)
 
     def note_ended(self, calls: Iterable[EndedCall]) -> None:
-        """Add or replace calls that have just ended. FormatError as in `require_calls`."""
+        """Record calls that have just ended. This replaces an earlier record of the same call.
+
+        Raises:
+            FormatError: The database lacks the revision `activity.v1.1`.
+        """
         return self._database.write(operations.note_ended, self._sql, records.of_ended(calls), str(self._database))
 
     def add_totals(self, totals: Iterable[Total]) -> None:
@@ -91,11 +104,11 @@ class ActivityRepository(Repository[Any]):
         return self._database.write(operations.note_backlog, self._sql, records.check_name("queue", queue), count)
 
     def note_worker(self, presence: Presence) -> None:
-        """Note that a worker is alive, and what it is doing."""
+        """Record the heartbeat of a worker. A worker counts as alive for 60 seconds after its last heartbeat."""
         return self._database.write(operations.note_worker, self._sql, records.of_presence(presence))
 
     def note_stopped(self, worker_id: str) -> None:
-        """Note that a worker has stopped. Its row stays only as long as it was the last worker of its queues."""
+        """Record that a worker has stopped. Its row is kept only until its queues have another worker."""
         return self._database.write(operations.note_stopped, self._sql, records.check_name("worker_id", worker_id))
 
     def paused(self) -> dict[str, Pause]:
@@ -111,10 +124,18 @@ class ActivityRepository(Repository[Any]):
         return self._database.read(operations.paused_and_cancelled, self._sql, ids, self._only_queue)
 
     def prune(self, queue: AnyQueue, *, history: Seconds | None = None) -> int:
-        """Delete a small batch of old attempts of a queue, and of old calls, totals and workers. Returns their number.
+        """Delete a small batch of old attempts of a queue, and of old calls, totals and workers.
 
-        `queue`: the repository of a queue in the same mount or file. `history`: seconds for which its successes are
-        kept. With None, they are only limited in number, so that they stay for a worker that has a history.
+        Args:
+            queue: The repository of a queue in the same mount or file.
+            history: For how many seconds the successes of the queue are kept. With None, only their number is limited,
+                so that this does not delete the history of another worker.
+
+        Returns:
+            The number of rows that were deleted.
+
+        Raises:
+            InvalidInput: The queue belongs to a mount with another prefix.
         """
         if not hasattr(type(queue), "_to_prune"):
             raise InvalidType.of("queue", queue, "the repository of a queue")

@@ -12,7 +12,7 @@ from qstore.formats import ACTIVITY, later_tables
 from qstore.formats.activity import V1_1
 
 RECHECK_AFTER = 60.0
-"""Seconds for which a missing revision is taken to be still missing."""
+"""Seconds after which `has_calls` checks again whether a missing revision has been added."""
 
 # The index tells the table `calls` from one that another program has added to the file of a queue.
 _NAMES = (*ACTIVITY.tables, *later_tables([V1_1]), "idx_calls_kept")
@@ -25,7 +25,7 @@ _EXIST_IN_FILE = f"""
 
 
 class Found(NamedTuple):
-    """What a database had of the activity store, and when."""
+    """Whether a database had the activity store and its revision for calls, at a time of `monotonic`."""
 
     store: bool
     calls: bool
@@ -33,11 +33,14 @@ class Found(NamedTuple):
 
 
 def read_catalog(tx: Transaction, sql: Dialect, context: StoreContext | None = None) -> Found:
-    """Read the catalog. `context`: that of the activity store, if the transaction belongs to a queue."""
+    """Check in the catalog which tables of the activity store exist, and remember the result.
+
+    `context`: the context of the activity store, if the transaction belongs to a queue.
+    """
     context = context or tx.context
     names = context.names
     if sql.is_server:
-        schema = "" if names.naming.schema is None else f'"{names.naming.schema}".'  # `names` gives an index none
+        schema = "" if names.naming.schema is None else f'"{names.naming.schema}".'  # `names` omits it for indexes
         qualified = {name: schema * name.startswith("idx_") + names[name] for name in _NAMES}
         exist = tx.rows(sql[_EXIST_ON_SERVER], **qualified)[0]
     else:
@@ -49,19 +52,19 @@ def read_catalog(tx: Transaction, sql: Dialect, context: StoreContext | None = N
 
 
 def last_found(tx: Transaction, sql: Dialect, context: StoreContext | None = None) -> Found:
-    """Return what the last look has found. This runs a statement only if there was none."""
+    """Return the remembered result of `read_catalog`. This runs a statement only if there is none yet."""
     context = context or tx.context
     return context.found.get((tx.database_key, context.names.naming.schema)) or read_catalog(tx, sql, context)
 
 
 def has_calls(tx: Transaction, sql: Dialect) -> bool:
-    """Whether the database has the revision. While it is missing, this looks again once a minute."""
+    """Whether the database has the revision. A missing revision is checked again once a minute."""
     found = last_found(tx, sql)
     return found.calls or (monotonic() - found.at >= RECHECK_AFTER and read_catalog(tx, sql).calls)
 
 
 def require_calls(tx: Transaction, sql: Dialect, target: str) -> None:
-    """FormatError if the database lacks the revision. `target`: the name of the database in the error."""
+    """Raise FormatError if the database lacks the revision. `target`: the name of the database in the error."""
     if last_found(tx, sql).calls or (found := read_catalog(tx, sql)).calls:
         return
     remedy = "Run `qstore migrate upgrade PLACE --store activity`"
