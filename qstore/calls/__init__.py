@@ -1,1 +1,1 @@
-"""The life of a call, without the application's code. `docs/contributing.md` has a drawing of it."""
+"""Stores, finds and changes calls without the application's code. `docs/contributing.md` draws their life cycle."""

@@ -1,4 +1,8 @@
-"""Cancels calls: their messages go, so that no ack can succeed, and the activity store remembers them."""
+"""Cancels calls: deletes their messages, so that no ack can succeed, and records them in the activity store.
+
+A running call in an ordered queue is replaced by a *stub*: a message without a task, which blocks the group until the
+task has ended.
+"""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ def longest_delay(stores: CallStores, call: StoredCall) -> float:
 
 
 def until_deadline(seconds: float, left: float) -> float:
-    """Shorten a delay, so that a worker meets the call when it expires. `left`: the seconds until its deadline."""
+    """Shorten a delay, so that a worker receives the call when it expires. `left`: the seconds until its deadline."""
     return min(seconds, left + MARGIN) if left >= 0 else 0
 
 

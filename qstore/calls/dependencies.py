@@ -1,4 +1,9 @@
-"""`after=` and `steps.wait_for`: a call waits for others. These get no mark, so their acks cost nothing more."""
+"""Dependencies: with `after=` or `steps.wait_for`, a call waits until other calls have ended.
+
+Only the waiting call has a row in `parked`. Nothing is stored on its dependencies, so their acks cost nothing more. The
+row lists the dependencies in `calls`, and names one that is still pending in `witness`. Workers poll only that one, and
+read the whole list again when it has ended.
+"""
 
 from __future__ import annotations
 
@@ -31,14 +36,18 @@ _UPDATE = f"""
            witness = CAST(:witness AS bigint), calls = CAST(:calls AS text)
      WHERE <row id> <in> (
        SELECT <row id> FROM {{parked}} WHERE {OF_CALL} AND {HAS_DEPENDENCIES} AND {IS_ASLEEP} <skip locked>)"""
-"""It must not lock the row of a call that another worker has woken: the end of that call would skip the row."""
+"""Updates only a row that is still asleep.
+
+It must not lock the row of a call that another worker has woken: when that call ends, its cleanup would skip the locked
+row.
+"""
 
 _FAILED = f"""
     SELECT message_id, state FROM {{calls}} WHERE {OF_CALLS} AND state <> 'succeeded' ORDER BY message_id LIMIT 1"""
 
 
 class Failure(NamedTuple):
-    """A listed call that was cancelled or has expired."""
+    """A dependency that was cancelled or has expired."""
 
     queue: str
     id: int
@@ -49,7 +58,7 @@ class Failure(NamedTuple):
 
 
 def check_calls(calls: object, queues: Sequence[str], field: str = "after") -> Ids:
-    """Check an argument that lists calls: one, or several."""
+    """Check an argument that is one call or a list of calls. Returns their ids by queue."""
     if isinstance(getattr(calls, "ref", calls), str):
         calls = [calls]
     if isinstance(calls, bytes) or not isinstance(calls, Iterable):
@@ -60,7 +69,7 @@ def check_calls(calls: object, queues: Sequence[str], field: str = "after") -> I
             raise InvalidInput(field, f"expected at most {MOST_CALLS:,} calls, found more. Wait for them in parts")
         if not isinstance(ref := getattr(call, "ref", call), str):
             raise InvalidType.of(field, call, "what `send` has returned, or its `ref`")
-        if (found := parse_ref(ref)) is None:  # as an unknown call, it would hold back nothing
+        if (found := parse_ref(ref)) is None:  # an unknown call would count as ended
             raise InvalidInput(field, f"expected QUEUE:ID, such as default:41, found {short_repr(ref)}")
         if found[0] not in queues:
             raise InvalidInput(field, f"expected calls of the queues {', '.join(queues)}, found {ref!r}")
@@ -69,10 +78,10 @@ def check_calls(calls: object, queues: Sequence[str], field: str = "after") -> I
 
 
 class Dependencies(Parked):
-    """The rows of `parked` that list other calls."""
+    """Reads and writes the rows of `parked` whose calls wait for other calls."""
 
     def add(self, call: CallId, task: str, ids: Ids, seconds: float, *, despite_dead: bool, is_strict: bool) -> None:
-        """Note what a message waits for that was just sent with a delay of some seconds."""
+        """Park a call that was just sent with a delay of `seconds`. If it has nothing to wait for, make it due."""
         # SQLite gives the id of a call that was rolled back to the next one. So a call could wait for itself.
         left = {name: [id for id in listed if name != call.queue or id < call.id] for name, listed in ids.items()}
         if (reason := row_for(task, left, despite_dead=despite_dead, is_strict=is_strict)) is None:
@@ -81,7 +90,7 @@ class Dependencies(Parked):
             self.park(call.queue, [call.id], reason, seconds)
 
     def pending(self, row: ParkedCall) -> ParkedCall | None:
-        """Return a row with a witness that has not ended. None if all dependencies have ended.
+        """Return the row with `witness` set to a dependency that is still pending. None if all have ended.
 
         A call in a queue that this process does not know counts as pending. A worker that knows the queue decides.
         """
@@ -120,12 +129,12 @@ class Dependencies(Parked):
         return self.wake(free)
 
     def remove(self, queue: str, id: int) -> None:
-        """Delete the list of a call that starts. That of `steps.wait_for` stays, to show that the call resumes."""
+        """Delete the `after=` row of a call that starts. A row of `steps.wait_for` stays: it marks a resuming call."""
         is_new = f"NOT EXISTS (SELECT 1 FROM {{steps}} WHERE {OF_CALL})"
         self._delete_where(f"{OF_CALL} AND {HAS_DEPENDENCIES} AND {is_new}", queue=queue, id=id)
 
     def without_list(self) -> list[CallId]:
-        """Return the messages that are delayed as for `after=`, but have no row.
+        """Return the messages that have the long delay of `after=`, but no row in `parked`.
 
         A downgrade has dropped the row, or an export of version 0.2.0 has left it out.
         """
@@ -141,9 +150,10 @@ class Dependencies(Parked):
         return [CallId(*row) for row in self._read(" UNION ALL ".join(parts))] if parts else []
 
     def _conclude(self, call: CallId, row: ParkedCall) -> str:
-        """Store the outcome of a list whose calls have ended. Returns the part of it that still matters.
+        """Store the outcome of dependencies that have all ended. Returns the new JSON for the column `calls`.
 
-        So the call can go on however late it runs, and also in a worker that lacks one of the queues.
+        That JSON has only a dependency that has failed. With the stored outcome, the call can continue however late it
+        runs, and also in a worker that lacks one of the queues.
         """
         if not row.is_strict:
             return "{}"
@@ -152,19 +162,22 @@ class Dependencies(Parked):
         return json.dumps({} if failure is None else {failure.queue: [failure.id]})
 
     def _newest(self, queue: str, ids: Sequence[int], *, or_dead: bool) -> int | None:
-        """Return the highest of some ids that a message has. It is one statement, because a redrive moves rows."""
+        """Return the highest of `ids` that is still a message, or with `or_dead` a dead letter.
+
+        One statement reads both tables, because a redrive moves rows between them.
+        """
         key, names = self._stores.tables_of(queue, "messages", *["dead_letters"] * or_dead)
         parts = (f"SELECT max({key} + 0) FROM {name} WHERE {key} <among :ids>" for name in names)
         return max((id for (id,) in self._read(" UNION ALL ".join(parts), ids=ids) if id is not None), default=None)
 
 
 def is_lost(row: ParkedCall) -> bool:
-    """Whether `wake_lost` has written a row."""
+    """Whether a row says that the list of a call's dependencies is lost. `wake_lost` writes such rows."""
     return row.reason == "after" and row.calls is None
 
 
 def wake_lost(stores: CallStores) -> set[str]:
-    """Wake the calls that have lost their lists, each with a row that says so. Returns their queues."""
+    """Wake the calls whose list of dependencies is lost, each with a row that says so. Returns their queues."""
 
     def wake(stores: CallStores, lost: Sequence[CallId], task: str) -> set[str]:
         for queue, ids in by_queue(lost).items():
@@ -182,7 +195,7 @@ def wake_lost(stores: CallStores) -> set[str]:
 
 
 def row_for(task: str, ids: Ids, *, despite_dead: bool, is_strict: bool) -> ParkedCall | None:
-    """Return the row of a call that waits for others. None for an empty list."""
+    """Return the row in `parked` for a call that waits for the calls `ids`. None if there are none."""
     reason: Reason = "strictly after" if is_strict else "after"
     if despite_dead:
         reason = "strictly after despite dead" if is_strict else "after despite dead"
@@ -190,12 +203,15 @@ def row_for(task: str, ids: Ids, *, despite_dead: bool, is_strict: bool) -> Park
 
 
 def digest(row: ParkedCall) -> str:
-    """Return a hash that tells the waits of one call apart."""
+    """Return a hash of a row's dependencies, as JSON. It tells apart the `steps.wait_for` checkpoints of one call."""
     return json.dumps(sha256(f"{row.reason} {row.calls}".encode()).hexdigest())
 
 
 def _with_pending(row: ParkedCall, ids: Ids) -> ParkedCall | None:
-    """The witness is the newest call of the first queue, because it usually ends last."""
+    """Return the row with `ids` as its pending dependencies. None if there are none.
+
+    `witness` becomes the newest call of the first queue, because that call usually ends last.
+    """
     if not (left := {queue: each for queue, each in ids.items() if each}):
         return None
     queue, others = next(iter(left)), sum(map(len, left.values())) - 1

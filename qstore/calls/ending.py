@@ -1,4 +1,4 @@
-"""Ends calls. In the transaction that removes their messages, this settles all other rows that they have."""
+"""Ends calls: stores their outcome and deletes their other rows, in the transaction that removes their messages."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from qstore.localkv.keys import delete_keys
 Ending = Literal["succeeded", "expired", "cancelled", "dead", "replaced"]
 
 KEPT_FOR = 86400
-"""Seconds for which a cancelled or expired call is known."""
+"""Seconds for which a cancelled or expired call can still be found."""
 
 
 def end_calls(
@@ -32,12 +32,13 @@ def end_calls(
 ) -> None:
     """End calls of one queue. The caller acks, deletes or replaces their messages, or makes them dead letters.
 
-    `kept_for`: seconds for which the end and the `result` are known. With None, only the history has the end.
-    `history`: seconds for which the history has it. The trail of steps stays as long as one of the two.
-    `has_rows`: False if the caller knows that the calls have no steps and are not parked.
+    `kept_for`: seconds for which the final state and the `result` are kept. With None, only the history records the
+    end. `history`: seconds for which the history keeps the call. The list of its steps is kept for the longer of the
+    two. `has_rows`: False if the caller knows that the calls have no steps and are not parked.
 
-    A call frees its unique key when it starts, and its place after each run, so a success finds neither. A dead letter
-    keeps its steps and its list of dependencies for a redrive. A replaced call passes its key on to the new one.
+    A call frees its unique key when it starts, and its slot under a concurrency limit after each run, so a success has
+    neither to free. A dead letter keeps its steps and its dependencies for a redrive. A replaced call passes its unique
+    key on to the new call.
     """
     if not calls:
         return
@@ -51,7 +52,7 @@ def end_calls(
     if not stores.activity.has_calls():
         return
     if ending in ("expired", "cancelled", "dead"):
-        # In an ordered queue, the stub of a running call keeps its place until the task has ended.
+        # In an ordered queue, a cancelled call keeps its concurrency slot until its running task has ended.
         Starts(stores).free_calls(queue, [call.id for call in calls if not (call.is_running and call.group)])
     if ending == "dead":
         Parked(stores).delete_except_dependencies(queue, ids)
@@ -73,16 +74,20 @@ def end_calls(
 
 
 def free_unique_keys(stores: CallStores, calls: Sequence[StoredCall]) -> None:
-    """Let the next send with the key of each call be a new call. This waits for a sender that has locked the key.
+    """Delete the deduplication keys of calls, so that the next send with such a key creates a new call.
 
-    A sender locks a key before its message. So call this before you lock the message, if you can.
+    This waits for a sender that has locked the key. A sender locks a key before its message, so call this before you
+    lock the message, if you can.
     """
     if stores.has_localkv and (keys := [(call.unique_key, b"%d" % call.id) for call in calls if call.unique_key]):
         delete_keys(stores.localkv, keys)
 
 
 def forget_postponements(stores: CallStores, calls: Sequence[StoredCall]) -> None:
-    """Note that a worker could read these calls. If a later worker cannot, the hour of postponements begins again."""
+    """Delete the records that say since when workers have postponed these calls because they could not read them.
+
+    If a later worker cannot read such a call, its hour of postponements begins again.
+    """
     if stores.has_localkv:
         found = stores.localkv.get_many(postponement_key(call.ref) for call in calls)
         delete_keys(stores.localkv, list(found.items()))

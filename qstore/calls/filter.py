@@ -19,10 +19,10 @@ _NEVER_ESCAPED = re.compile(r"[A-Za-z0-9 _.,:;@#()*=!?-]*")
 class CallFilter:
     """Conditions that a call must all meet.
 
-    `state`: one state or several. `arguments`: top-level values that must be equal. `argument_texts`: the same as a
-    person has typed them, so `17` finds the number and the text. `since` and `until`: the earliest and the latest
-    `sent_at`, as an aware datetime or as a duration before now. `encodings`: returns how tasks send the value of a
-    parameter. Each value is also compared as pydantic encodes its type.
+    `state`: one state or several. `arguments`: top-level values that must be equal. `argument_texts`: argument values
+    as a person has typed them, so `17` finds the number and the text. `since` and `until`: the earliest and the latest
+    `sent_at`, as an aware datetime or as a duration before now. `encodings`: a function that returns the JSON values as
+    which tasks send an argument. Each value is also compared as pydantic encodes its type.
     """
 
     def __init__(
@@ -48,13 +48,13 @@ class CallFilter:
         self.arguments = {
             name: _encoded(name, value, encodings(name, value)) for name, value in _checked(arguments).items()
         }
-        """The JSON values of which each argument must have one."""
+        """For each argument, the JSON values that match."""
         self.arguments |= {name: _meanings(text) for name, text in _checked(argument_texts).items()}
         self.since, self.until = check_since(since), check_since(until, "until")
 
     @property
     def is_empty(self) -> bool:
-        """Whether it has no condition."""
+        """Whether the filter has no condition."""
         conditions = (self.task, self.queue, self.group, self.states, self.since, self.until)
         return not self.arguments and all(each is None for each in conditions)
 
@@ -72,12 +72,12 @@ class CallFilter:
         )
 
     def texts_in_arguments(self) -> list[list[str]]:
-        """Return lists of texts. The JSON of matching arguments contains a text of each list."""
+        """Return a list of substrings for each argument, for SQL `LIKE`. A matching call contains one of each list."""
         return [[text for each in values for text in _texts(name, each)] for name, values in self.arguments.items()]
 
 
 def text_in_json(text: str) -> str:
-    """Return a part of a text that its JSON contains, whichever characters the sender escapes."""
+    """Return a substring that is certain to occur in the JSON of a text, whichever characters the sender escapes."""
     longest: str = max(_NEVER_ESCAPED.findall(text), key=len)
     return f'"{text}"' if longest == text else longest
 

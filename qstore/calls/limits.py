@@ -1,8 +1,13 @@
 """Concurrency limits and rate limits: counts the starts of each key, and lets its oldest calls start first.
 
-A row of `starts` stays while its call runs, and while a rate counts it. Each decision is made under the key's lock.
+A *key* names a limit and, with `by=`, the value of its argument. A row of `starts` stays while its call runs, and while
+a rate limit counts it. Each decision is made under the key's lock.
 
-A call *resumes* when it goes on after a sleep, a wait or a shutdown. It then needs a slot, but is no start for a rate.
+A running call occupies one *slot* of a concurrency limit, and its row then has `has_place` set. A slot is *lost* if no
+worker holds the lease of its message any more, for example after a crash.
+
+A call *resumes* when it continues after a sleep, a wait or a shutdown. It then needs a slot, but a rate limit does not
+count it as a start.
 """
 
 from __future__ import annotations
@@ -22,10 +27,10 @@ MOST = 1_000_000
 """The highest number in a limit."""
 
 RESERVED_FOR = 30
-"""Seconds for which a call that was woken keeps its turn. Its queue can be paused, or have no worker."""
+"""Seconds for which a woken call stays ahead of newer calls. Its queue can be paused, or have no worker."""
 
 RESUMING = "+"
-"""Precedes the key in `parked` of a call that resumes. So an index finds it behind any number of calls that start."""
+"""The prefix of `parked.key` for a call that resumes, so that an index finds it behind any number of new calls."""
 
 _KEY = "key = CAST(:key AS text)"
 
@@ -71,23 +76,23 @@ _RULE_COLUMNS = {"kind": "text", "prefix": "text", "at_once": "bigint", "rate": 
 
 
 class Rule(NamedTuple):
-    """The numbers of a `Limit`. `period`: in seconds."""
+    """The numbers of a `Limit`: `at_once` concurrent calls, and `rate` starts within `period` seconds."""
 
     at_once: int | None
     rate: int | None
     period: float
 
     def free_slots(self, running: int) -> int:
-        """Return how many calls can resume beside some that run."""
+        """Return how many more calls the concurrency limit allows while `running` calls run."""
         return MOST if self.at_once is None else max(0, self.at_once - running)
 
     def room(self, running: int, recent: int) -> int:
-        """Return how many calls can start beside some that run, after some starts within the period."""
+        """Return how many calls can start now, given `running` calls and `recent` starts within the period."""
         return min(self.free_slots(running), MOST if self.rate is None else max(0, self.rate - recent))
 
 
 class Slot(NamedTuple):
-    """The slot of a call that has started. `token`: tells the deliveries of one message apart."""
+    """Identifies the row in `starts` of a call that has started. `token` tells the deliveries of one message apart."""
 
     key: str
     token: str
@@ -96,7 +101,7 @@ class Slot(NamedTuple):
 
 
 class Waiting(NamedTuple):
-    """A call in the line of a limit. If it is no longer asleep, it has its turn."""
+    """A call that waits for a limit. If it is no longer asleep, it has been woken and has not started yet."""
 
     call: CallId
     resumes: bool
@@ -104,25 +109,25 @@ class Waiting(NamedTuple):
 
 
 class Backlog(NamedTuple):
-    """The calls of one task and queue that wait in a line. At least one of them is asleep."""
+    """The calls of one task and queue that wait for one limit key. At least one of them has not been woken."""
 
     line: str
-    """Their key in `parked`."""
+    """The value of `parked.key`: the key of the limit, with the prefix `RESUMING` for calls that resume."""
     queue: str
     task: str
     woken: int
-    """The calls that have their turn, and have not started yet."""
+    """The number of calls that were woken, and have not started yet."""
     woken_ago: float | None
-    """Seconds since the last of these was woken."""
+    """Seconds since the last call was woken."""
     running: int
     recent: int
-    """The starts that the rate counts."""
+    """The number of starts within the period of the rate limit."""
     rate_frees_in: float | None
     """Seconds until the oldest of these starts no longer counts."""
 
     @property
     def key(self) -> str:
-        """The key of their limit."""
+        """The key of the limit, without the prefix `RESUMING`."""
         return self.line.removeprefix(RESUMING)
 
     def can_wake(self, rule: Rule) -> bool:
@@ -132,26 +137,26 @@ class Backlog(NamedTuple):
 
 
 class Starts(Table):
-    """The table `starts`, and the rows of `parked` that wait for it."""
+    """Reads and writes the table `starts`, and reads the rows of `parked` whose calls wait for a limit."""
 
     name = "starts"
 
     def lock(self, key: str) -> None:
-        """Let others wait before they count the starts of a key, until the transaction ends."""
+        """Lock a key until the transaction ends, so that no other transaction counts its starts meanwhile."""
         if self._activity._sql.is_server:
             self._returning(_LOCK, key=key)
 
     def add(self, slot: Slot, rule: Rule, *, resumes: bool) -> None:
-        """Note that a call runs. If it resumes, the time of its row is 0, so that no rate counts it."""
+        """Record that a call runs. If the call resumes, `started_at` is 0, so that no rate limit counts the row."""
         period = 0 if resumes or rule.rate is None else rule.period
         self._change(_ADD, **slot._asdict(), has_place=rule.at_once is not None, period=period, resumes=resumes)
 
     def recent(self, key: str, period: float) -> int:
-        """Return the number of starts in the last seconds."""
+        """Return the number of starts of a key in the last `period` seconds."""
         return int(self._read(_RECENT, key=key, period=period)[0][0])
 
     def resuming(self, queue: str, ids: Sequence[int]) -> set[int]:
-        """Return those of some calls that resume. Their row in `parked` says so, until `admit` deletes it."""
+        """Return the `ids` whose calls resume. Their row in `parked` says so, until `admit` deletes it."""
         return {id for (id,) in self._read(_RESUMING, queue=queue, ids=ids)}
 
     def keys_with_lost_slots(self) -> list[str]:
@@ -159,7 +164,7 @@ class Starts(Table):
         return [key for (key,) in self._read(f"SELECT DISTINCT key {_SLOTS} AND {self._is_lost()}")]
 
     def free_lost(self, key: str) -> list[Slot]:
-        """Free the slots of a key whose leases have ended, and return the others."""
+        """Free the slots of a key whose leases have ended. Returns the slots that are still occupied."""
         slots = self._slots(key)
         if lost := [slot for slot, is_lost in slots.items() if is_lost]:
             for slot in lost:  # a frozen worker must not renew its lease
@@ -169,7 +174,7 @@ class Starts(Table):
         return [slot for slot in slots if slot not in lost]
 
     def free(self, slots: Sequence[Slot]) -> None:
-        """Give up slots. A row that no rate counts is deleted."""
+        """Free slots. The row of a slot is deleted, unless a rate limit still counts it."""
         for key, token, *_ in sorted(slots, key=lambda slot: lock_order(slot.key)):
             of_slot = f"{_KEY} AND token = CAST(:token AS text)"
             if not self._change(
@@ -178,11 +183,11 @@ class Starts(Table):
                 self._change(f"UPDATE {{starts}} SET has_place = FALSE WHERE {of_slot}", key=key, token=token)
 
     def free_calls(self, queue: str, ids: Sequence[int]) -> None:
-        """Give up the slots that some calls have."""
+        """Free all slots that these calls occupy."""
         self.free([Slot(*row) for row in self._read(f"SELECT {_SLOT} {_SLOTS} AND {OF_CALLS}", queue=queue, ids=ids)])
 
     def delete_old(self) -> None:
-        """Delete the rows that no longer count. A view counts the calls that run, also without a slot."""
+        """Delete the rows that no limit counts any more. The row of a running call stays, because views count it."""
         self._delete_where(f"has_place = FALSE AND kept_until <= <now> AND {self._is_lost(if_unknown=True)}")
 
     def first_in_line(self, key: str, queues: Sequence[str], *, starting: int, resuming: int) -> list[Waiting]:
@@ -201,9 +206,10 @@ class Starts(Table):
         return [Waiting(CallId(queue, id), line != key, bool(is_asleep)) for queue, id, line, is_asleep in rows]
 
     def backlogs(self, rules: Mapping[tuple[str, str], Rule], soon: float) -> list[Backlog]:
-        """Return all backlogs with one statement, except those without a slot, or without a start for `soon` seconds.
+        """Return the groups of waiting calls that may soon be able to run, with one statement.
 
-        `rules`: by the name of a task and the prefix of the keys.
+        This skips a key whose concurrency limit is full, or whose rate limit allows no start within `soon` seconds.
+        `rules`: the limits, by the name of a task and the prefix of their keys.
         """
         rows, binds = [], dict[str, Any](soon=soon)
         for n, (of, rule) in enumerate(rules.items() or [(("", ""), Rule(None, None, 0))]):  # VALUES needs a row
@@ -215,12 +221,15 @@ class Starts(Table):
         return [Backlog(*row) for row in found if row[1] in self._stores.names]
 
     def _slots(self, key: str) -> dict[Slot, bool]:
-        """Return the slots of a key that are taken, and whether each is lost."""
+        """Return the occupied slots of a key, each with whether it is lost."""
         rows = self._read(f"SELECT {_SLOT}, {self._is_lost()} {_SLOTS} AND {_KEY}", key=key)
         return {Slot(*row[:-1]): bool(row[-1]) for row in rows}
 
     def _is_lost(self, *, if_unknown: bool = False) -> str:
-        """Return the condition that no worker holds the message of a row. `if_unknown`: for a queue of other code."""
+        """Return the SQL condition that no worker holds the message of a row in `starts`.
+
+        `if_unknown`: the result for a queue that this process does not know.
+        """
         given_back, cases = states.GIVEN_BACK["postgresql" if self._activity._sql.is_server else "sqlite"].attempt, []
         for name in self._stores.names:
             key, [messages, side_table] = self._stores.tables_of(name, "messages", "given_back")
@@ -240,7 +249,7 @@ class LimitQueue:
     waits_for: str = ""
 
     def allows(self, stores: CallStores, call: CallId, *, resumes: bool) -> bool:
-        """Whether the limit has room for a call, beside the older calls of its queue that have their turn."""
+        """Whether the limit has room for a call, after the older calls of its queue that wait for the same key."""
         if resumes and self.rule.at_once is None:
             return True
         starts = Starts(stores)
@@ -266,11 +275,11 @@ class LimitQueue:
         return Parked(stores).wake(each.call for each in first if each.is_asleep)
 
     def reason(self, task: str, *, resumes: bool) -> ParkedCall:
-        """Return the row of a call that waits here."""
+        """Return the row in `parked` for a call that waits for this limit."""
         return ParkedCall(task, "limit", RESUMING * resumes + self.key, self.waits_for)
 
     def _room(self, starts: Starts, running: int) -> tuple[int, int]:
-        """Return how many calls can run, and how many of these can be starts."""
+        """Return how many more calls can run, and how many of them can be new starts under the rate limit."""
         rule = self.rule
         recent = starts.recent(self.key, rule.period) if rule.rate is not None and rule.free_slots(running) else 0
         return rule.free_slots(running), rule.room(running, recent)
@@ -282,7 +291,7 @@ class LimitQueue:
 def admit(
     stores: CallStores, lines: Sequence[LimitQueue], call: CallId, token: str, *, resumes: bool
 ) -> LimitQueue | None:
-    """Let a call take from all of its limits, or from none. Returns the first line that holds it back."""
+    """Count a call as started under all of its limits, or under none. Returns the first limit that is full, or None."""
     for line in lines:
         if not line.allows(stores, call, resumes=resumes):
             return line
@@ -305,5 +314,8 @@ def parse_key(key: str) -> tuple[str, str | None, str | None]:
 
 
 def lock_order(key: str) -> tuple[bool, str]:
-    """Sort keys as all transactions lock them. Those with a value come first, because fewer calls wait for them."""
+    """Return the sort key for the order in which all transactions lock limit keys.
+
+    Keys with an argument value come first, because fewer calls wait for them.
+    """
     return parse_key(key)[1] is None, key

@@ -38,7 +38,11 @@ from qstore.clock import Clock
 
 
 class Call:
-    """A row for each known call, with `id` and the fields of `CallStatus` except `progress`."""
+    """The read-only mapped class `tasks.Call`: a row for each known call, to join calls with your own tables.
+
+    It has `id`, and the fields of `CallStatus` except `progress`. A query parses every message unless it names the
+    `id`.
+    """
 
     if TYPE_CHECKING:
         ref: Mapped[str]
@@ -60,7 +64,10 @@ class Call:
 
 
 class _Arguments(JSON):
-    """Calls of different tasks can have any value under one name. So a conversion that fails gives NULL."""
+    """The JSON type of `Call.arguments`. Its conversions, such as `as_integer`, give NULL instead of an error.
+
+    Calls of different tasks can have any value under one name.
+    """
 
     class Comparator(JSON.Comparator[Any]):
         @override
@@ -107,7 +114,7 @@ def _in_utc(time: datetime) -> datetime:
 
 
 class _Mention(FunctionElement[Any]):
-    """A condition that is always true. A session finds the tables of its argument, which the database never sees."""
+    """A condition that compiles to `1 = 1`. A session sees the table in its argument, and picks that table's engine."""
 
     inherit_cache = True
 
@@ -118,7 +125,7 @@ def _compile_mention(*_: object, **__: object) -> str:
 
 
 def _new_class(stored: type) -> Any:
-    """Return a class that counts as a subclass of the base classes of a store's class.
+    """Return a new `Call` class whose MRO includes the base classes of the mapped class `stored`.
 
     A real subclass would be in `__subclasses__()` of the application's base, and so get its `with_loader_criteria`.
     """
@@ -134,7 +141,7 @@ def _new_class(stored: type) -> Any:
 def mapped_class(queues: Sequence[Tables], clock: Clock | None) -> type[Call]:
     """Map the calls of these queues. The class has a registry of its own, so Alembic does not see it.
 
-    A session with several engines chooses the one of the stores: by their base class, or by their table.
+    A session with several engines picks the engine of the stores, by their base class or by their table.
     """
     write: Any = write_for(queues[0].mount)
     first, *others = (part for queue in queues for part in _selects(queue, clock, for_view=False))

@@ -38,15 +38,16 @@ BATCH = 500
 """The most calls that an action changes in one transaction of its own."""
 
 OnProgress = Callable[[int, int], object]
-"""Gets the number of calls that an action has passed, and the number of all that it has found."""
+"""A callback that gets the number of calls that a bulk action has processed, and the number that it has found."""
 
 _ALL = CallFilter()
 
 
 class Calls:
-    """The calls in some stores, such as `view.places`. The binds must be sync, and for a change also writable.
+    """Reads, finds, cancels and retries the calls in some stores, such as `view.places`.
 
-    Each method raises a FormatError if a queue that it reads lacks the revision for calls.
+    The binds must be sync, and for a change also writable. Each method raises a FormatError if a queue that it reads
+    lacks the revision for calls.
     """
 
     def __init__(self, places: Iterable[Place], clock: Clock | None = None) -> None:
@@ -66,7 +67,7 @@ class Calls:
         return None if (stored := self.stored_result(ref)) is None else to_json(from_json(stored)["data"]["return"])
 
     def stored_result(self, ref: str) -> bytes | None:
-        """As `result_json`, in the form that the task decodes."""
+        """Return the stored bytes of a call's result, which the task decodes. None if no result is kept."""
         for queue, [id] in self._named([ref]):
             key = result_key(f"{stored_name(queue)}:{id}")
             return self._values(queue, [key]).get(key)
@@ -77,7 +78,7 @@ class Calls:
         return [] if (call := self.status(ref)) is None else self.steps_of(call)
 
     def steps_of(self, call: CallStatus) -> list[trail.StepStatus]:
-        """As `steps`, for a call that is known."""
+        """Return the steps, sleeps and waits of a call whose status the caller has already read."""
         for queue, [id] in self._named([call.ref]):
             names, key = COLUMNS.split(", "), trail_key(f"{stored_name(queue)}:{id}")
             steps = table(queue.mount, ACTIVITY.name, "steps", "queue", "message_id", *names).c
@@ -100,7 +101,10 @@ class Calls:
     def count(
         self, filter: CallFilter = _ALL, cap: int | None = None, *, seconds: float = inf, to: str | None = None
     ) -> CallCount:
-        """Count calls, up to `cap` and for about `seconds`. `to`: only those that `cancel` or `retry` would change."""
+        """Count calls, up to `cap` and for about `seconds`.
+
+        `to`: "cancel" or "retry", to count only the calls that this action would change.
+        """
         number, deadline = 0, time.monotonic() + seconds
         scans = [self._scan(queue, filter, to) for queue in self._chosen(filter)]
         most, up_to = HIGHEST_INTEGER if cap is None else cap, dict[str, int]()
@@ -116,11 +120,11 @@ class Calls:
         return CallCount(min(number, most), not scans and number <= most, unread | up_to)
 
     def cancel(self, refs: Iterable[str]) -> int:
-        """Cancel those of these calls that are queued, running or dead. Returns their number."""
+        """Cancel each of these calls that is queued, running or dead. Returns their number."""
         return self._change("cancel", _ALL, self._named(refs), None)
 
     def retry(self, refs: Iterable[str]) -> int:
-        """Make the delayed ones of these calls due, and redrive the dead ones. Returns their number."""
+        """Make each of these calls due if it is delayed, and redrive it if it is dead. Returns their number."""
         return self._change("retry", _ALL, self._named(refs), None)
 
     def cancel_all(
@@ -130,9 +134,9 @@ class Calls:
         up_to: Mapping[str, int] | None = None,
         but: str | None = None,
     ) -> int:
-        """As `cancel`, for the calls that match a filter. It needs a condition.
+        """Cancel the calls that match a filter, which needs at least one condition. Returns their number.
 
-        `up_to`: from `count`. `but`: the ref of a call to leave out.
+        `up_to`: the highest ids, from `count`. `but`: the ref of a call to leave out.
         """
         found = self._matching(filter, "cancel", up_to)
         others = [(queue, [id for id in ids if f"{queue.name}:{id}" != but]) for queue, ids in found]
@@ -141,13 +145,13 @@ class Calls:
     def retry_all(
         self, filter: CallFilter, progress: OnProgress | None = None, up_to: Mapping[str, int] | None = None
     ) -> int:
-        """As `retry`, for the calls that match a filter. It needs a condition. `up_to`: from `count`."""
+        """Retry the calls that match a filter, which needs a condition. `up_to`: the highest ids, from `count`."""
         return self._change("retry", filter, self._matching(filter, "retry", up_to), progress)
 
     def signal(self, name: str, value: str, keep: float) -> int | None:
         """Send the JSON of a signal in a transaction of its own. All queues must be of one mount, and on an engine.
 
-        Returns the number of calls that were waiting for it, or None if a signal of this name is kept.
+        Returns the number of calls that were waiting for it, or None if a signal of this name is still stored.
         """
         queues = {stored_name(queue): queue for queue in self._queues.values()}
 
@@ -178,7 +182,11 @@ class Calls:
         return [(queue, sorted(ids[name])) for name, queue in self._queues.items() if name in ids]
 
     def _require_revision(self, queues: Sequence[Place]) -> None:
-        """On SQLite, a repository would begin the caller's transaction, whose next write could then fail."""
+        """Raise FormatError if a queue lacks the revision for calls.
+
+        This inspects a plain connection. On SQLite, a repository would begin the caller's transaction, whose next write
+        could then fail.
+        """
         for queue in {(id(queue.bind), queue.mount): queue for queue in queues}.values():
             with connected(queue) as connection:
                 mount = queue.mount.translated(connection.get_execution_options())
@@ -194,7 +202,10 @@ class Calls:
     def _matching(
         self, filter: CallFilter, action: str, up_to: Mapping[str, int] | None
     ) -> list[tuple[Place, list[int]]]:
-        """Find all ids before the first change, because the caller's transaction keeps the write lock from then on."""
+        """Return the ids of all calls that an action would change.
+
+        They are found before the first change, because the caller's transaction keeps the write lock from then on.
+        """
         filter.require_condition()
         found = []
         for queue in self._chosen(filter):
@@ -213,7 +224,7 @@ class Calls:
         for queue, ids in found:
             scan = self._scan(queue, filter, action)
             batches = in_batches(ids, BATCH)
-            # A group must not start a later call between two batches, before or in place of an earlier one.
+            # Retry the oldest first, and cancel the newest first: between two batches, a group must not skip a call.
             for batch in batches if action == "retry" else reversed(batches):
                 passed += len(batch)
                 if isinstance(queue.bind, (Engine, sessionmaker)):
@@ -273,7 +284,10 @@ class Calls:
 
 
 def _let_others_write(engine: Engine, held: float) -> None:
-    """SQLite has no line for its write lock. A writer that waits tries again at intervals, and must find it free."""
+    """On SQLite, sleep for as long as the last batch has `held` the write lock.
+
+    SQLite does not queue writers. A waiting writer polls at intervals, and must find the lock free.
+    """
     if not has_one_writer(engine.dialect):
         return
     if engine.dialect.is_async:

@@ -1,10 +1,10 @@
-"""A call is parked with a reason, and something wakes it. Limits, dependencies, sleeps and signals share this.
+"""Parks calls that cannot run yet, and wakes them. Limits, dependencies, sleeps and signals all use this.
 
-A parked call is a delayed message and a row in `parked`, written in one transaction. The row is asleep while its
+A parked call is a delayed message and a row in `parked`, written in one transaction. The row is *asleep* while its
 `until` is in the future. A call that is woken checks its reason again, so waking it too early does no harm.
 
-A wake-up changes the row before the message. So it either sees the delayed message, or the row is written
-afterwards, and the next `poll` finds it.
+A wake-up changes the row before the message. So it either sees the delayed message, or the row is written afterwards,
+and the next `poll` finds it.
 """
 
 from __future__ import annotations
@@ -18,10 +18,13 @@ from qstore.calls.stores import OF_CALL, OF_CALLS, Table, by_queue
 Reason = Literal[
     "limit", "after", "after despite dead", "strictly after", "strictly after despite dead", "sleep", "signal"
 ]
-"""`strictly`: it matters whether a listed call was cancelled or has expired."""
+"""Why a call is parked. `after` stands for dependencies.
+
+`despite dead`: a dead letter counts as ended. `strictly`: it matters whether a dependency was cancelled or has expired.
+"""
 
 BATCH = 200
-"""The most calls with dependencies that one look returns."""
+"""The most calls with dependencies that one poll returns."""
 
 IS_ASLEEP = "until > <now>"
 
@@ -66,12 +69,16 @@ _POLL = f"""
 
 
 class ParkedCall(NamedTuple):
-    """Why a call is parked. `kind`: its task. `waits_for`: the reason in words.
+    """A row of `parked`, which says why a call is parked. `kind`: its task. `waits_for`: the reason in words.
 
-    `key`: that of a limit, the name of a signal, or the queue of `witness`. With dependencies, `calls` is the JSON of
-    the ids that are left, by queue, and `witness` is one of them. Only when that call has ended is the list read again.
-    With a limit, `park` sets `witness` to the epoch milliseconds since which the call has waited for its limits.
-    A strict row keeps its whole list, so that pruning spares the records of its cancelled calls.
+    The other columns depend on the `reason`:
+
+    - Dependencies: `calls` is the JSON of the pending ids, by queue. `witness` is the id of the one dependency that
+      workers poll, and `key` is its queue. Only when that call has ended is the whole list read again. A strict row
+      keeps all ids in `calls`, so that pruning keeps the records of its cancelled dependencies.
+    - Limit: `key` is the key of the limit. `park` sets `witness` to the epoch milliseconds at which the call began to
+      wait for its limits.
+    - Signal: `key` is the name of the signal, or empty once the call has its value.
     """
 
     kind: str
@@ -83,7 +90,7 @@ class ParkedCall(NamedTuple):
 
     @property
     def is_strict(self) -> bool:
-        """Whether it matters that a listed call was cancelled or has expired."""
+        """Whether it matters that a dependency was cancelled or has expired."""
         return self.reason.startswith("strictly")
 
 
@@ -93,20 +100,20 @@ class PollResult(NamedTuple):
     has_limits: bool
     """Whether a call waits for a limit."""
     signalled: dict[str, list[CallId]]
-    """The calls whose signal is kept, by its name. Under the empty name, those that already have its value."""
+    """The calls whose signal has arrived, by its name. The calls under the empty name already have the value."""
     dependency_ended: list[CallId]
-    """The calls whose witness has ended."""
+    """The calls whose polled dependency, in the column `witness`, has ended."""
     has_rows: bool
-    """Whether the sweep can have anything to delete."""
+    """Whether the tables have any rows that `Waker.sweep` might have to delete."""
 
 
 class Parked(Table):
-    """The table `parked`."""
+    """Reads and writes the table `parked`, which has a row for each parked call."""
 
     name = "parked"
 
     def park(self, queue: str, ids: Sequence[int], reason: ParkedCall, seconds: float) -> None:
-        """Note why messages are delayed for some seconds."""
+        """Store why these calls are parked, for the `seconds` by which the caller delays their messages."""
         self._change(_PARK, queue=queue, ids=ids, seconds=seconds, **reason._asdict())
 
     def get(self, queue: str, id: int) -> ParkedCall | None:
@@ -125,17 +132,17 @@ class Parked(Table):
         return [CallId(*row) for row in rows]
 
     def wake(self, calls: Iterable[CallId]) -> set[str]:
-        """Make parked calls due, unless another transaction is changing them. Returns the queues that had some."""
+        """Make parked calls due, unless another transaction is changing them. Returns the queues of the woken calls."""
         ids = by_queue(call for call in calls if call.queue in self._stores.names)
         woken = {queue: [id for (id,) in self._returning(_WAKE, queue=queue, ids=each)] for queue, each in ids.items()}
         return {queue for queue, each in woken.items() if each and self._stores.queue(queue).make_due(each)}
 
     def delete_except_dependencies(self, queue: str, ids: Sequence[int]) -> None:
-        """Delete the rows of some calls, except a list of dependencies, which nothing could restore."""
+        """Delete the rows of these calls, except rows that list dependencies, which a redrive could not restore."""
         self._delete_where(f"{OF_CALLS} AND calls IS NULL", queue=queue, ids=ids)
 
     def poll(self) -> PollResult:
-        """Find the calls whose reason can have gone, with one statement."""
+        """Find the parked calls that may be ready to be woken, with one statement."""
         is_known = f"queue IN ({', '.join(map(repr, self._stores.names))})"
         has_left, is_not_dead = (self._is_absent("p.key", "p.witness", each) for each in ("messages", "dead_letters"))
         has_ended = f"{has_left} AND (NOT {WAITS_FOR_DEAD} OR {is_not_dead})"

@@ -1,4 +1,4 @@
-"""Where the stores of calls are."""
+"""Describes the stores in which calls are kept: their names, their tables and their binds."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Tables(Protocol):
 
     @property
     def naming(self) -> Naming:
-        """The names of its tables."""
+        """The names of the store's tables."""
 
     @property
     def mount(self) -> Naming:
@@ -37,11 +37,11 @@ class Tables(Protocol):
 
 
 class Place(Tables, Protocol):
-    """A store in a database, such as one of `View.places`."""
+    """The tables of a store together with a bind of their database, such as an item of `View.places`."""
 
     @property
     def bind(self) -> Bind:
-        """Where its statements run."""
+        """The engine, connection or session on which the store's statements run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class MountedPlace(MountedTables):
 
 
 def stored_name(queue: Tables) -> str:
-    """Return the name under which workers record a queue. A view can show it under a longer one."""
+    """Return the name under which workers record a queue. A view can show the queue under a longer name."""
     return queue.naming.queue or queue.store
 
 
@@ -73,7 +73,7 @@ def rows_in(queue: Tables, clock: Clock | None) -> Rows:
 
 @contextmanager
 def connected(place: Place, transaction: Bind | None = None) -> Iterator[Connection]:
-    """Yield a connection for reading: a new one from an engine, or that of a transaction."""
+    """Yield a connection for reading: a new connection of the store's engine, or the connection of a transaction."""
     bind = place.bind if transaction is None else transaction
     with translating_errors(engine_of(bind, place.naming)), reading(bind, place.naming) as connection:
         yield connection

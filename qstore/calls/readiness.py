@@ -1,4 +1,4 @@
-"""Whether a call can still start, and what it waits for. Workers, `tasks.drain`, senders and schedules all ask here."""
+"""Decides whether a call can start, and what it waits for. Workers, `tasks.drain`, senders and schedules use this."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ READY = Readiness("ready")
 
 
 def readiness(stores: CallStores, call: StoredCall, now: float | None = None) -> Readiness:
-    """Judge a call. This only reads. `now`: the time of the stores, if the caller has read it."""
+    """Check the deadline and the dependencies of a call, without a write. `now`: the stores' time, if it is known."""
     if call.deadline is None and not call.has_dependencies:
         return READY
     now = stores.now() if now is None else now
@@ -59,5 +59,5 @@ def readiness(stores: CallStores, call: StoredCall, now: float | None = None) ->
 
 
 def is_alive(stores: CallStores, call: StoredCall) -> bool:
-    """Whether a message runs, or can still start."""
+    """Whether a call is running, or can still start."""
     return call.is_running or readiness(stores, call).state not in ("expired", "lost", "cancelled")

@@ -1,4 +1,4 @@
-"""What is known about a call, and the results of a search."""
+"""The public records that describe a call, and the results of a search for calls."""
 
 from __future__ import annotations
 
@@ -18,7 +18,13 @@ _REF = re.compile(r"([^:]+):(0|-?[1-9][0-9]{0,18})")
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """What a running task has passed to `report_progress`."""
+    """The progress that a running task has passed to `report_progress`, as in `CallStatus.progress`.
+
+    Attributes:
+        done: The amount of work that is done, in a unit of the task's choice.
+        of: The total amount of work, if the task has passed it.
+        note: A text for people, if the task has passed one.
+    """
 
     done: float
     of: float | None = None
@@ -27,48 +33,69 @@ class Progress:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallStatus:
-    """What is known about a call. Times are in UTC."""
+    """The state, arguments and times of one call, as `Tasks.status` and `Tasks.find` return them.
+
+    Times are aware datetimes in UTC. You can pass a status to each method that takes a call.
+
+    Example:
+        ```python
+        sent = charge.send(session, order_id=17)
+        status = tasks.status(session, sent)
+        print(status.ref, status.state, status.arguments)
+        ```
+    """
 
     ref: str
-    """`QUEUE:ID`."""
+    """The text that identifies the call: `QUEUE:ID`, such as `default:41`. A redrive keeps it."""
     task: str
+    """The name under which the task was sent, also if the task has been renamed since."""
     queue: str
+    """The name of the call's queue."""
     group: str | None
-    """None unless the queue is ordered."""
+    """The group of the call in an ordered queue. None in other queues."""
     arguments: dict[str, Any] | None
-    """As JSON values, without defaults. None for a finished call of a task with `keep_arguments=False`."""
+    """The arguments that were passed, as JSON values. Defaults are not stored.
+
+    None for a finished call of a task with `keep_arguments=False`. A dead letter still has its arguments.
+    """
     state: State
     """`queued`, `running`, `succeeded`, `dead`, `cancelled` or `expired`."""
     attempts: int
-    """Includes one that is running. A redrive begins again at 0."""
+    """The number of attempts, including one that is running. A redrive begins again at 0."""
     sent_at: datetime | None
-    """None if its sender or its worker has not recorded the time."""
+    """When the call was sent. A redrive keeps this time. None if the sender or the worker has not recorded it."""
     started_at: datetime | None
-    """The start of the last attempt that has ended, as far as the history has it. With steps, the first start."""
+    """When the last attempt that has ended began, if the history still has it. None during the first attempt.
+
+    For a call with steps, this is the first start of the call.
+    """
     finished_at: datetime | None
-    """None while the call is queued or running."""
+    """When the call ended. None while it is queued or running."""
     error: str | None
-    """That of the last failed attempt."""
+    """The error of the last failed attempt, or None."""
     progress: Progress | None = None
-    """None unless the present attempt has reported and still runs."""
+    """The last progress that the running attempt has reported. None if it has reported none, or has ended."""
     waits_for: str | None = None
     """Why a queued call is parked: for a limit, for other calls, in a sleep or for a signal."""
     _run_time: float | None = field(default=None, repr=False, compare=False)
-    """The seconds of all attempts in the history."""
+    """The total duration in seconds of all attempts in the history."""
 
     @property
     def id(self) -> int:
-        """The id of its message."""
+        """The id of the call's message, which is the number in `ref`."""
         return int(self.ref.rpartition(":")[2])
 
     @property
     def wait(self) -> timedelta | None:
-        """`started_at` minus `sent_at`."""
+        """`started_at` minus `sent_at`, or None. It includes a delay, and earlier attempts of a call without steps."""
         return self.started_at - self.sent_at if self.started_at and self.sent_at else None
 
     @property
     def duration(self) -> timedelta | None:
-        """`finished_at` minus `started_at`, without sleeps and waits, if the call has succeeded or is dead."""
+        """The time from `started_at` to `finished_at`. None unless the call has succeeded or is dead.
+
+        For a call with steps, this is the time of all its runs, without the sleeps and waits between them.
+        """
         if self.started_at and self.finished_at and self.state in ("succeeded", "dead"):
             # The attempt is recorded just after its dead letter, and `started_at` is counted back from then.
             passed = max(self.finished_at - self.started_at, timedelta(0))
@@ -84,21 +111,21 @@ class CallPage:
 
     calls: list[CallStatus]
     next: str | None
-    """Pass it as `after` to go on. None if the search has reached the end."""
+    """Pass this as `after` to get the next page. None if the search has reached the end."""
     is_cut: bool = False
-    """Whether the time ran out. Calls that the search has not reached can be newer than some of these."""
+    """Whether the time ran out. Calls that the search has not reached can be newer than some in `calls`."""
     looked_at: int = 0
-    """If the time ran out, the search has passed at least this many rows."""
+    """If the time ran out, the search has examined at least this many rows."""
 
 
 @dataclass(frozen=True, slots=True)
 class CallCount:
-    """The number of calls that match. Unless it is exact, there can be more."""
+    """The number of calls that match a filter. Unless it `is_exact`, there can be more."""
 
     number: int
     is_exact: bool
     up_to: dict[str, int] = field(default_factory=dict, compare=False)
-    """The highest id that can match, for each queue that has one. With it, an action leaves out later calls."""
+    """The highest id that can match, by queue. `cancel_all` and `retry_all` use it to skip calls sent later."""
 
 
 def parse_ref(ref: str) -> tuple[str, int] | None:

@@ -41,7 +41,7 @@ _ZERO, _ONE, _THOUSAND = (literal_column(each, BigInteger) for each in ("0", "1"
 
 
 def constant(text: str) -> Sql:
-    """Return a word or the name of a queue as SQL. It is no parameter, because a view can have none."""
+    """Return a word or the name of a queue as an SQL literal, because an SQL view cannot have parameters."""
     return cast(literal_column(f"'{text}'"), Text)
 
 
@@ -53,31 +53,31 @@ def table(naming: Naming, store: str, name: str, *columns: str) -> FromClause:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Part:
-    """The calls of a queue in one table. Times are epoch seconds."""
+    """The SQL expressions that read the calls of a queue from one table. Times are epoch seconds."""
 
     id: Sql
     in_queue: tuple[Sql, ...] = ()
-    """Chooses the rows of the queue, by an index that continues with `id`."""
+    """The conditions that select the rows of the queue, by an index that continues with `id`."""
     is_shown: tuple[Sql, ...] = ()
-    """Leaves out the rows that are no call, or whose call another row describes."""
+    """The conditions that skip a row if it is no call, or if another row describes the same call."""
     states: tuple[str, ...]
     state: Sql
     task: Sql | None = None
-    """None if `json` is a whole message, which has the task."""
+    """The name of the task. None if it must be read from the message in `json`."""
     json: Sql
     """The message, or only its arguments."""
     group: Sql
     attempts: Sql
     sent_at: Sql | None
-    """None if it is in the message."""
+    """When the call was sent. None if the time must be read from the message in `json`."""
     finished_at: Sql = NO_TIME
     reason: Sql = NO_TEXT
     can_retry: Sql | None = None
-    """Whether `retry` may change the call: it is delayed or dead. None if no call of this table is."""
+    """The condition that `retry` may change the call: it is delayed or dead. None if the table has no such calls."""
 
 
 class Rows:
-    """The parts of one queue."""
+    """The SQL for the calls of one queue: a `Part` for each of the four tables, and lookups in the history."""
 
     def __init__(self, store: str, naming: Naming, mount: Naming, stored_name: str, clock: Clock | None) -> None:
         self._store, self._naming, self._mount, self._name = store, naming, mount, constant(stored_name)
@@ -86,7 +86,7 @@ class Rows:
         waiting = self._in_transport() if self._is_ordered else self._in_localqueue()
         self.parts = (*waiting, self._ended(), self._succeeded())
         self.statements: dict[object, dict[str, Select[Any]]] = {}
-        """Those that searches have built from the parts, by the shape of their filter."""
+        """A cache of the statements that searches have built, by the shape of their filter."""
 
     def started_at(self, id: Sql, sent_at: Sql) -> Sql:
         """Return when the last recorded attempt of a call began. For a call with steps, return its first start."""
@@ -213,7 +213,10 @@ class Rows:
         )
 
     def _has_left(self, id: Sql) -> list[Sql]:
-        """The conditions that a call is neither a message nor a dead letter. The stub of a cancelled one is no call."""
+        """Return the conditions that a call is neither a message nor a dead letter.
+
+        The stub that a cancelled call leaves in its group has no `kind`, and does not count as a message here.
+        """
         key, payload = ("seq", "event") if self._is_ordered else ("id", "payload_data")
         return [
             _is_absent(rows, rows.c[key] == id, sql.contains(rows.c[payload], constant('"kind"')))
@@ -271,7 +274,10 @@ def _delay_of(attempts: FromClause, sent_at: Sql) -> Sql:
 
 
 def _has_succeeded(attempts: FromClause) -> Sql:
-    """With a plain comparison, the database can choose an index of the outcomes, and read all of it for each call."""
+    """Return the condition that an attempt has succeeded, written so that it uses no index.
+
+    With a plain comparison, the database can choose an index of the outcomes, and read all of it for each call.
+    """
     return attempts.c.outcome.concat(constant("")) == constant("succeeded")
 
 
@@ -280,5 +286,8 @@ def _lookup(rows: FromClause, value: Sql, *conditions: Sql) -> Sql:
 
 
 def _is_absent(rows: FromClause, *conditions: Sql) -> Sql:
-    """For NOT EXISTS, PostgreSQL can hash a million messages in order to check a few calls."""
+    """Return the condition that no row matches, as a count.
+
+    For NOT EXISTS, PostgreSQL can hash a million messages in order to check a few calls.
+    """
     return _lookup(rows, func.count(), *conditions) == _ZERO

@@ -1,6 +1,7 @@
-"""A call with steps has several runs. Its message carries the time of the first start, and the time of its runs.
+"""Stores the first start and the run time of a call with steps in its message.
 
-So the figures count no sleep and no wait, and a call without steps reads and writes nothing for this.
+Such a call runs again after each sleep or wait. With these two fields, its duration and waiting time leave out the
+sleeps and waits. A call without steps reads and writes nothing for this.
 """
 
 from __future__ import annotations
@@ -13,10 +14,10 @@ from qstore.errors import InvalidInput
 
 
 class Runs(Table):
-    """The fields `started_at` and `run_time` in messages and dead letters."""
+    """Writes the fields `started_at` and `run_time` in messages and dead letters."""
 
     def save(self, call: StoredCall, duration: float, run_time: float) -> None:
-        """Update the message of a run that ends now, in the transaction that has given it back or set it aside.
+        """Update the message of a run that ends now, in the transaction that has requeued or dead-lettered it.
 
         `duration`: the seconds of this run. `run_time`: the seconds of the runs that no attempt has counted yet.
         """

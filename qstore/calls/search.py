@@ -41,10 +41,10 @@ _FIRST, _LAST, _MOST, _SKIP = (bindparam(name, type_=BigInteger) for name in ("f
 
 
 class Scan:
-    """The calls of a queue that match a filter.
+    """Reads the calls of one queue that match a filter, in ranges of ids from the newest to the oldest.
 
-    `is_dated`: only the calls with a `sent_at`, or only those without. `states`: narrows those of the filter.
-    `with_history`: whether to read `started_at`, `duration`, `error` and `waits_for`.
+    `is_dated`: True for only the calls with a `sent_at`, and False for only those without. `states`: restricts the
+    states of the filter further. `with_history`: whether to read `started_at`, `duration`, `error` and `waits_for`.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class Scan:
             self.last = None
 
     def step(self, most: int = MOST) -> list[CallStatus]:
-        """Read the next rows, at most `most`. Returns those that match."""
+        """Read the next rows, at most `most`. Returns the calls among them that match."""
         if self.last is None:
             return []
         most = min(most, MOST)
@@ -100,7 +100,7 @@ class Scan:
         return self._matching(rows)
 
     def among(self, ids: Sequence[int], transaction: Any = None) -> list[CallStatus]:
-        """Return those of these calls that match, highest id first."""
+        """Return the calls with these ids that match the filter, highest id first."""
         if not self._parts or not ids:
             return []
         with connected(self.queue, transaction) as connection:
@@ -122,7 +122,10 @@ class Scan:
         return not set(part.states).isdisjoint(self._states) and not (self._to_retry and part.can_retry is None)
 
     def _ends_of_range(self) -> Select[Any]:
-        """Ids can have gaps of any size, so a range is measured in rows."""
+        """Return the query for the lowest id of the next range in each table.
+
+        Ids can have gaps of any size, so a range is measured in rows.
+        """
         ends = (
             select(part.id).where(*part.in_queue, part.id <= _LAST).order_by(part.id.desc()).offset(_SKIP)
             for part in self._parts
@@ -206,7 +209,7 @@ class Scan:
             conditions.append(part.state.in_(self._states))
         if self._to_retry and part.can_retry is not None:
             conditions.append(part.can_retry)
-        if part.task is None:  # the stub of a cancelled call has the id of another row
+        if part.task is None:  # skip the stub of a cancelled call, which has its own row in `calls`
             conditions.append(sql.contains(part.json, '"kind"'))
         return conditions
 
@@ -248,7 +251,10 @@ class Scan:
 
 
 def _pattern(text: str) -> str:
-    """LIKE stops at each occurrence of its first character, so that is no quote."""
+    """Return a LIKE pattern for a substring, without a leading quote.
+
+    LIKE stops at each occurrence of the pattern's first character, and JSON is full of quotes.
+    """
     return f"%{text.lstrip(chr(34))[:_LONGEST_PATTERN]}%"
 
 
@@ -271,7 +277,7 @@ _PASSES = ("dated", "undated")
 def page(
     queues: Sequence[Place], clock: Clock | None, filter: CallFilter, limit: int, after: str | None, deadline: float
 ) -> CallPage:
-    """Return the next calls. `deadline`: by `time.monotonic`."""
+    """Return the next page of matching calls of several queues. `deadline`: a time of `time.monotonic`."""
     start = dict.fromkeys((queue.name for queue in queues), HIGHEST_INTEGER)
     first_pass, lasts = (_PASSES[0], start) if after is None else _position(after)
     calls, looked_at = list[CallStatus](), 0

@@ -29,16 +29,16 @@ _DELETE_OLD = """
 
 
 class Signals(Table):
-    """The table `signals`. Values are JSON."""
+    """Reads and writes the table `signals`. The values are JSON."""
 
     name = "signals"
 
     def add(self, name: str, value: str, keep: float) -> bool:
-        """Store a signal for some seconds, unless one of this name is kept."""
+        """Store a signal for `keep` seconds. Returns False, and stores nothing, if a signal of this name is stored."""
         return self._change(_ADD, name=name, value=value, keep=keep) > 0
 
     def get(self, name: str) -> str | None:
-        """Return the value of a signal that is kept."""
+        """Return the value of a stored signal. None if there is none, or if it has expired."""
         rows = self._read(_GET, name=name)
         return str(rows[0][0]) if rows else None
 
@@ -53,12 +53,12 @@ class Signals(Table):
         return Parked(self._stores).wake(waiting)
 
     def delete_old(self) -> None:
-        """Delete a batch of the signals whose time is over."""
+        """Delete a batch of expired signals."""
         self._change(_DELETE_OLD)
 
 
 def send_signal(stores: CallStores, name: str, value: str, keep: float) -> bool:
-    """Store and deliver a signal, in the caller's transaction. Returns False if one of this name is kept."""
+    """Store and deliver a signal, in the caller's transaction. Returns False if a signal of this name is stored."""
     stores.begin_writing()
     stores.activity.require_calls()
     signals = Signals(stores)
@@ -68,6 +68,6 @@ def send_signal(stores: CallStores, name: str, value: str, keep: float) -> bool:
 
 
 def deliver_kept(stores: CallStores, name: str) -> set[str]:
-    """Deliver a signal that has come while a call was being parked, if there is one."""
+    """Deliver a stored signal that arrived while a call was being parked. Returns the queues of the woken calls."""
     signals = Signals(stores)
     return set() if (value := signals.get(name)) is None else signals.deliver(name, value)

@@ -1,4 +1,4 @@
-"""SQL functions that have one meaning on both databases. No stored text makes them fail."""
+"""SQL functions that have the same meaning on SQLite and PostgreSQL. No stored text makes them fail."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def _function(result: TypeEngine[Any], sqlite: str, postgresql: str | Callable[[
 
 
 by_dialect = _function(NullType(), "<0>", "<1>")
-"""Its first argument on SQLite, and its second one on PostgreSQL."""
+"""Compiles to its first argument on SQLite, and to its second argument on PostgreSQL."""
 
 now = _function(Double(), "(julianday('now') - 2440587.5) * 86400", f"SELECT {SERVER_NOW}")
 contains = _function(Boolean(), "instr(<0>, <1>) > 0", "strpos(<0>, <1>) > 0")
 least = _function(Double(), "min(<0>, <1>)", "least(<0>, <1>)")
 greatest = _function(Double(), "max(<0>, <1>)", "greatest(<0>, <1>)")
 undecoded = _function(NullType(), "CAST(<0> AS BLOB)", "<0>")
-"""A text that is safe to fetch. On SQLite, another program can store one that is not UTF-8."""
+"""Fetches a text as bytes on SQLite, where another program can store a text that is not UTF-8."""
 
 _IN_TRANSPORT = states.in_transport("<0>", "<1>", "<2>")
 _IN_LOCALQUEUE = states.in_localqueue("<0>", "<1>", "<2>", "<3>", "<4>")
@@ -55,7 +55,7 @@ _ATTEMPTS = states.attempts("<0>", "<1>")
 state_in_transport = _function(Text(), _IN_TRANSPORT, _IN_TRANSPORT)
 state_in_localqueue = _function(Text(), _IN_LOCALQUEUE, _IN_LOCALQUEUE)
 attempts_in_transport = _function(BigInteger(), _ATTEMPTS, _ATTEMPTS)
-"""These three take the arguments of their functions in `queues/states.py`."""
+"""These three functions take the same arguments as their counterparts in `queues/states.py`."""
 
 epoch = _function(
     Double(),
@@ -68,7 +68,7 @@ instant = _function(
     " FROM (SELECT CAST(round((<0>) * 1000000) AS INTEGER) AS n)",
     "to_timestamp(<0>)",
 )
-"""Epoch seconds as SQLAlchemy stores a datetime."""
+"""Converts epoch seconds to the form in which SQLAlchemy stores a datetime."""
 
 _DEEPEST = 24
 _HEX = "[0-9a-fA-F]"
@@ -84,7 +84,11 @@ _WITHOUT_NUL = r"replace(replace(<0>, '\\', '\u005c'), '\u0000', '\ufffd')"
 
 
 def _as_jsonb(compiler: SQLCompiler) -> str:
-    """Before version 16, no function tests a text. So its values are reduced to marks, until only one is left."""
+    """Return the PostgreSQL expression that casts a text to jsonb, or gives NULL if the text is not valid JSON.
+
+    Before version 16, no function tests a text. So regular expressions replace each innermost value with a marker
+    character, and the text is valid if a single marker remains.
+    """
     if (compiler.dialect.server_version_info or ()) >= (16,):
         is_valid = f"pg_input_is_valid({_WITHOUT_NUL}, 'jsonb')"
     else:
@@ -96,7 +100,7 @@ def _as_jsonb(compiler: SQLCompiler) -> str:
 
 
 document = _function(NullType(), "CASE WHEN json_valid(<0>) THEN <0> END", _as_jsonb)
-"""A text as JSON, or NULL. The next functions read a field of a message from it."""
+"""Parses a text as JSON, or gives NULL. The functions below read a field of a message from its result."""
 
 task_in = _function(
     Text(),
@@ -147,4 +151,4 @@ rounded = _function(
     "SELECT round(v, <2>) FROM (SELECT <0> AS v) WHERE abs(round(v, <2>)) < CAST('1e' || <1> AS REAL)",
     "SELECT v FROM (SELECT round(<0>, CAST(<2> AS integer)) AS v) AS r WHERE abs(v) < 10.0 ^ CAST(<1> AS integer)",
 )
-"""A number that fits, or NULL. The arguments: the number, and its digits before and after the point."""
+"""Rounds a number, or gives NULL if it is too large. Arguments: the number, its digits before and after the point."""

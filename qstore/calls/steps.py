@@ -55,14 +55,14 @@ class Checkpoint(NamedTuple):
 
 
 BEGUN = Checkpoint("", "begun")
-"""A row that is no step: no step can have the empty name. It shows that a call with a deadline has started.
+"""A marker row, with the empty name that no step can have. It shows that a call with a deadline has started.
 
 Its `until` is the number of attempts that no longer count, because a later attempt has finished a step.
 """
 
 
 class Steps(Table):
-    """The table `steps`."""
+    """Reads and writes the table `steps`, which has the checkpoints of unfinished calls and dead letters."""
 
     name = "steps"
 
@@ -85,7 +85,7 @@ class Steps(Table):
         self._change(_SAVE, queue=queue, id=id, **checkpoint._asdict())
 
     def end_waits(self, queue: str, ids: Sequence[int], value: str | None) -> None:
-        """Give the open wait of each of these calls the JSON of its signal. With None, its timeout has passed."""
+        """End the open wait of each of these calls with the JSON `value` of its signal, or with None as a timeout."""
         kind = "no signal" if value is None else "signal"
         self._change(f"{_END_WAITS} AND kind = 'waiting'", queue=queue, ids=ids, kind=kind, value=value)
 

@@ -51,9 +51,9 @@ class StoredCall:
     _fields: dict[str, Any]
     group: str | None = None
     attempts: int = 0
-    """Includes an attempt that is running."""
+    """The number of attempts, including one that is running."""
     enqueued_at: float | None = None
-    """In epoch seconds. The transport has no such column."""
+    """When the message was sent, in epoch seconds. None in a transport, which has no such column."""
     is_running: bool = False
 
     @classmethod
@@ -65,7 +65,7 @@ class StoredCall:
 
     @classmethod
     def parse(cls, queue: str, id: int, text: bytes | str, **columns: Any) -> StoredCall | None:
-        """As `of`, for the stored JSON."""
+        """Return the call in the stored JSON of a message. None if the text is no call."""
         try:
             return cls.of(queue, id, json.loads(text), **columns)
         except (ValueError, RecursionError):
@@ -73,7 +73,7 @@ class StoredCall:
 
     @classmethod
     def peeked(cls, queue: str, message: QueuedMessage) -> StoredCall | None:
-        """As `of`, for a result of `peek`."""
+        """Return the call in a message that `peek` has returned. None if the message is no call."""
         try:
             payload = message.payload
         except UndecodablePayload:
@@ -83,7 +83,7 @@ class StoredCall:
 
     @classmethod
     def locked(cls, queue: str, row: Locked, message: QueuedMessage | None) -> StoredCall | None:
-        """As `of`, for a locked row. `message`: the result of `peek`, or None for a dead letter."""
+        """Return the call in a locked row, or None. `message`: the result of `peek`, or None for a dead letter."""
         return cls.parse(
             queue,
             row.id,
@@ -96,7 +96,7 @@ class StoredCall:
 
     @property
     def ref(self) -> str:
-        """`QUEUE:ID`."""
+        """The text that identifies the call: `QUEUE:ID`."""
         return f"{self.queue}:{self.id}"
 
     @property
@@ -106,7 +106,7 @@ class StoredCall:
 
     @property
     def argument_types(self) -> Any:
-        """The marks for the types that the JSON of the arguments cannot tell, or None."""
+        """The type tags of arguments whose Python types their JSON does not show, or None."""
         return self._fields.get("data_types")
 
     @property
@@ -198,5 +198,5 @@ def progress_key(ref: str) -> str:
 
 
 def postponement_key(ref: str) -> str:
-    """Return the key of the epoch seconds since which no worker has been able to read a call."""
+    """Return the key that stores since when workers have postponed a call that they cannot read, in epoch seconds."""
     return f"qstore:postponed:{ref}"

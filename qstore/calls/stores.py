@@ -43,11 +43,11 @@ class CallStores:
         self._queues: dict[str, SyncQueue] = {}
 
     def joined(self, join: Join) -> CallStores:
-        """Return the stores in a transaction that the worker has begun."""
+        """Return the same stores, bound to a transaction that the worker has begun."""
         return CallStores(self.names, self._open_queue, self._open_localkv, join)
 
     def transaction(self, work: Callable[[CallStores], R]) -> R:
-        """Call a function with the stores in a new transaction, or in that of the caller if they are in one."""
+        """Call `work` with the stores in a transaction: the caller's if they are bound to one, or else a new one."""
         if joins_transaction(first := self.queue(self.names[0])):
             return work(self)
         result: R = in_one_transaction(first, lambda join: work(self.joined(join)))
@@ -71,7 +71,7 @@ class CallStores:
 
     @property
     def has_localkv(self) -> bool:
-        """False for the file of a queue, and for a view of some stores."""
+        """Whether there is a localkv. The file of a single queue has none, and a view can lack it."""
         return self._open_localkv is not None
 
     @cached_property
@@ -98,9 +98,9 @@ class CallStores:
 
 
 class Table:
-    """A table of the revision `activity.v1.1`. `activity.dialects` explains the words in angle brackets in its SQL.
+    """The base class for access to `parked`, `starts`, `steps` and `signals`, tables of the revision `activity.v1.1`.
 
-    Its times are epoch seconds.
+    Their times are epoch seconds. `activity.dialects` explains the placeholders in angle brackets in their SQL.
     """
 
     name: ClassVar[str]
@@ -119,14 +119,14 @@ class Table:
         return [CallId(*row) for row in rows]
 
     def _delete_where(self, condition: str, **binds: Any) -> int:
-        """A row that another transaction has locked is left to the sweep."""
+        """Delete the rows that meet a condition. A row that another transaction has locked is left to `Waker.sweep`."""
         rows = f"SELECT <row id> FROM {{{self.name}}} WHERE {condition} <skip locked>"
         return self._change(f"DELETE FROM {{{self.name}}} WHERE <row id> <in> ({rows})", **binds)
 
     def _is_absent(self, queue: str, id: str, *tables: str) -> str:
         """Return the condition that these tables lack a call. It is false for a queue that this process does not know.
 
-        `queue` and `id` are SQL. For NOT EXISTS, PostgreSQL could read all messages.
+        `queue` and `id` are SQL. This avoids NOT EXISTS, for which PostgreSQL could read all messages.
         """
         cases = []
         for name in self._stores.names:
@@ -166,5 +166,5 @@ def by_queue(calls: Iterable[tuple[str, int]]) -> dict[str, list[int]]:
 
 
 def in_batches(items: Sequence[R], size: int) -> list[Sequence[R]]:
-    """Split a list."""
+    """Split a list into consecutive parts of at most `size` items."""
     return [items[start : start + size] for start in range(0, len(items), size)]

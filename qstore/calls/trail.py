@@ -1,4 +1,8 @@
-"""The trail of a workflow: its checkpoints as records for people. A finished call keeps them in the localkv."""
+"""Converts the checkpoints of a call to `StepStatus` records.
+
+The list of these records is the call's *trail*. When a call ends, its checkpoints are deleted, and its trail is kept in
+the localkv.
+"""
 
 from __future__ import annotations
 
@@ -12,21 +16,38 @@ from qstore.calls.dependencies import Failure
 from qstore.calls.steps import BEGUN, Checkpoint
 
 MOST_KEPT = 100
-"""The records that a finished call keeps."""
+"""The number of steps, sleeps and waits that a finished call keeps."""
 
 LONGEST_ERROR = 300
-"""Characters of an error in a record."""
+"""The most characters in `StepStatus.error` of a failed step."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepStatus:
-    """A step that has ended, or a sleep or a wait of a call. Times are in UTC."""
+    """A step that has ended, or a sleep or wait of a call, as `Tasks.steps` returns it. Times are in UTC.
+
+    Example:
+        ```python
+        @tasks.task(atomic=False)
+        def pay(order_id: int) -> None:
+            steps.run("price", lambda: 30)
+
+
+        sent = pay.send(session, order_id=17)
+        tasks.drain(session)
+        for step in tasks.steps(session, sent):
+            print(step.name, step.kind, step.duration)
+        ```
+    """
 
     name: str
+    """The name that the task has given to the step, sleep or wait."""
     kind: Literal["step", "sleep", "wait"]
+    """`step` for `steps.run`, `sleep` for `steps.sleep`, and `wait` for `steps.wait` and `steps.wait_for`."""
     started_at: datetime
+    """When the step, sleep or wait began."""
     finished_at: datetime | None
-    """None while the call sleeps or waits here."""
+    """When the step, sleep or wait ended. None while the call still sleeps or waits here."""
     result: Any = None
     """The return value of a step or the value of a signal, as JSON values. None once the call has finished."""
     error: str | None = None
@@ -34,7 +55,7 @@ class StepStatus:
 
     @property
     def duration(self) -> timedelta | None:
-        """`finished_at` minus `started_at`."""
+        """`finished_at` minus `started_at`. None while the call still sleeps or waits here."""
         return None if self.finished_at is None else self.finished_at - self.started_at
 
 
@@ -50,7 +71,7 @@ def of_checkpoints(checkpoints: Iterable[Checkpoint], now: float, *, is_secret: 
 
 
 def encode(checkpoints: Iterable[Checkpoint], now: float, *, is_secret: bool) -> bytes:
-    """Return the value that a call keeps if it ends now. It has no results, because they can be large or secret."""
+    """Serialize the last steps of a call that ends now. Results are left out, because they can be large or secret."""
     rows = [
         [each.name, each.kind, each.started_at.timestamp(), (each.finished_at or _time(now)).timestamp(), each.error]
         for each in of_checkpoints(checkpoints, now, is_secret=is_secret)[-MOST_KEPT:]
@@ -59,13 +80,16 @@ def encode(checkpoints: Iterable[Checkpoint], now: float, *, is_secret: bool) ->
 
 
 def decode(stored: bytes) -> list[StepStatus]:
-    """Return the records in a result of `encode`."""
+    """Parse the steps that `encode` has serialized."""
     rows = json.loads(stored)
     return [StepStatus(name, kind, _time(start), _time(end), None, error) for name, kind, start, end, error in rows]
 
 
 def _record(checkpoint: Checkpoint, next_start: float | None, now: float, *, is_secret: bool) -> StepStatus:
-    """Version 0.3.0 has stored only the end of a step, and the timeout in place of the end of a wait."""
+    """Convert a checkpoint to a `StepStatus`.
+
+    Version 0.3.0 stored only the end of a step, and the timeout in place of the end of a wait.
+    """
     name, kind, stored, until, started_at = checkpoint
     value, result, error = json.loads(stored or "null"), None, None
     if kind == "step":

@@ -13,7 +13,7 @@ _DELETE_IN_FILE = Statement("""
        AND hex({kv}.value) || ' ' || key IN (SELECT value FROM json_each(:pairs))
 """)
 
-# All writers lock several keys in their order, which avoids deadlocks.
+# Every writer locks keys in sorted order, which avoids deadlocks.
 _DELETE_ON_SERVER = Statement(f"""
     DELETE FROM {{kv}} WHERE key = ANY (ARRAY(
       SELECT key FROM {{kv}} WHERE key = ANY (CAST(:keys AS text[])) AND {LIMIT_LOCK_WAIT}
@@ -23,7 +23,7 @@ _DELETE_ON_SERVER = Statement(f"""
 
 
 def delete_keys(localkv: LocalKvRepository, items: Sequence[tuple[str, bytes]]) -> None:
-    """Delete each key if it has this value. A key can be listed with several values."""
+    """Delete each key in `items` if it has the value beside it. A key can be listed with several values."""
     database, keys = localkv._database, [localkv._key(key) for key, _ in items]
     if len(items) == 1:  # the start of a unique call: the store's own statement is cheaper
         localkv.delete(keys[0], if_value=items[0][1])
