@@ -34,10 +34,39 @@ def asgi(
 ) -> AsgiDashboard:
     """Create the dashboard as an ASGI application, for FastAPI, Starlette or Litestar. This opens nothing yet.
 
-    `target`: your engine or sessionmaker (sync or async), a file, a data directory or a URL.
-    `authorize`: gets Starlette's `Request` for each request, and may be async. It returns "read", "write" or None
-    (403), or raises an `HTTPException`. `naming`: show only the stores of this mount (`stores.naming`).
-    `show_payloads=False` hides payloads, values and tracebacks.
+    You can mount it below any path. FastAPI's `dependencies=` do not protect a mounted application: only your
+    middleware and `authorize` do. The dashboard reads in threads, so it does not block your event loop.
+
+    Args:
+        target: Your engine or sessionmaker (sync or async), a file, a data directory or a URL. It cannot be a database
+            in memory. With an async engine, the dashboard opens connections of its own.
+        authorize: A function, sync or async, that gets Starlette's `Request` for each request. It returns `"read"`,
+            `"write"`, or None to refuse the request with 403. For another answer, such as a redirect to your login, it
+            raises an `HTTPException`.
+        naming: Show only the stores of one mount: pass `stores.naming`. By default, all stores are shown.
+        show_payloads: False hides payloads, the values of keys and signals, and tracebacks. Of a call, it hides the
+            arguments, the results, the note of its progress and the keys of its limits, and it refuses a search in
+            arguments. It cuts an error where that quotes SQL parameters, a row of PostgreSQL or an input of pydantic.
+            It does not hide any other text of an error, nor kinds, group ids, or the names of steps, signals and keys,
+            which include the `unique=` keys of tasks.
+
+    Raises:
+        InvalidType: An argument has the wrong type, such as a session as `target`.
+
+    Example:
+        ```python
+        from fastapi import FastAPI, Request
+
+        from qstore import dashboard
+
+
+        def authorize(request: Request) -> dashboard.Access:
+            return "write" if request.session.get("role") == "admin" else None  # needs SessionMiddleware
+
+
+        api = FastAPI()
+        api.mount("/queues", dashboard.asgi(engine, authorize=authorize))
+        ```
     """
     return AsgiDashboard(_site(target, authorize, naming, show_payloads), authorize)
 
@@ -51,7 +80,38 @@ def wsgi(
 ) -> WsgiDashboard:
     """Create the dashboard as a WSGI application, for example for Flask. This opens nothing yet.
 
-    The arguments are those of `asgi`, but `authorize` gets Werkzeug's `Request`, and can call `abort`.
+    You can mount it below any path. Flask's `before_request` functions do not run for the dashboard: only `authorize`
+    protects it.
+
+    Args:
+        target: Your engine or sessionmaker (sync or async), a file, a data directory or a URL. It cannot be a database
+            in memory. With Flask-SQLAlchemy, pass `db.engine`.
+        authorize: A function that gets Werkzeug's `Request` for each request, outside of Flask's request context. It
+            returns `"read"`, `"write"`, or None to refuse the request with 403. For another answer, it calls `abort`.
+        naming: Show only the stores of one mount: pass `stores.naming`. By default, all stores are shown.
+        show_payloads: False hides payloads, arguments, results, values and tracebacks. `asgi` has the details.
+
+    Raises:
+        InvalidType: An argument has the wrong type, such as a session as `target`.
+
+    Example:
+        ```python
+        import flask
+        from werkzeug import Request
+        from werkzeug.middleware.dispatcher import DispatcherMiddleware
+
+        from qstore import dashboard
+
+        app = flask.Flask("shop")
+
+
+        def authorize(request: Request) -> dashboard.Access:
+            with app.request_context(request.environ):
+                return "write" if flask.session.get("role") == "admin" else None
+
+
+        app.wsgi_app = DispatcherMiddleware(app.wsgi_app, {"/queues": dashboard.wsgi(engine, authorize=authorize)})
+        ```
     """
     return WsgiDashboard(_site(target, authorize, naming, show_payloads), authorize)
 

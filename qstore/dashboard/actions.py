@@ -40,10 +40,14 @@ _FIELDS = {
     "cancel": ("id", *_OF_CALLS),
     "retry": _OF_CALLS,
 }
-"""The fields of each action, besides `action` and `queue`. `state`, `attempt`, `counted_at`: what its page showed."""
+"""The form fields of each action, besides `action` and `queue`.
+
+`state`, `attempt` and `counted_at` record what the page showed, so that an action on an outdated page changes nothing
+unexpected.
+"""
 
 _STATES = {state: "ready" if state in ("waiting", "orphaned") else state for state in OF_TRANSPORT}
-"""The state of the message itself, for each that a page shows. The others of its group can go on meanwhile."""
+"""Maps each state that a page shows to the state of the message alone, because its group can change meanwhile."""
 
 _log = logging.getLogger("qstore.dashboard")
 
@@ -58,7 +62,7 @@ class Outdated(QstoreError):
 
 @dataclass(frozen=True)
 class Action:
-    """A change of one queue, or of the calls in all. `fields` say which messages it changes."""
+    """A change that a form has asked for, in one queue or in the calls of all queues. `fields` select the messages."""
 
     name: str
     queue: str
@@ -102,7 +106,7 @@ class Action:
         return count
 
     def _steps(self, view: View, target: Reachable) -> Iterator[int]:
-        """Run the transactions, and yield the count of each."""
+        """Run the transactions of the action, and yield the number of changes of each transaction."""
         if self.name in ("cancel", "retry"):
             with writing_to(call_stores(view), target) as places:
                 yield self._cancel_call(Calls(places)) if "id" in self.fields else self._change_calls(Calls(places))
@@ -171,7 +175,10 @@ class Action:
         raise Outdated(f"The page showed message {id} as {state}. {change} Nothing was changed. Load its page again.")
 
     def _change_dead_letters(self, view: View, repository: QueueRepository[Any]) -> Iterator[int]:
-        """Change the dead letters that the page showed or counted. Others can have died since, or the same again."""
+        """Redrive or delete the dead letters that the page showed or counted.
+
+        This skips a message that has become a dead letter since then, also for a second time.
+        """
         filters, counted_at = dead_filters(view.browse, self.queue, self.fields), float(LAST)
         if "counted_at" in self.fields:
             counted_at = min(self._number("counted_at", "epoch microseconds") / 1e6, LAST)

@@ -18,7 +18,7 @@ from qstore.dashboard.site import LARGEST_FORM, HttpRequest, Site, error_respons
 
 
 class AsgiDashboard:
-    """What `dashboard.asgi` returns. It reads and renders in threads, so it never blocks the event loop."""
+    """The ASGI application that `dashboard.asgi` returns. It works in threads, so it never blocks the event loop."""
 
     def __init__(self, site: Site, authorize: Callable[[Request], object]) -> None:
         self._site = site

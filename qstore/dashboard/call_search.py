@@ -1,4 +1,4 @@
-"""Choose calls: the search field and the filter in an address."""
+"""Converts the search field and the filters in a URL to a `CallFilter`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def task_queues(view: View) -> list[StoreLocation]:
 
 
 def call_stores(view: View) -> list[StoreLocation]:
-    """Return the queues of tasks, and the localkv of each."""
+    """Return the queues of tasks, and the localkv that is mounted with each queue."""
     queues = task_queues(view)
     mounts = {queue.mount for queue in queues}
     return queues + [place for place in view.places if place.store == LOCALKV.name and place.mount in mounts]
@@ -53,7 +53,7 @@ def call_filter(args: Mapping[str, str], now: datetime, *, show_payloads: bool) 
 
 
 def search_for(name: str, value: str) -> str:
-    """Return the search for an argument."""
+    """Return the text for the search field that finds the calls with this argument."""
     word = f"{name}={value}"
     if any(each.isspace() or each in '"\\' for each in word):
         return '"{}"'.format(word.replace("\\", "\\\\").replace('"', '\\"'))

@@ -13,7 +13,7 @@ HEIGHT = 100
 """The height of a chart in the units of its SVG."""
 
 _LEAST_HEIGHT = 3
-"""One failure must be visible beside thousands of successes."""
+"""The least height of a bar. One failure must be visible beside thousands of successes."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ _log = logging.getLogger("qstore.dashboard")
 
 
 class Checkups:
-    """The runs of `doctor` for one dashboard. Only a request starts one."""
+    """Runs `doctor` in a background thread, and keeps the last result. Only a request starts a run."""
 
     def __init__(self, source: Source) -> None:
         self._source = source

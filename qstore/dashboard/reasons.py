@@ -24,7 +24,7 @@ MOST_GROUPS = 50
 MOST_SEARCHES = 3
 """The number of groups that are counted again if a queue has too many reasons to read them all.
 
-Each takes up to three statements, so only then does the page need more than 12.
+Each count takes up to three statements, so only then does the page exceed its budget of 12.
 """
 
 
@@ -41,16 +41,17 @@ def dead_filters(browse: Browse, queue: str, args: Mapping[str, str]) -> dict[st
 
 
 def exactly(reason: str, *, is_hidden: bool) -> dict[str, str]:
-    """Return the filter for one error. `is_hidden`: the page hides a part of it, so a link must not contain it."""
+    """Return the URL filter for exactly this reason. A digest replaces a reason that is long, or partly `is_hidden`."""
     return {"digest": _digest(reason)} if is_hidden or len(reason) > LONGEST else {"exact_reason": reason}
 
 
 def with_similar(
     browse: Browse, queue: str, filters: Mapping[str, Any], found: Matches, shown: Callable[[str], str]
 ) -> list[dict[str, Any]]:
-    """Join the reasons that are similar. `shown` returns what the page may show of a text.
+    """Merge similar reasons into groups. `shown` returns the part of a text that the page may show.
 
-    A joined group has a `part` that its errors contain. It `is_mixed` if a search for this part also finds others.
+    A merged group has a `part` that all its errors contain. It `is_mixed` if a search for this part also finds other
+    errors.
     """
     reasons = [each["reason"] or "" for each in found.all_reasons]
     searches = MOST_SEARCHES if found.count > sum(each["count"] for each in found.all_reasons) else 0
@@ -78,7 +79,10 @@ def shared_parts(pattern: str) -> Iterator[str]:
 
 
 def part_in(reason: str, search: str) -> str:
-    """Translate a search for attempts into one for their dead letter. An attempt has the error on one line."""
+    """Convert a search text for attempts to a text that finds their dead letter, whose `reason` is given.
+
+    The two can differ, because an attempt stores its error on one line.
+    """
     if search in reason:
         return search
     if (line := _first_line(reason)) and line in search:

@@ -35,7 +35,7 @@ CAN_BE_EMPTY = ("exact_reason", "key")
 """The fields of a query whose empty value has a meaning."""
 
 _QUOTED_VALUES = re.compile(r"(\[parameters: |Failing row contains |\bKey \(.*?\)=|\binput_value=).*", re.DOTALL)
-"""SQLAlchemy, PostgreSQL and pydantic add values to their errors. These often come from a payload."""
+"""Matches the values that SQLAlchemy, PostgreSQL and pydantic add to their errors. They often come from a payload."""
 
 _BEFORE_ARGUMENTS = re.compile(r'\{[^{}]*"data": ?(?=\{)')
 
@@ -149,7 +149,7 @@ def _span(seconds: float) -> str:
 
 
 def _commands(command: str, visit: Visit) -> list[str]:
-    """Fill in PLACE. With a naming, the commands must look at the same mount as the dashboard."""
+    """Return the full `qstore` commands, with PLACE filled in and the options for the dashboard's mount."""
     place, naming = shlex.quote(visit.place), visit.naming or NATIVE
     options = {"prefix": naming.prefix, "schema": naming.schema}
     given = "".join(f" --{name} {shlex.quote(value)}" for name, value in options.items() if value is not None)

@@ -1,4 +1,4 @@
-"""Answers requests. The ASGI and the WSGI application both use it."""
+"""Routes and answers HTTP requests, for both the ASGI and the WSGI application."""
 
 from __future__ import annotations
 
@@ -56,7 +56,18 @@ _TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 _log = logging.getLogger("qstore.dashboard")
 
 Access = Literal["read", "write"] | None
-"""The return value of `authorize`. None refuses the request."""
+"""The return value of `authorize`: what the user of a request may do.
+
+`"read"` shows all pages, and `"write"` also allows actions such as Cancel and Retry. None refuses the request with 403.
+Any other value, including True, refuses it with 500.
+
+Example:
+    ```python
+    from qstore import dashboard
+
+    ACCESS_BY_ROLE: dict[str, dashboard.Access] = {"admin": "write", "support": "read"}
+    ```
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,17 +78,17 @@ class HttpRequest:
     address: str
     """The path below the mount, without slashes at its ends."""
     full_path: str
-    """The path with that of the mount. Its end is as the browser has sent it."""
+    """The path including the path of the mount. It ends with a slash only if the browser has sent one."""
     query: bytes
     headers: Mapping[str, str]
-    """With names in lower case."""
+    """The headers, with names in lower case."""
     body: bytes
-    """Cut somewhere after `LARGEST_FORM` bytes."""
+    """The body. Reading stops somewhere after `LARGEST_FORM` bytes."""
     client: str
 
 
 class Site:
-    """The pages and actions for some stores."""
+    """Serves the pages, actions and static files of one dashboard."""
 
     def __init__(self, source: Source, *, show_payloads: bool) -> None:
         self._source = source

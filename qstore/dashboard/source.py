@@ -1,7 +1,7 @@
 """Opens the stores for one request.
 
-Nothing stays open between two requests, and each one checks whether the schema has changed. So new queues appear, and
-neither a fork nor an outage needs any care.
+Nothing stays open between two requests, and each request checks whether the schema has changed. So new queues appear,
+and neither a fork nor an outage needs any care.
 """
 
 from __future__ import annotations
@@ -147,7 +147,7 @@ def writing_engine(queue: StoreLocation, target: Reachable) -> Iterator[Engine]:
 
 @contextmanager
 def writing_to(places: Sequence[StoreLocation], target: Reachable) -> Iterator[list[StoreLocation]]:
-    """Yield mounted stores of a view with engines that can write. The stores of one database share theirs."""
+    """Yield the mounted stores of a view with engines that can write. The stores of one database share an engine."""
     with ExitStack() as closing:
         one_of_each = {place.engine: place for place in places}
         engines = {old: closing.enter_context(writing_engine(place, target)) for old, place in one_of_each.items()}

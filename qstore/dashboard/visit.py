@@ -1,4 +1,4 @@
-"""What a page gets from the server."""
+"""The context that each page function gets: the view, the query arguments and the user's permissions."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Checkup:
 
 
 class Words(NamedTuple):
-    """What a page calls a message, its kind and its payload."""
+    """The terms that a page uses for a message, its kind and its payload."""
 
     message: str
     kind: str
@@ -39,7 +39,7 @@ class Visit:
     can_write: bool
     show_payloads: bool
     checkup: Checkup | None
-    """None while the first run of `doctor` lasts."""
+    """The last result of `doctor`. None until its first run has ended."""
     place: str
     """The file, directory or URL, for titles and for PLACE in commands. It never has a password."""
     naming: Naming | None = None

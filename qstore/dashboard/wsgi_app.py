@@ -15,7 +15,7 @@ from qstore.dashboard.site import HEADERS, LARGEST_FORM, HttpRequest, Site
 
 
 class WsgiDashboard:
-    """What `dashboard.wsgi` returns."""
+    """The WSGI application that `dashboard.wsgi` returns."""
 
     def __init__(self, site: Site, authorize: Callable[[Request], object]) -> None:
         self._site = site

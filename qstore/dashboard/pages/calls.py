@@ -44,7 +44,8 @@ def calls(visit: Visit) -> str:
                 page = CallPage(list(filter(None, [reader.status(ref)])), None)
             else:
                 chosen = call_filter(args, now, show_payloads=visit.show_payloads)
-                # More than 12 statements: two for each queue, and on the last page two more for undated calls.
+                # This can exceed the budget of 12 statements for a page: it needs two for each queue, and on the
+                # last page two more for calls without a `sent_at`.
                 page = reader.find(chosen, MOST_CALLS, after=args.get("after"), seconds=SEARCH_SECONDS)
                 is_chosen = not chosen.is_empty
         except InvalidInput as error:
@@ -86,7 +87,7 @@ def _message_or_call(visit: Visit, address: str, queue: str, id: int) -> str:
     if status is None:
         about = about_message(visit, queue, id)
         return render("message.html", visit, address, **about, lacks_revision=lacks_revision and address == "call")
-    # With `explain` and the steps, a dead call or one in an ordered queue needs more than 12 statements.
+    # With `explain` and the steps, a dead call or one in an ordered queue exceeds the budget of 12 statements.
     result = reader.result_json(status.ref) if status.state == "succeeded" and visit.show_payloads else None
     steps, now = reader.steps_of(status), visit.view.browse.now()
     return render(
@@ -125,7 +126,7 @@ def confirm_calls(visit: Visit, action: str) -> str:
 
 
 def _keeps_calls(visit: Visit, queue: str | None) -> bool:
-    """Whether a queue of tasks has the revision for calls. With any other name, whether all have it."""
+    """Whether `queue` has the revision for calls. If it is no queue of tasks, whether all queues of tasks have it."""
     names, sources = visit.task_queues, filter(records_calls, visit.view.activity.sources(None))
     return ({queue} if queue in names else names) <= {name for source in sources for name in source.names.values()}
 
@@ -135,7 +136,7 @@ def _conditions(visit: Visit) -> dict[str, str]:
 
 
 def _arguments(status: CallStatus) -> list[dict[str, Any]]:
-    """Describe each argument. A short one has the `search` for the calls with the same value."""
+    """Return a row for each argument. A short value gets a `search` that finds the calls with the same value."""
     rows = []
     for name, value in (status.arguments or {}).items():
         text = json.dumps(value, ensure_ascii=False)

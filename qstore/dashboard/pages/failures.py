@@ -50,14 +50,14 @@ def dead_letters(visit: Visit) -> str:
 
 
 def with_search(visit: Visit, error: dict[str, Any]) -> dict[str, Any]:
-    """Add the `search` that finds the failures of a group of errors."""
+    """Return a group of similar errors with the key `search`: the text that finds its failures."""
     return error | {"search": next(shared_parts(allowed(visit, error["pattern"])), "")}
 
 
 def _dead_reason(visit: Visit, page: Page) -> str | None:
-    """Return the search for the dead letters of the failures that were found. None if there are none."""
+    """Return the search text for the dead letters that belong to the failures on a page. None if there are none."""
     ended = [row for row in page.rows if row["outcome"] == "dead-lettered"]
-    # A search can need more than 12 statements: two for each queue, and two more for each of these that was redriven.
+    # A search can exceed the budget of 12 statements: two for each queue, and two for each row that was redriven.
     for row in ended[:5]:
         message = visit.view.browse.message(row["queue"], row["message_id"])
         if message and message["reason"]:
@@ -66,7 +66,7 @@ def _dead_reason(visit: Visit, page: Page) -> str | None:
 
 
 def _groups(visit: Visit, queue: str, filters: dict[str, Any], found: Matches) -> list[dict[str, Any]]:
-    """Return the rows of the table of errors, each with its `filters`. A search for an error shows each one apart."""
+    """Return the rows of the error table, each with its `filters`. Similar errors are merged, except in a search."""
     groups = found.reasons
     if "reason" not in filters and "after" not in visit.args:
         groups = with_similar(visit.view.browse, queue, filters, found, partial(allowed, visit))

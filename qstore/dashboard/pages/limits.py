@@ -1,4 +1,4 @@
-"""The page of limits: whom each of them holds back, and since when."""
+"""The page of limits: how many calls run and wait under each limit, and since when they have waited."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from qstore.explore.activity.limits import by_limit
 from qstore.explore.rows.limits import CAP
 
 MOST_KEYS, MOST_KEYS_OF_ONE = 10, 500
-"""The keys that the page lists for each limit, and for a chosen one."""
+"""The most keys that the page lists for each limit, and the most if it shows only one limit."""
 
 
 def limits(visit: Visit) -> str:
-    """Show the calls that run and wait under each limit, or under the one with a name."""
+    """Show the calls that run and wait under each limit, or under the limit that the argument `name` selects."""
     records, name = visit.view.activity.limits(queue=visit.args.get("queue"), most=CAP), visit.args.get("name")
     return render(
         "limits.html",

@@ -1,4 +1,4 @@
-"""The overview: what needs attention, by the quick rules and the last results of `doctor`, and each queue's state."""
+"""The overview page: the problems that the quick rules and the last run of `doctor` report, and each queue's state."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def overview(visit: Visit) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Concern:
-    """A sentence about a queue or database, with the page and the command that help. `quote`: an error or a reason."""
+    """A problem or hint on the overview, with a link and a command that help. `quote`: an error or a reason to show."""
 
     subject: str
     sentence: str
@@ -72,12 +72,12 @@ def _facts(status: Status, now: datetime) -> Facts:
 
 
 def _holds(visit: Visit, problem: Problem, facts: Facts) -> bool:
-    """Whether a problem, which can be a minute old, agrees with the facts of this moment."""
+    """Whether a problem from `doctor`, which can be a minute old, is still true according to the current facts."""
     if not problem.holds(facts):
         return False
     if problem.is_hint or problem.message_id is None:
         return True
-    # This costs a statement, but a problem must leave as soon as an operator has deleted its message.
+    # This costs a statement, but a problem must disappear as soon as an operator has deleted its message.
     return visit.view.browse.message(problem.queue, problem.message_id) is not None
 
 

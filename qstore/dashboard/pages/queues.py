@@ -30,13 +30,13 @@ def queue(visit: Visit) -> str:
         states=states.OF_TRANSPORT if place.kind.has_groups else states.OF_LOCALQUEUE,
         page=page,
         parked=view.browse.parked(place.name, [row["id"] for row in page.rows if row["state"] == "delayed"]),
-        # With a group, the page needs more than 12 statements: `explain` reads its messages, attempts and workers.
+        # With a group, the page exceeds its budget of 12 statements: `explain` reads messages, attempts and workers.
         explanation=None if group is None else view.explain(group, queue=place.name, capped=True),
     )
 
 
 def about_message(visit: Visit, queue: str, id: int, *, has_left: bool = False) -> dict[str, Any]:
-    """Read a message, why it does not move, and its attempts. `has_left`: it is known to be in the queue no more."""
+    """Read a message, its explanation and its attempts, for a template. `has_left`: the message no longer exists."""
     view, found, explanation = visit.view, None, None
     if not has_left:
         found = view.browse.message(queue, id)

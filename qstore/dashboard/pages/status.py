@@ -14,7 +14,7 @@ from qstore.explore.browse import Counts
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The counts of a queue, and what its activity store knows. `workers` also has those that have ended."""
+    """The counts of a queue, and its records in the activity store. `workers` includes workers that have ended."""
 
     place: StoreLocation
     counts: Counts
@@ -23,7 +23,7 @@ class Status:
     workers: list[dict[str, Any]]
     hour: Hour
     errors: list[dict[str, Any]]
-    """The most frequent ones of the last hour."""
+    """The most frequent errors of the last hour."""
 
     @property
     def name(self) -> str:

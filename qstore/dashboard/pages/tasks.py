@@ -1,4 +1,4 @@
-"""The list of all tasks, and the page of one."""
+"""The page that lists all tasks, and the page of a single task."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ WIDTH = 100
 """The width of the timeline in the units of its SVG."""
 
 _LEAST_WIDTH = 1
-"""A step of milliseconds must be visible beside a wait of days."""
+"""The least width of a bar. A step of milliseconds must be visible beside a wait of days."""
 
 
 class Bar(NamedTuple):
@@ -30,7 +30,7 @@ class Bar(NamedTuple):
 
 
 def timeline(call: CallStatus, steps: Sequence[StepStatus], now: datetime) -> list[Bar]:
-    """Place steps between the start of the first one and the end of the last one."""
+    """Return a bar for each step, on a scale from the start of the first step to the end of the last step."""
     if not steps:
         return []
     first, bars = steps[0].started_at, []

@@ -28,7 +28,7 @@ function isInUse() {
   return isPressed || hasSelection || document.activeElement.matches("main input, main select");
 }
 
-// What a link, button or summary does. Its position and its text can change with each refresh.
+// Identifies a link, button or summary by its target, because its position and its text can change with each refresh.
 function purpose(element) {
   return element.getAttribute("href") ?? element.form?.getAttribute("action") ?? element.closest("[id]").id;
 }
