@@ -26,7 +26,7 @@ def format_duration(seconds: float) -> str:
 
 
 def format_short_duration(seconds: float) -> str:
-    """As `format_duration`, with milliseconds for less than a second."""
+    """Format a duration like `format_duration`, but in milliseconds if it is less than a second."""
     return f"{seconds * 1000:.0f} ms" if seconds < 0.9995 else format_duration(seconds)
 
 

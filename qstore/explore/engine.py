@@ -20,11 +20,11 @@ from qstore.backends.turso import engine as turso
 from qstore.errors import InvalidInput
 
 UNBUFFERED = "/* unbuffered */ "
-"""Begins a statement whose rows are not fetched at once. Its caller must close the result."""
+"""The prefix for a statement whose rows must not be fetched at once. The caller must close the result."""
 
 
 TemporaryViews = Callable[[Callable[[str], set[str]]], Iterable[str]]
-"""Returns the statements that create views. It gets a function that returns the columns of a table of the file."""
+"""A function that returns `CREATE TEMP VIEW` statements. Its argument returns the columns of a table in the file."""
 
 
 def create(url: URL, *, immutable: bool = False) -> Engine:

@@ -33,13 +33,32 @@ def open_view(
 ) -> View:
     """Open a read-only view of stores. Other processes can write to the stores at the same time.
 
-    `target`: a file, a data directory, a URL, or your own Engine, Connection or Session. With a Connection or Session,
-    the view reads in your transaction. `naming`: the table names of mounted stores (`stores.naming`). By default, the
-    view finds those of all prefixes. `queue`: show only the queue with this name. `immutable`: open a file in a
-    directory where SQLite cannot create files. No process may write to the file then.
+    A view needs no code of your application. It has no async twin: use it in the same way in an event loop. If some
+    files of a directory cannot be read, the view shows the others.
 
-    FormatError if there is no store. If some files of a directory cannot be read, the view shows the others.
-    The view has no async twin: use it in the same way in an event loop.
+    Args:
+        target: A file, a data directory, a URL, or your own sync `Engine`, `sessionmaker`, `Connection` or `Session`.
+            With a connection or session, the view reads in your transaction.
+        naming: Show only the stores of one mount: pass `stores.naming`. By default, the view finds the stores of all
+            prefixes.
+        queue: Show only the queue with this name.
+        clock: A function that returns the current time in epoch seconds, for tests.
+        immutable: Open a SQLite file in a directory that you cannot write to. No process may write to the file
+            meanwhile. This applies only to a path or URL.
+
+    Returns:
+        The view. Close it, or use it in a `with` block.
+
+    Raises:
+        FormatError: The target has no store.
+        InvalidType: The target is an async engine, connection or session. Pass its path or URL.
+        InvalidInput: There is no queue with the name `queue`, or `immutable` is set for PostgreSQL or turso.
+
+    Example:
+        ```python
+        with qstore.open_view(engine) as view:
+            print(view)  # the number of messages in each state
+        ```
     """
     if is_async(target):
         raise InvalidType(

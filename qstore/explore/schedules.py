@@ -22,9 +22,10 @@ _ANY_JSON: TypeAdapter[Any] = TypeAdapter(Any)
 
 
 def run_now(engine: Engine, queue: StoreLocation, name: str, *, clock: Clock | None = None) -> Sent:
-    """Send the message that workers have stored for a schedule. This moves no tick, and holds none back.
+    """Send the message that workers have stored for a schedule. The ticks of the schedule are not affected.
 
-    `engine`: it can write to the database of `queue`, which is the schedule's. InvalidInput without a message.
+    `queue` is the queue of the schedule, and `engine` must be able to write to its database. Raises InvalidInput if no
+    worker has stored the message.
     """
     with write_session(engine) as session:
         localkv = LocalKvRepository(session, naming=queue.mount, clock=clock)

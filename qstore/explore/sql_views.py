@@ -69,7 +69,7 @@ class _Part(NamedTuple):
         return bool(place.activity() if self.store == ACTIVITY.name else place.has_extra(self.needs))
 
     def is_met_by(self, columns_of: Callable[[str], set[str]]) -> bool:
-        """The same for a SQLite file, by the columns of its tables."""
+        """Whether a SQLite file has the table or column that the query needs. `columns_of` lists a table's columns."""
         table, _, column = self.needs.partition(".")
         found = columns_of(self.naming.name(self.store, table))
         return column in found if column else bool(found)
@@ -89,7 +89,7 @@ def _query_on(connection: Connection, parts: Sequence[_Part]) -> str:
 
 
 def temporary_views(places: Sequence[StoreLocation]) -> TemporaryViews:
-    """Return what creates the views of the stores of one SQLite file."""
+    """Return a function that builds the `CREATE TEMP VIEW` statements for the stores of one SQLite file."""
     definitions = _definitions(places)
     return lambda columns_of: [
         f"CREATE TEMP VIEW {name} AS {_query(parts, lambda part: part.is_met_by(columns_of))}"
@@ -170,7 +170,7 @@ def _in_view(column: Column, is_sqlite: bool) -> str:
 
 
 def _of_calls(connection: Connection, queues: Sequence[MountedTables]) -> str:
-    """The query for the calls of some queues. Those without the revision for calls have no rows."""
+    """Return the query of `qstore_calls_view`. A queue without the revision for calls adds no rows."""
     mounts = {each.mount for each in queues}
     with_calls = {it for it in mounts if Reader(StoreLocation(connection, it, ACTIVITY.name)).has("calls")}
     queries = (view_sql([each], connection.dialect) for each in queues if each.mount in with_calls)
@@ -178,7 +178,7 @@ def _of_calls(connection: Connection, queues: Sequence[MountedTables]) -> str:
 
 
 def _of_activity(table: Table, queues: Sequence[StoreLocation]) -> _Part:
-    """The rows of the queues of one mount. Without an activity store, the view has no rows."""
+    """Return the query for a table of one mount's activity store. Without that store, the query has no rows."""
     mount, names = queues[0].mount, names_of(queues)
     computed = {
         "is_alive": str(is_alive(literal_column(_ALIVE_SINCE[queues[0].engine.name]))),

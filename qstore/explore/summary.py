@@ -99,7 +99,7 @@ class Summary:
 
 
 def summarise_each(readers: Iterable[Reader]) -> list[Summary]:
-    """Return the summary of each store, or the reason why the store cannot be read. If none can be read, raise it."""
+    """Return the summary of each store, or why it cannot be read. If no store can be read, raise the first error."""
     found: list[Summary] = []
     errors: list[Exception] = []
     for reader in readers:

@@ -1,4 +1,4 @@
-"""A read-only view of stores. The methods for data frames and charts are in the folders of these names."""
+"""`View`, a read-only view of stores. Its data frames are defined in `frames/`, and its charts in `charts/`."""
 
 from __future__ import annotations
 
@@ -42,12 +42,26 @@ from qstore.validation import Seconds, check_int
 
 
 class View(FrameMethods, ChartMethods):
-    """A read-only view of stores. It keeps no transaction open between two calls, and never blocks a writer.
+    """A read-only view of stores, as summaries, data frames, charts and SQL views. `open_view` creates it.
 
-    Each call sees the data that is committed when it reads. A large data frame is read in several pages, and each page
-    sees the data that is committed at that time.
+    The view keeps no transaction open between two method calls. Each method sees the data that is committed when it
+    reads. A large data frame is read in several pages, and each page sees the data that is committed at that time. Only
+    in a SQLite file that is not in WAL mode does a long query make writers wait.
 
-    A call covers all queues of its kind. `queue=` chooses one of `queues`.
+    A method covers all queues that have its kind of rows, and `queue=` selects one of `queues`. If the view has named
+    queues, or several queues of one kind, the data frames of messages begin with a column `queue`. Times are in UTC.
+    Filters run in SQL.
+
+    Data frames need pandas or polars, and charts need matplotlib: install the extra `notebook`, or these methods raise
+    `BackendUnsupported`. An unknown queue or an invalid filter raises `InvalidInput`, and a closed view raises
+    `QstoreError`.
+
+    Example:
+        ```python
+        with qstore.open_view(engine) as view:
+            print(view.queues)
+            print(view.calls(state="dead")[["ref", "task", "error"]])
+        ```
     """
 
     def __init__(
@@ -57,18 +71,18 @@ class View(FrameMethods, ChartMethods):
         self._owned = owned
         self._is_closed = False
         self.activity = Activity(lambda queue: self._choose(None, queue))
-        """`attempts`, `totals`, `workers`, `pauses` and `limits` as lists of dicts, which need no library."""
+        """Attempts, totals, workers, pauses and limits as lists of dicts, without pandas or polars."""
         self.browse = Browse(self._choose, self.activity)
-        """Capped counts and pages of rows, which are quick also in a large store."""
+        """Capped counts and pages of rows, which stay quick in a large store."""
 
     @property
     def stores(self) -> tuple[str, ...]:
-        """The kinds of stores in this view."""
+        """The kinds of stores in this view: `transport`, `localqueue` or `localkv`."""
         return tuple(dict.fromkeys(place.store for place in self.places))
 
     @property
     def queues(self) -> tuple[str, ...]:
-        """The names of the queues of both kinds, for `queue=`. A queue without a name has that of its kind."""
+        """The names of all queues, for `queue=`. A queue without a name is called `transport` or `localqueue`."""
         return tuple(place.name for place in self.places if place.kind.is_queue)
 
     @property
@@ -78,9 +92,20 @@ class View(FrameMethods, ChartMethods):
 
     @property
     def engine(self) -> Engine:
-        """The engine of the view, for example for `pandas.read_sql`. It fetches all rows of a result at once.
+        """The engine of the view, for `pandas.read_sql` and other queries. `engines` lists its SQL views.
 
-        InvalidInput if the view has several engines. For a data directory, use `engines`: it has a file for each store.
+        On a SQLite file that the view has opened, the engine fetches all rows of a result at once.
+
+        Raises:
+            InvalidInput: The view has several databases, such as the files of a data directory. Use `engines`.
+
+        Example:
+            ```python
+            import pandas as pd
+
+            query = "SELECT task, state, count(*) AS calls FROM qstore_calls_view GROUP BY task, state"
+            print(pd.read_sql(query, view.engine))
+            ```
         """
         engines = set(self.engines.values())
         if len(engines) != 1:
@@ -93,9 +118,31 @@ class View(FrameMethods, ChartMethods):
 
     @property
     def engines(self) -> dict[str, Engine]:
-        """The engine of each store by its name, and also by its kind if it is the only one of that kind.
+        """The engine of each store, by the name of the store, and also by its kind if no other store has that kind.
 
-        Its queries can use the SQL views, such as `qstore_attempts_view`, also if it is your own engine.
+        Queries on these engines can use SQL views, each of which covers all queues in its database:
+
+        - any queue: `qstore_calls_view`, `qstore_attempts_view`, `qstore_totals_view`, `qstore_workers_view`,
+          `qstore_pauses_view`
+        - transport: `qstore_messages_view`, `qstore_groups_view`, `qstore_dead_messages_view`
+        - localqueue: `qstore_queue_view`, `qstore_dead_queue_view`
+        - localkv: `qstore_keys_view`
+
+        The columns have the same names as in the data frames, but `qstore_calls_view` has `id` in place of `progress`,
+        and is empty without the revision `activity.v1.1`. Times are text in UTC on SQLite, and timestamps on
+        PostgreSQL. Durations are seconds, the values of keys are bytes, and the arguments of calls and the lists of
+        workers are JSON.
+
+        The SQL views are not stored in the database, so they need no permission. If the view was opened on your own
+        engine, that engine gets an event listener, which puts a `WITH` clause before each `SELECT` that names one of
+        them.
+
+        Example:
+            ```python
+            import pandas as pd
+
+            print(pd.read_sql("SELECT id, state FROM qstore_queue_view", view.engines["default"]))
+            ```
         """
         for engine in {place.engine for place in self.places}:
             define_in_queries(engine, [place for place in self.places if place.engine is engine])
@@ -107,8 +154,12 @@ class View(FrameMethods, ChartMethods):
     def models(self) -> Any:
         """The mapped classes for `select()`, such as `view.models.QueueMessage`, with the table names of this view.
 
-        Those of a named queue in an application's database are in `view.models.queue(name)`. `KvEntry` has
-        the columns of the format that the localkv has now.
+        The classes of a named queue in an application's database are in `view.models.queue(name)`. `KvEntry` has the
+        columns of the format that the localkv has now. Times are as they are stored: epoch seconds in the transport,
+        and epoch milliseconds in the localqueue and the localkv.
+
+        Raises:
+            InvalidInput: The view has stores of several prefixes. Pass `naming=` or `queue=` to `open_view`.
         """
         places = self.places
         naming = places[0].naming
@@ -135,9 +186,25 @@ class View(FrameMethods, ChartMethods):
         )
 
     def summary(self, *, queue: str | None = None) -> list[Summary]:
-        """Return the number of rows by state, the ages and the sizes of each store.
+        """Count the rows of each store by their state, and return the counts with ages and sizes.
 
-        If a store cannot be read, its summary has only the `error`. If none can be read, the error is raised.
+        This reads all rows. If a store cannot be read, its summary has only the `error`. If no store can be read, the
+        error is raised.
+
+        Args:
+            queue: Only the queue with this name. By default, all stores.
+
+        Returns:
+            One summary for each store. `name` is the name of the store, and `store` is its kind. `states` has the
+                number of rows in each state, which `count(*states)` adds up, and `rows` is their total. In a
+                localqueue, `oldest` is the age of the oldest message in seconds, and `oldest_ready` is the longest time
+                for which a message has been ready. `file` and `log` are sizes in bytes.
+
+        Example:
+            ```python
+            for store in view.summary():
+                print(store.name, store.count("ready"), store.count("dead"))
+            ```
         """
         return summarise_each(self._choose(None, queue))
 
@@ -150,11 +217,23 @@ class View(FrameMethods, ChartMethods):
         older_than: Seconds | str | datetime | None = None,
         exact_reason: str | None = None,
     ) -> DeadLetters:
-        """Choose dead letters of one queue, to count them or to get their ids. This needs no library.
+        """Select dead letters of one queue, to count them or to get their ids. This needs no pandas or polars.
 
-        `reason`: a part of the reason; case matters. `exact_reason`: all of it. `kind`: the field `kind` of the
-        payload, such as the name of a task. `older_than`: the least time since they became dead letters, or
-        the latest time at which they did, as an aware datetime.
+        Args:
+            queue: The name of the queue. It is needed if the view has several.
+            reason: Only dead letters whose reason contains this text. Case matters, and an empty text is refused.
+            kind: Only messages with this text in the field `kind` of their payload, such as the name of a task.
+            older_than: Only messages that became dead letters no later than this: seconds, a `timedelta` or a text such
+                as `"12h"` before now, or an aware datetime.
+            exact_reason: Only dead letters with exactly this reason.
+
+        Raises:
+            InvalidInput: The view has no queue, or it has several and `queue` is missing.
+
+        Example:
+            ```python
+            print(view.dead_letters(queue="default", kind="charge").count())
+            ```
         """
         readers = [each for each in self._choose(None, queue) if each.place.kind.is_queue]
         if not readers:
@@ -166,10 +245,25 @@ class View(FrameMethods, ChartMethods):
     def peek(
         self, kind: str, most: int = 10, *, queue: str | None = None, prefix: str = "", after: int | None = None
     ) -> list[dict[str, Any]]:
-        """Return the first `most` rows of each store as dicts. This needs no library.
+        """Return the first rows of each store as dicts. This needs no pandas or polars.
 
-        `kind`: `messages`, `groups`, `queue`, `keys`, `dead_messages` (of the transport) or `dead_queue`. `after`:
-        leave out the messages or dead letters up to this `seq` or `id`. `prefix`: only for keys.
+        Args:
+            kind: The data frame whose columns you want: `"messages"`, `"groups"` or `"dead_messages"` of a transport,
+                `"queue"` or `"dead_queue"` of a localqueue, or `"keys"`.
+            most: The largest number of rows for each store.
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            prefix: Only the keys that start with this text. It applies only to `"keys"`.
+            after: Skip the messages or dead letters up to this `seq` or `id`. With several queues, it needs `queue`.
+
+        Raises:
+            InvalidInput: `kind` is unknown, or `prefix` or `after` does not apply to it.
+            FormatError: The view has no store with this kind of rows.
+
+        Example:
+            ```python
+            for message in view.peek("queue", 3, queue="default"):
+                print(message["id"], message["state"], message["payload"])
+            ```
         """
         if kind not in KINDS:
             raise InvalidInput("kind", f"expected {', '.join(KINDS)}, found {kind!r}")
@@ -187,7 +281,15 @@ class View(FrameMethods, ChartMethods):
         return frames.records(kind, readers, check_int("most", most, at_least=1), prefix, after)
 
     def place(self, store: str) -> StoreLocation:
-        """Return a store by its name, or the only one of a kind. FormatError if this view has none of that kind."""
+        """Return the location of a store: its name, kind, bind and table names.
+
+        Args:
+            store: The name of a store, or a kind of which the view has only one store.
+
+        Raises:
+            FormatError: The view has no store of this kind.
+            InvalidInput: The name is unknown, or the view has several stores of this kind.
+        """
         named = [reader for reader in self._choose(None, None) if reader.place.name == store]
         readers = named or (self._choose(store, None) if store in FORMATS else self._choose(None, store))
         if len(readers) > 1:
@@ -207,9 +309,33 @@ class View(FrameMethods, ChartMethods):
     ) -> Explanation:
         """Explain what a group or message is waiting for, or when a key expires.
 
-        `seq`: a message of a transport. `id`: one of the queue that `queue` names, or else of a localqueue, if any.
-        `queue`: needed if several queues have this group or message. `min_priority`: the value that your workers pass
-        to `claim`. `capped`: count at most 10,000 groups that come first, which is quicker in a large transport.
+        Pass exactly one of `group_id`, `seq`, `id` and `key`. For a call, the explanation also names its deadline. If
+        the message no longer exists, the state is `absent`, and `data["call_state"]` says whether its call has
+        succeeded, was cancelled or has expired.
+
+        Args:
+            group_id: A group of a transport or ordered queue.
+            seq: A message of a transport or ordered queue.
+            id: A message of the queue that `queue` names. Without `queue`, a message of a localqueue, or of a transport
+                if the view has no localqueue.
+            key: A key of the localkv.
+            queue: The name of the queue. It is needed only if several queues have this group or message.
+            min_priority: The value that your workers pass to `claim`.
+            capped: Count at most 10,000 groups that come before this one, which is quicker in a large transport.
+
+        Returns:
+            An explanation with a `state`, a `sentence`, the `data` behind it, and the arguments of a `command` that
+                helps. Print it to get the sentence and the command. In the command, replace `PLACE` with the path or
+                URL of your stores, and add `--prefix` if you have passed `naming=`.
+
+        Raises:
+            InvalidInput: Not exactly one subject was passed, or several queues have it and `queue` is missing.
+
+        Example:
+            ```python
+            sent = charge.options(delay=60).send(engine, order_id=17)
+            print(view.explain(id=sent.id, queue="default"))
+            ```
         """
         asked = [each for each in (group_id, seq, id, key) if each is not None]
         if len(asked) != 1:
@@ -298,7 +424,7 @@ def _ambiguous(readers: list[Reader], reason: str) -> InvalidInput:
 
 
 def _explain(readers: list[Reader], explain: Callable[[Reader], Explanation]) -> Explanation:
-    """Explain a message, group or key in the one store that has it."""
+    """Explain a message, group or key in the one store that has it. InvalidInput if several stores have it."""
     found = [(reader, explain(reader)) for reader in readers]
     present = [(reader, each) for reader, each in found if each.state != "absent"]
     if len(present) > 1:

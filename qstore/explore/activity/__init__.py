@@ -21,10 +21,18 @@ from qstore.validation import HIGHEST_INTEGER, Since, check_choice, check_int, c
 
 
 class Activity:
-    """What the activity stores of a view know about its queues. All lists are empty if there is no such store.
+    """`view.activity`: attempts, totals, workers, pauses and limits as lists of dicts, without pandas or polars.
 
-    Times are datetimes in UTC, and durations are seconds. `queue` is a name in `view.queues`. `since`: seconds or a
-    timedelta before now, or an aware datetime.
+    Each dict has the columns of the data frame that the `View` method of the same name returns. Times are datetimes in
+    UTC, and durations are seconds. All lists are empty if there is no activity store. An unknown queue or an invalid
+    filter raises `InvalidInput`.
+
+    Example:
+        ```python
+        alive = [worker for worker in view.activity.workers() if worker["is_alive"]]
+        served = {queue for worker in alive for queue in worker["queues"]}
+        print("without a worker:", set(view.queues) - served)
+        ```
     """
 
     def __init__(self, choose: Callable[[str | None], Sequence[Reader]]) -> None:
@@ -36,7 +44,7 @@ class Activity:
         return bool(self.sources(None))
 
     def sources(self, queue: str | None) -> list[Source]:
-        """Return the activity stores of all queues, or that of one queue."""
+        """Return the activity stores of all queues, or the activity store of one queue."""
         return sources_of(self._choose(queue))
 
     def attempts(
@@ -53,10 +61,30 @@ class Activity:
         before_id: int | None = None,
         limit: int | None = None,
     ) -> list[Record]:
-        """Return the attempts that match all filters, the newest first. See `View.attempts`.
+        """Return the attempts that match all filters, the newest first, with the keys of `View.attempts`.
 
-        `before_id`: continue after the attempt with this `id`. Each activity store has its own ids, so with several of
-        them this needs `queue`.
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            kind: Only attempts of this task, or of messages of this kind. `""` selects the messages without a kind.
+            outcome: `"succeeded"`, `"failed"` (a retry follows) or `"dead-lettered"`.
+            failed: True selects the outcomes `"failed"` and `"dead-lettered"`, and False selects `"succeeded"`.
+            since: The earliest `started_at`: seconds, a `timedelta` or a text such as `"12h"` before now, or an aware
+                datetime.
+            message_id: Only attempts of the message with this `id` or `seq`.
+            group_id: Only attempts of this group.
+            error: Only attempts whose error contains this text. Case matters.
+            before_id: Only attempts with a lower `id`. Pass the `id` of the last result to get the next page.
+            limit: The largest number of attempts. By default, all that match.
+
+        Raises:
+            InvalidInput: `before_id` was passed without `queue`, but the view has several activity stores, each with
+                its own ids.
+
+        Example:
+            ```python
+            for attempt in view.activity.attempts(failed=True, limit=10):
+                print(attempt["kind"], attempt["error"])
+            ```
         """
         ago = check_since(since)
         conditions = list(
@@ -79,7 +107,19 @@ class Activity:
         return list(islice(found, most))
 
     def totals(self, *, queue: str | None = None, kind: str | None = None, since: Since | None = None) -> list[Record]:
-        """Return the totals of each minute, queue and kind, the oldest first. See `View.totals`."""
+        """Return the totals of each minute, queue and kind, the oldest first, with the keys of `View.totals`.
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            kind: Only attempts of this task, or of messages of this kind. `""` selects the messages without a kind.
+            since: The earliest `minute`: seconds, a `timedelta` or a text such as `"12h"` before now, or an aware
+                datetime.
+
+        Example:
+            ```python
+            print(sum(total["failed"] for total in view.activity.totals(since="1h")))
+            ```
+        """
         ago = check_since(since)
         conditions = totals_of_kind(kind)
         found: list[Record] = []
@@ -89,7 +129,11 @@ class Activity:
         return sorted(found, key=lambda total: (total["minute"], total["queue"], total["kind"]))
 
     def workers(self, *, queue: str | None = None) -> list[Record]:
-        """Return the workers, those that are alive first. See `View.workers`."""
+        """Return the workers, those that are alive first, with the keys of `View.workers`.
+
+        Args:
+            queue: Only the workers of the queue with this name.
+        """
         found: dict[str, Record] = {}
         for source in self.sources(queue):
             for worker in workers_of(source):
@@ -98,15 +142,27 @@ class Activity:
         return sorted(found.values(), key=lambda worker: (not worker["is_alive"], worker["worker_id"]))
 
     def pauses(self, *, queue: str | None = None) -> list[Record]:
-        """Return the paused queues, each with its `queue`, `reason` and `paused_at`."""
+        """Return the paused queues, each with its `queue`, `reason` and `paused_at`.
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+        """
         found = (source.records(source.select(PAUSES)) for source in self.sources(queue))
         return sorted(chain.from_iterable(found), key=lambda pause: pause["queue"])
 
     def limits(self, *, queue: str | None = None, most: int | None = None) -> list[Record]:
-        """Return the calls that run and wait under each limit and key. See `View.limits`.
+        """Return how many calls run and wait under each limit and key, with the keys of `View.limits`.
 
-        `most`: read at most this number of keys of each queue. A key counts once for its running calls, and once for
-        each task that waits.
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            most: Read at most this number of keys of each queue. A key counts once for its running calls, and once for
+                each task that has waiting calls.
+
+        Example:
+            ```python
+            for row in view.activity.limits():
+                print(row["limit"], row["key"], row["waiting"], row["waiting_since"])
+            ```
         """
         most = HIGHEST_INTEGER if most is None else check_int("most", most, at_least=1, at_most=HIGHEST_INTEGER)
         return limits_of(self._choose(queue), most)
@@ -152,7 +208,7 @@ def _attempts(
     before: int | None,
     most: int,
 ) -> Iterator[Record]:
-    """Read page by page, so that no transaction stays open for long."""
+    """Yield the matching attempts page by page, so that no transaction stays open for long."""
     query = source.select(ATTEMPTS).where(*conditions).order_by(ATTEMPTS.c.id.desc())
     if since is not None:
         query = query.where(ATTEMPTS.c.started_at >= source.time(since))

@@ -22,7 +22,7 @@ _STARTED, _ID = ATTEMPTS.c.started_at, ATTEMPTS.c.id
 
 
 class _Position(NamedTuple):
-    """The place of an attempt in the order of all. Two activity stores can have the same time and id."""
+    """The sort key of an attempt. It includes the queue, because two activity stores can have the same time and id."""
 
     started_at: datetime
     id: int
@@ -81,7 +81,7 @@ def _counted(source: Source, stored: str, start: datetime) -> Select[Any]:
 
 
 def _each_queue(sources: Sequence[Source]) -> Generator[Source, None, None]:
-    """Yield a source for each queue. Those of one activity store share a connection."""
+    """Yield a source for each queue. The sources of one activity store share a connection."""
     for source in sources:
         with source.reader.connected() as reader:
             yield from (Source(reader, {stored: name}) for stored, name in source.names.items())

@@ -41,7 +41,7 @@ class _Row(NamedTuple):
 
 
 def waiting_rows(queue: Reader) -> str | None:
-    """Return FROM and WHERE for the calls of a queue that a limit holds back. None if the queue can have no limits."""
+    """Return FROM and WHERE for the calls of a queue that wait for a limit. None if the queue can have no limits."""
     place = queue.place
     if place.naming.native or place.queue is None or not queue.unchecked_activity().has("parked.witness"):
         return None
@@ -50,7 +50,7 @@ def waiting_rows(queue: Reader) -> str | None:
 
 
 def limits_of(queues: Sequence[Reader], most: int = HIGHEST_INTEGER) -> list[Record]:
-    """Return a record for each key under which calls run or wait. Those that have waited longest come first.
+    """Return a record for each limit key under which calls run or wait, the longest wait first.
 
     `most`: the number of rows that are read for each queue.
     """
@@ -82,6 +82,7 @@ def _rows(queue: Reader, most: int) -> list[_Row]:
     with queue.connected() as reader:
         if (waiting := waiting_rows(reader)) is None:
             return []
+        # For a call that waits for a limit, the column `witness` has the epoch milliseconds at which it began to wait.
         query = f"""SELECT * FROM (
             SELECT ltrim(p.key, '{RESUMING}') AS key, kind, 0 AS running, count(*) AS waiting, min(witness) AS since,
                    min(message_id) AS first {waiting} GROUP BY p.key, kind

@@ -1,4 +1,4 @@
-"""Reads the signals that are kept, and those that calls wait for."""
+"""Reads the stored signals, and the signals that calls wait for."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _PARKED = Table("parked", queue="word", message_id="integer", kind="text", reaso
 
 
 def kept_signals(sources: Sequence[Source], search: str | None, most: int) -> list[Record]:
-    """Return the `name`, `value` and `kept_until` of signals, the one that is kept longest first."""
+    """Return the `name`, `value` and `kept_until` of stored signals, the latest `kept_until` first."""
     columns, found = _SIGNALS.c, list[Record]()
     for source in sources:
         value = func.substr(columns.value, 1, PREVIEW).label("value")
@@ -30,7 +30,7 @@ def kept_signals(sources: Sequence[Source], search: str | None, most: int) -> li
 
 
 def awaited_signals(sources: Sequence[Source], search: str | None, most: int) -> list[Record]:
-    """Return the `name` of a signal for each call that waits for it: `queue`, `message_id`, `kind` and `until`."""
+    """Return a record for each call that waits for a signal: `name`, `queue`, `message_id`, `kind` and `until`."""
     columns, found = _PARKED.c, list[Record]()
     is_waiting = columns.reason == "signal", columns.key != ""  # without a key, the call already has the value
     for source in sources:
@@ -45,5 +45,5 @@ def _contains(name: ColumnElement[str], search: str | None) -> ColumnElement[boo
 
 
 def _time(epoch: float) -> datetime:
-    """`keep` and `timeout` can end after the last year of a datetime."""
+    """Convert epoch seconds to a datetime. A later time than the year 9999, from `keep` or `timeout`, is capped."""
     return utc(min(epoch, sql.LAST_SECOND))

@@ -1,4 +1,4 @@
-"""What the activity store knows about one queue, for `explain` and `doctor`. Times are epoch seconds."""
+"""Reads the pause, workers and last attempts of one queue, for `explain` and `doctor`. Times are epoch seconds."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Pause(NamedTuple):
 
 
 class SeenWorker(NamedTuple):
-    """A worker of the queue. `kinds` is None if it takes any. `messages`: the ids that it had when it was seen."""
+    """The last heartbeat of a worker. `kinds`: None if it handles any kind. `messages`: the ids it was handling."""
 
     worker_id: str
     kinds: list[str] | None
@@ -38,7 +38,7 @@ class SeenWorker(NamedTuple):
 
 
 class LastAttempt(NamedTuple):
-    """The last failure or success of a message, and how many of them it has had."""
+    """The last failure or success of a message. `times`: how many attempts of the message had such an outcome."""
 
     times: int
     error: str | None
@@ -63,7 +63,7 @@ class Situation:
 
     @property
     def known_kinds(self) -> set[str] | None:
-        """The kinds that the living workers know. None if one of them takes any, or if there is no such worker."""
+        """The kinds that the living workers handle. None if a worker handles any kind, or if no worker is alive."""
         if not self.alive or any(each.kinds is None for each in self.alive):
             return None
         return {kind for each in self.alive for kind in each.kinds or ()}
@@ -89,7 +89,7 @@ class Situation:
         return self.source.fetch(query, self.now, **binds)
 
     def ago(self, time: float) -> str:
-        """Format the time since then."""
+        """Format the duration from a time until now."""
         return format_duration(max(self.now - time, 0))
 
     def describe_life(self, worker: SeenWorker) -> str:

@@ -22,7 +22,7 @@ _TYPES: dict[Kind, Any] = {"integer": BigInteger, "number": Float, "instant": Da
 
 
 class Table:
-    """The columns of a table. They belong to no table in SQL, because its name depends on the mount."""
+    """The columns of a table in the activity store. They are bound to no SQL table, whose name depends on the mount."""
 
     def __init__(self, name: str, /, **kinds: Kind) -> None:
         self.name = name
@@ -77,7 +77,7 @@ PAUSES = Table("pauses", queue="word", reason="text", paused_at="instant")
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """An activity store, and those of its queues that a call asks for."""
+    """An activity store, and the queues whose rows are to be read from it."""
 
     reader: Reader
     names: dict[str, str]
@@ -119,7 +119,7 @@ class Source:
         return next(iter(self.names.values())) if self._has_one_queue else self.names[stored]
 
     def names_among(self, stored: Sequence[str]) -> dict[str, str]:
-        """Return the part of `names` for the queues of a worker."""
+        """Return the entries of `names` for the queues that a worker has recorded."""
         known = {name: self.names[name] for name in stored if name in self.names}
         return {name: self.name_of(name) for name in stored} if self._has_one_queue and not known else known
 
@@ -129,7 +129,7 @@ class Source:
 
     @property
     def _has_one_queue(self) -> bool:
-        """Whether this is the file of one queue. All rows are its own then, also after the file was renamed."""
+        """Whether this is the file of one queue. All rows then belong to that queue, even in a renamed file."""
         return self.reader.place.naming.native
 
 

@@ -28,7 +28,7 @@ Series = dict[int, float]
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """Figures for periods of `step` seconds. The series None stands for all that have none of their own."""
+    """The data of a chart, in periods of `step` seconds. The series None adds up all less frequent values."""
 
     step: int = STEPS[0]
     periods: range = range(0)
@@ -38,7 +38,7 @@ class Timeline:
 
 
 class _Window:
-    """The rows of a table that a chart shows: those from `since`, or from the first one, until now."""
+    """The rows of a table that a chart shows: from `since`, or from the first row, until now."""
 
     def __init__(
         self, sources: Sequence[Source], table: Table, since: Since | None, *conditions: ColumnElement[bool]

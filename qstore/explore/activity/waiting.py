@@ -13,7 +13,7 @@ from qstore.explore.rows.reading import Reader
 
 
 def has_calls_revision(reader: Reader) -> bool:
-    """Whether the activity store has the revision for calls that wait."""
+    """Whether the queue's activity store has the revision `activity.v1.1`, which stores parked calls and steps."""
     return (activity := reader.activity()) is not None and activity.has("calls")
 
 
@@ -26,7 +26,7 @@ def waits_for(reader: Reader, situation: Situation | None, id: int) -> str | Non
 
 
 def parked_ids(situation: Situation | None) -> list[int]:
-    """Return the parked calls of a queue whose activity store has the revision for them."""
+    """Return the ids of the parked calls of a queue. Its activity store must have the revision `activity.v1.1`."""
     if situation is None:
         return []
     rows = situation.rows("SELECT message_id, until FROM {parked} WHERE queue = :queue")

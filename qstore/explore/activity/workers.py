@@ -13,7 +13,7 @@ from sqlalchemy import ColumnElement, and_
 from qstore.explore.activity.tables import WORKERS, Record, Source, utc
 
 ALIVE_FOR = 60
-"""Seconds after its last sign of life for which a worker counts as alive."""
+"""Seconds after its last heartbeat for which a worker counts as alive."""
 
 
 def is_alive(since: datetime | ColumnElement[Any]) -> ColumnElement[bool]:

@@ -28,29 +28,62 @@ __all__ = ["Browse", "Count", "Counts", "Matches", "Page"]
 
 
 class Browse:
-    """Counts that stop at 10,000, and pages of rows whose filters stop after 100,000 rows. This needs no library.
+    """`view.browse`: counts and pages of rows that stay quick with a million messages. The dashboard uses them.
 
-    `queue` is a name in `view.queues`. Times are datetimes in UTC. `after`: that of the previous `Page`. A page has the
-    first 200 characters of each payload, and its `size` in bytes.
+    Counts stop at 10,000, and a filter stops after it has searched 100,000 rows. Rows are plain dicts, so this needs no
+    pandas or polars. Times are datetimes in UTC. A page has the first 200 characters of each payload or value, and its
+    whole `size` in bytes. An unknown queue or an invalid filter raises `InvalidInput`.
+
+    The `kind` of a message is the text in that field of its payload. On PostgreSQL, the rest of the payload need not be
+    valid JSON. A transport that qstore has never opened lacks the indexes, so there each method reads all messages.
+
+    Example:
+        ```python
+        page = view.browse.messages("default", most=2)
+        while page.after is not None:
+            page = view.browse.messages("default", most=2, after=page.after)
+        ```
     """
 
     def __init__(self, choose: Callable[[str | None, str | None], Sequence[Reader]], activity: Activity) -> None:
         self._choose, self._activity = choose, activity
 
     def steps(self, queue: str, id: int) -> list[tuple[str, str, str | None]]:
-        """Return the name, kind and JSON result of each step of a call, oldest first."""
+        """Return the stored checkpoints of a queued, running or dead call, oldest first.
+
+        `Tasks.steps` returns them decoded, and also for a call that has finished.
+
+        Args:
+            queue: The name of a queue, one of `view.queues`.
+            id: The id of the call's message.
+
+        Returns:
+            The name, the kind and the stored JSON result of each checkpoint.
+        """
         return steps_of(self._queue(queue), id)
 
     def parked(self, queue: str, ids: Sequence[int]) -> dict[int, str]:
-        """Return what each of these calls waits for, if it is parked."""
+        """Return the reason in words for each of these calls that is parked, by its id."""
         return parked_among(self._queue(queue), [check_id("ids", id) for id in ids])
 
     def now(self) -> datetime:
-        """Return the time of the stores: that of this machine, or on PostgreSQL that of the server."""
+        """Return the current time of the stores: the clock of this machine, or on PostgreSQL that of the server."""
         return start_of(self._choose(None, None)[0], 0)
 
     def counts(self, queue: str | None = None) -> list[Counts]:
-        """Count the messages of each queue, or of one, by their state."""
+        """Count the messages of each queue by their state, up to 10,000 for each state.
+
+        With more than 100,000 messages in flight or delayed, only those that are due first are counted.
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+
+        Example:
+            ```python
+            for counts in view.browse.counts():
+                print(counts.name, counts.backlog, counts.dead)  # such as 12 or 10,000+
+            ```
+        """
         return [listing.count_queue(each) for each in self._choose(None, queue) if each.place.kind.is_queue]
 
     def messages(
@@ -63,11 +96,29 @@ class Browse:
         after: int | None = None,
         most: int = 50,
     ) -> Page:
-        """Return the messages that match all filters, in order of their ids.
+        """Return a page of the messages that match all filters, in the order of their ids.
 
-        Each has `id`, `state`, `kind`, `group_id`, `attempt` (its deliveries so far), `payload`, `size`, `enqueued_at`,
-        `due_at` (the end of its lease or delay) and `locked_by`. What a store does not record is None. In the
-        transport, a search for ready, waiting or orphaned messages stops after 10,000 rows.
+        Each row has `id`, `state`, `kind`, `group_id`, `attempt` (its deliveries so far), `payload`, `size`,
+        `enqueued_at`, `due_at` (the end of its lease or delay) and `locked_by`. A value that the store does not record
+        is None.
+
+        Args:
+            queue: The name of a queue, one of `view.queues`.
+            state: Only messages in this state, as for `View.messages` or `View.queue`. In a transport, a search for
+                ready, waiting or orphaned messages stops after 10,000 rows.
+            kind: Only messages with this text in the field `kind` of their payload, such as the name of a task.
+            group_id: Only the messages of this group.
+            after: `Page.after` of the previous page.
+            most: The largest number of rows to return, from 1 to 10,000.
+
+        Raises:
+            InvalidInput: The queue does not have this state, or has no groups.
+
+        Example:
+            ```python
+            page = view.browse.messages("default", state="ready", kind="charge")
+            print([row["id"] for row in page.rows])
+            ```
         """
         reader = self._queue(queue)
         has_groups = reader.place.kind.has_groups
@@ -83,9 +134,21 @@ class Browse:
             return listing.messages(connected, state, kind, group_id, _after(after), _most(most))
 
     def message(self, queue: str, id: int) -> dict[str, Any] | None:
-        """Return a message with up to 64 KiB of its payload, and whether that `is_cut`. None if there is none.
+        """Return one message or dead letter, with up to 64 KiB of its payload.
 
-        A dead letter has the state `dead`, a `reason` and `dead_at`.
+        Args:
+            queue: The name of a queue, one of `view.queues`.
+            id: The `id` or `seq` of the message.
+
+        Returns:
+            A dict with the keys of `messages`, or None if there is no such message. `is_cut` says whether the payload
+                is longer. A dead letter has the state `dead`, a `reason` and `dead_at`.
+
+        Example:
+            ```python
+            sent = charge.send(engine, order_id=17)
+            print(view.browse.message("default", sent.id))
+            ```
         """
         with self._queue(queue).connected() as reader:
             return listing.message(reader, check_id("id", id))
@@ -101,9 +164,25 @@ class Browse:
         after: int | None = None,
         most: int = 50,
     ) -> Page:
-        """Return the dead letters that match the filters of `View.dead_letters`, in order of their ids.
+        """Return a page of the dead letters that match all filters, in the order of their ids.
 
-        Each has `id`, `kind`, `group_id`, `attempt`, `reason`, `dead_at`, `payload` and `size`.
+        Each row has `id`, `kind`, `group_id`, `attempt`, `reason`, `dead_at`, `payload` and `size`.
+
+        Args:
+            queue: The name of a queue, one of `view.queues`.
+            reason: Only dead letters whose reason contains this text. Case matters, and an empty text is refused.
+            exact_reason: Only dead letters with exactly this reason.
+            kind: Only messages with this text in the field `kind` of their payload, such as the name of a task.
+            older_than: Only messages that became dead letters at least this long ago: seconds, a `timedelta` or a text
+                such as `"7d"`.
+            after: `Page.after` of the previous page.
+            most: The largest number of rows to return, from 1 to 10,000.
+
+        Example:
+            ```python
+            for row in view.browse.dead_letters("default", kind="charge").rows:
+                print(row["id"], row["reason"])
+            ```
         """
         with self._queue(queue).connected() as reader:
             chosen = filter_dead_letters(reader, reason, kind, older_than, exact_reason)
@@ -118,7 +197,23 @@ class Browse:
         kind: str | None = None,
         older_than: Seconds | None = None,
     ) -> Matches:
-        """Count the dead letters that match the same filters, in all and for each reason."""
+        """Count the matching dead letters among the first 100,000 of a queue, in total and for each reason.
+
+        Args:
+            queue: The name of a queue, one of `view.queues`.
+            reason: Only dead letters whose reason contains this text. Case matters, and an empty text is refused.
+            exact_reason: Only dead letters with exactly this reason.
+            kind: Only messages with this text in the field `kind` of their payload, such as the name of a task.
+            older_than: Only messages that became dead letters at least this long ago: seconds, a `timedelta` or a text
+                such as `"7d"`.
+
+        Example:
+            ```python
+            matches = view.browse.dead_matches("default", kind="charge")
+            counted = view.dead_letters(queue="default", kind="charge").batches(up_to=matches.up_to)
+            print(matches.count, list(counted))
+            ```
+        """
         with self._queue(queue).connected() as reader:
             return listing.dead_matches(filter_dead_letters(reader, reason, kind, older_than, exact_reason))
 
@@ -131,20 +226,54 @@ class Browse:
         before: str | None = None,
         most: int = 50,
     ) -> Page:
-        """Return failed attempts as `view.activity.attempts` does, the newest first. `before`: a page's `after`."""
+        """Return a page of failed attempts, the newest first, with the keys of `View.attempts`.
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            kind: Only attempts of this task, or of messages of this kind. `""` selects the messages without a kind.
+            error: Only attempts whose error contains this text. Case matters.
+            before: `Page.after` of the previous page.
+            most: The largest number of rows to return, from 1 to 10,000.
+
+        Example:
+            ```python
+            print([row["error"] for row in view.browse.failures(kind="charge").rows])
+            ```
+        """
         conditions = list(attempts_with(kind=kind, error=error))
         return page_of_failures(self._activity.sources(queue), conditions, before, _most(most))
 
     def errors(self, queue: str | None = None, *, since: Since = 3600, most: int = 5) -> list[dict[str, Any]]:
-        """Return the most frequent errors among the newest failures: `queue`, `kind`, `error`, `count` and `last`.
+        """Return the most frequent errors among the newest 10,000 failures of each queue.
 
-        Errors that differ only in ids, numbers or addresses count as one. `error` is one of them, and `pattern` has `…`
-        where they differ.
+        Each dict has `queue`, `kind`, `error`, `pattern`, `count` and `last` (the time of the last failure). Errors
+        that differ only in ids, numbers or addresses count as one: `error` is the most frequent of them, and `pattern`
+        has `…` where they differ.
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            since: The earliest start of a failed attempt: seconds, a `timedelta` or a text such as `"12h"` before now,
+                or an aware datetime.
+            most: The largest number of rows to return, from 1 to 10,000.
+
+        Example:
+            ```python
+            for error in view.browse.errors(since="1d"):
+                print(error["count"], error["pattern"])
+            ```
         """
         return frequent_errors(self._activity.sources(queue), _since(since), _most(most))
 
     def minutes(self, queue: str | None = None, *, since: Since = 3600) -> list[dict[str, Any]]:
-        """Return the totals of all kinds, the oldest first: `minute`, `queue`, `succeeded`, `failed` and `backlog`."""
+        """Return the totals of each minute and queue, added up over all kinds, the oldest first.
+
+        Each dict has `minute`, `queue`, `succeeded`, `failed` and `backlog`.
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            since: The earliest `minute`: seconds, a `timedelta` or a text such as `"12h"` before now, or an aware
+                datetime.
+        """
         ago, columns, found = _since(since), TOTALS.c, list[dict[str, Any]]()
         sums = [cast(func.sum(columns[name]), BigInteger).label(name) for name in ("succeeded", "failed")]
         for source in self._activity.sources(queue):
@@ -156,9 +285,21 @@ class Browse:
         return sorted(found, key=lambda total: (total["minute"], total["queue"]))
 
     def keys(self, prefix: str = "", *, store: str | None = None, after: str | None = None, most: int = 50) -> Page:
-        """Return the keys with a prefix in order: `key`, `state`, `size`, `value` as text, and `expires_at`.
+        """Return a page of keys in sorted order, each with `key`, `state`, `size`, `value` (as text) and `expires_at`.
 
-        `store`: the name of a localkv, if the view has several.
+        Args:
+            prefix: Only the keys that start with this text.
+            store: The name of a localkv. It is needed only if the view has several.
+            after: `Page.after` of the previous page.
+            most: The largest number of rows to return, from 1 to 10,000.
+
+        Raises:
+            FormatError: The view has no localkv.
+
+        Example:
+            ```python
+            print([row["key"] for row in view.browse.keys("user:").rows])
+            ```
         """
         check_text("prefix", prefix, or_empty=True)
         if after is not None:
@@ -166,16 +307,38 @@ class Browse:
         return listing.keys(self._localkv(store), prefix, after, _most(most))
 
     def key(self, key: str, *, store: str | None = None) -> dict[str, Any] | None:
-        """Return a key with up to 64 KiB of its value, and whether that `is_cut`. None if there is none."""
+        """Return one key, with up to 64 KiB of its value.
+
+        Args:
+            key: The key.
+            store: The name of a localkv. It is needed only if the view has several.
+
+        Returns:
+            A dict like a row of `keys`, or None if there is no such key. `is_cut` says whether the value is longer. In
+                the format `localkv.v2`, it also has the stored `version`.
+
+        Raises:
+            FormatError: The view has no localkv.
+        """
         return listing.key(self._localkv(store), check_text("key", key, or_empty=True))
 
     def schedules(self) -> list[dict[str, Any]]:
         """Return the schedules that workers have stored, also those that the application no longer has.
 
-        Each has `name`, `task`, `queue`, `definition`, `last_tick`, `last_sent`, `next_tick` (in the past if it is
-        overdue), and whether it `has_worker` that is alive. `can_run`: a worker has stored its message. `last_call`:
-        `queue`, `id` and `sent_at` of its latest call, or None. `last_outcome`: the state of this call, or None if
-        nothing is known.
+        Each dict has `name`, `task`, `queue`, `definition`, and these keys:
+
+        - `last_tick`, `last_sent`: the last tick that a worker has handled, and the last tick whose call it has sent
+        - `next_tick`: it is in the past if it is overdue
+        - `has_worker`: whether a worker with this schedule is alive
+        - `can_run`: whether a worker has stored the message that "Run now" in the dashboard sends
+        - `last_call`: the `queue`, `id` and `sent_at` of the latest call, or None
+        - `last_outcome`: the state of that call, or None if it is not known
+
+        Example:
+            ```python
+            for schedule in view.browse.schedules():
+                print(schedule["name"], schedule["next_tick"], schedule["last_outcome"])
+            ```
         """
         readers, found = self._choose(None, None), []
         alive = [worker for worker in self._activity.workers() if worker["is_alive"]]

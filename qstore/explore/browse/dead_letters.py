@@ -16,31 +16,59 @@ from qstore.explore.rows.states import microseconds
 from qstore.validation import HIGHEST_INTEGER, check_int
 
 BATCH = 1000
-"""Dead letters that one transaction returns or deletes. Other writers get their turn between two batches."""
+"""The dead letters that one transaction redrives or deletes. Other writers can write between two batches."""
 
 _COUNTED = (Column("reason", "text"), Column("count", "integer"), Column("first", "instant"), Column("last", "instant"))
 
 
 class DeadLetters:
-    """The dead letters of one queue that match the filters of `View.dead_letters`. Each method reads them again."""
+    """The dead letters of one queue that match the filters of `View.dead_letters`.
+
+    Each method runs a new query, so two results can differ while workers run.
+
+    Example:
+        ```python
+        dead = view.dead_letters(queue="default", kind="charge")
+        print(dead.count(), dead.by_error(3))
+        ```
+    """
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
 
     def count(self) -> int:
-        """Return how many there are."""
+        """Return the number of matching dead letters."""
         return sum(count for (count,) in self._select("count(*)"))
 
     def by_error(self, most: int | None = None) -> list[dict[str, Any]]:
-        """Like `by_reason`, but reasons that differ only in ids, numbers or addresses count as one.
+        """Count the dead letters by reason, and merge reasons that differ only in ids, numbers or addresses.
 
-        `reason` is one of them, and `pattern` has `…` where they differ.
+        Args:
+            most: The largest number of groups to return. By default, all of them.
+
+        Returns:
+            Dicts as in `by_reason`, the largest count first. `reason` is the most frequent reason of the group, and
+                `pattern` has `…` where its reasons differ.
+
+        Example:
+            ```python
+            for error in view.dead_letters(queue="default").by_error():
+                print(error["count"], error["pattern"])
+            ```
         """
         limit = _limit(most)
         return [joined(group, "reason") for group in similar_groups(self.by_reason(), "reason")[:limit]]
 
     def by_reason(self, most: int | None = None) -> list[dict[str, Any]]:
-        """Return the `count` of each `reason`, with the times of its `first` and `last` dead letter, largest first."""
+        """Count the dead letters by their exact reason.
+
+        Args:
+            most: The largest number of reasons to return. By default, all of them.
+
+        Returns:
+            A dict for each `reason`, with its `count` and the times of its `first` and `last` dead letter. The largest
+                count comes first.
+        """
         per_second = 1 if self._reader.place.kind.in_seconds else 1000
         first, last = (microseconds(f"{each}(dead_at)", per_second) for each in ("min", "max"))
         reason = "CAST(reason AS BLOB)" if has_one_writer(self._reader.place.engine.dialect) else "reason"
@@ -48,15 +76,32 @@ class DeadLetters:
         return to_dicts(_COUNTED, self._select(f"{reason}, count(*), {first}, {last}", rest, most=_limit(most)))
 
     def rows(self, most: int = 20, *, after: int | None = None) -> list[dict[str, Any]]:
-        """Return the first ones, or those after an id, as `View.peek` does."""
+        """Return the first matching dead letters as dicts, with the columns of `View.dead_queue` or `dead_messages`.
+
+        Args:
+            most: The largest number of dead letters.
+            after: Skip the dead letters up to this `id` or `seq`.
+        """
         if after is not None:
             after = check_id("after", after)
         return frames.records(self._reader.place.kind.dead_kind, [self._reader], _limit(most), "", after)
 
     def batches(self, size: int = BATCH, *, most: int | None = None, up_to: int | None = None) -> Iterator[list[int]]:
-        """Yield their ids in ascending order, in lists for `redrive` or `delete_dead_letters`. No list is empty.
+        """Yield the ids of the matching dead letters in ascending order, for `redrive` or `delete_dead_letters`.
 
-        Each id comes once, also if its message becomes a dead letter again meanwhile. `up_to`: the highest id.
+        No list is empty. Each id comes once, also if its message becomes a dead letter again meanwhile.
+
+        Args:
+            size: The largest number of ids in one list.
+            most: The largest number of ids in all lists together.
+            up_to: The highest id, such as `Matches.up_to`.
+
+        Example:
+            ```python
+            queue = tasks.stores.localqueue(engine, name="default")
+            for ids in view.dead_letters(queue="default", kind="charge").batches():
+                queue.redrive(ids)
+            ```
         """
         key, size, after = self._reader.place.kind.key, check_int("size", size, at_least=1), -HIGHEST_INTEGER
         last = HIGHEST_INTEGER if up_to is None else check_id("up_to", up_to)

@@ -25,7 +25,7 @@ _ON_SERVER = text("""
 
 
 class KnownStores:
-    """The stores of one target, for many short views. Finding them takes many statements for each queue."""
+    """A cache of the stores in one target, for short-lived views. Finding them takes many statements for each queue."""
 
     def __init__(self, naming: Naming | None) -> None:
         self._naming = naming

@@ -28,10 +28,10 @@ from qstore.queues.states import attempts
 from qstore.validation import HIGHEST_INTEGER
 
 IN_LIST = 200
-"""The characters of a payload or value in a page."""
+"""The most characters of a payload or value in a page."""
 
 ALONE = 64 * 1024
-"""The bytes of the payload or value of a single message or key."""
+"""The most bytes of a payload or value when a single message or key is read."""
 
 MOST_REASONS = 50
 
@@ -167,7 +167,10 @@ def _of_both(reader: Reader) -> tuple[Column, ...]:
 
 
 def _narrowed_by_index(reader: Reader, state: str) -> Reader:
-    """If an index has few messages that can be in this state, read only these. They can be anywhere in the queue."""
+    """Restrict a reader to the messages that can be in a state, if an index finds at most `CAP` of them.
+
+    They can be anywhere in the queue, so a search in the order of ids could stop before it reaches them.
+    """
     if state in ("in flight", "delayed"):
         found = lookups.held(reader)
         if reader.place.kind.has_groups and not has_one_writer(reader.place.engine.dialect):
@@ -193,7 +196,10 @@ def _page(
     searched: int,
     **binds: object,
 ) -> Page:
-    """The conditions of `among` have an index. `filters` have none, so they get a limited number of rows."""
+    """Return a page of the rows after an id that meet the conditions of `among` and the `filters`.
+
+    The conditions of `among` have an index. `filters` have none, so they are applied to at most `searched` rows.
+    """
     key, after = among.place.kind.key, _LOWEST if after is None else after
     last = _last(among, table, after, searched if filters else most)
     chosen = among.where(
@@ -209,7 +215,7 @@ def _page(
 
 
 def _last(reader: Reader, table: str, after: int, count: int) -> int | None:
-    """Return the last of the next `count` ids. None if no row follows it."""
+    """Return the last of the `count` ids that follow `after`. None if no further row follows it."""
     key = reader.place.kind.key
     following = reader.where(f"{key} > :after", after=after, skipped=count - 1)
     rows = _rows(following, table, [Column("id", "integer", key)], f"ORDER BY m.{key} LIMIT 2 OFFSET :skipped")

@@ -26,14 +26,34 @@ class ChartMethods(ABC):
     activity: Activity
 
     def plot_depth(self, *, queue: str | None = None, ax: Axes | None = None) -> Axes:
-        """Draw a bar for each store with its number of rows in each state."""
+        """Draw a bar for each store with its number of rows in each state.
+
+        Args:
+            queue: Only the queue with this name. By default, all stores.
+            ax: The matplotlib axes to draw on. By default, a new figure is created.
+
+        Example:
+            ```python
+            view.plot_depth().set_title("The shop's queues")
+            ```
+        """
         drawn: Axes = _drawing("plots").depth(summarise_each(self._choose(None, queue)), ax)
         return drawn
 
     def plot_age(self, *, queue: str | None = None, ax: Axes | None = None) -> Axes:
-        """Draw the ages of the messages in localqueues. Without one, the time since the last claim of each group.
+        """Draw how long ago the messages of localqueues and unordered queues were sent.
 
-        The transport does not store when a message was published.
+        A transport does not store when a message was published. So if the view has only transports, or `queue` names
+        one, the chart shows the time since the last claim of each group.
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            ax: The matplotlib axes to draw on. By default, a new figure is created.
+
+        Example:
+            ```python
+            view.plot_age(queue="default")
+            ```
         """
         kind = "queue" if any(each.place.kind.has_ages for each in self._choose(None, queue)) else "groups"
         readers = self._choose(KINDS[kind].store, queue)
@@ -42,7 +62,24 @@ class ChartMethods(ABC):
         return drawn
 
     def plot_groups(self, *, queue: str | None = None, most: int | None = 20, ax: Axes | None = None) -> Axes:
-        """Draw the groups with the most messages (`most`: how many groups), split by the state of their messages."""
+        """Draw a bar for each of the groups with the most messages, split by the state of the messages.
+
+        Args:
+            queue: Only the transport or ordered queue with this name. By default, all of them.
+            most: The number of groups to draw. None draws all of them.
+            ax: The matplotlib axes to draw on. By default, a new figure is created.
+
+        Raises:
+            FormatError: The view has no transport and no ordered queue.
+
+        Example:
+            ```python
+            with qstore.TransportRepository.open("data", event_type=dict) as transport:
+                transport.publish("order-17", {"kind": "paid", "data": {"total": 30}})
+            with qstore.open_view("data") as view:
+                view.plot_groups(most=10)
+            ```
+        """
         limit = HIGHEST_INTEGER if most is None else min(check_int("most", most, at_least=0), HIGHEST_INTEGER)
         drawn: Axes = _drawing("plots").groups(
             *aggregates.largest_groups(self._choose(TRANSPORT.name, queue), limit), ax
@@ -52,7 +89,23 @@ class ChartMethods(ABC):
     def plot_throughput(
         self, *, queue: str | None = None, kind: str | None = None, since: Since | None = None, ax: Axes | None = None
     ) -> Axes:
-        """Draw how many attempts succeeded and failed over time. The filters are those of `attempts`."""
+        """Draw how many attempts succeeded and failed over time.
+
+        In all charts over time, a bar or point covers a minute, or a longer period if the chart would need more than
+        120 of them.
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            kind: Only attempts of this task, or of messages of this kind. `""` selects the messages without a kind.
+            since: The start of the chart: seconds, a `timedelta` or a text such as `"12h"` before now, or an aware
+                datetime. By default, the first record.
+            ax: The matplotlib axes to draw on. By default, a new figure is created.
+
+        Example:
+            ```python
+            view.plot_throughput(since="12h")
+            ```
+        """
         sources = self.activity.sources(queue)
         timeline = timelines.throughput(sources, kind, since)
         drawn: Axes = _drawing("timeline_plots").throughput(
@@ -69,7 +122,24 @@ class ChartMethods(ABC):
         by: Literal["error", "kind", "queue"] = "error",
         ax: Axes | None = None,
     ) -> Axes:
-        """Draw the failed attempts over time. The six most frequent errors or kinds have colours of their own."""
+        """Draw the failed attempts over time, split by error, kind or queue.
+
+        The six most frequent errors or kinds get colours of their own, and the others share one. This chart counts the
+        attempts that are still stored, while the other charts over time use the totals.
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            kind: Only attempts of this task, or of messages of this kind. `""` selects the messages without a kind.
+            since: The start of the chart: seconds, a `timedelta` or a text such as `"12h"` before now, or an aware
+                datetime. By default, the first record.
+            by: What the colours stand for. Errors that differ only in ids, numbers or addresses count as one.
+            ax: The matplotlib axes to draw on. By default, a new figure is created.
+
+        Example:
+            ```python
+            view.plot_failures(by="kind", since="12h")
+            ```
+        """
         sources = self.activity.sources(queue)
         timeline = timelines.failures(sources, kind, since, by)
         drawn: Axes = _drawing("timeline_plots").failures(
@@ -80,7 +150,22 @@ class ChartMethods(ABC):
     def plot_durations(
         self, *, queue: str | None = None, kind: str | None = None, since: Since | None = None, ax: Axes | None = None
     ) -> Axes:
-        """Draw the mean and the longest duration of attempts over time, for the six kinds that took the most time."""
+        """Draw the mean and the longest duration of attempts over time, for each kind.
+
+        The six kinds that took the most time get lines of their own, and the others share one.
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            kind: Only attempts of this task, or of messages of this kind. `""` selects the messages without a kind.
+            since: The start of the chart: seconds, a `timedelta` or a text such as `"12h"` before now, or an aware
+                datetime. By default, the first record.
+            ax: The matplotlib axes to draw on. By default, a new figure is created.
+
+        Example:
+            ```python
+            view.plot_durations(kind="charge")
+            ```
+        """
         sources = self.activity.sources(queue)
         timeline = timelines.durations(sources, kind, since)
         drawn: Axes = _drawing("timeline_plots").durations(
@@ -89,7 +174,21 @@ class ChartMethods(ABC):
         return drawn
 
     def plot_backlog(self, *, queue: str | None = None, since: Since | None = None, ax: Axes | None = None) -> Axes:
-        """Draw the number of ready messages of each queue over time. Workers count them, so without one it has gaps."""
+        """Draw the number of ready messages of each queue over time.
+
+        Workers count the backlog, so a line has a gap while no worker runs.
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            since: The start of the chart: seconds, a `timedelta` or a text such as `"12h"` before now, or an aware
+                datetime. By default, the first record.
+            ax: The matplotlib axes to draw on. By default, a new figure is created.
+
+        Example:
+            ```python
+            view.plot_backlog(since="1d")
+            ```
+        """
         sources = self.activity.sources(queue)
         timeline = timelines.backlog(sources, since)
         drawn: Axes = _drawing("timeline_plots").backlog(timeline, _scope(queue, None), _empty(sources, "backlog"), ax)
@@ -97,7 +196,7 @@ class ChartMethods(ABC):
 
     @abstractmethod
     def _choose(self, store: str | None, queue: str | None) -> list[Reader]:
-        """Return the readers of a kind of store (None: of all kinds), or that of one queue. There is at least one."""
+        """Return the readers of one kind of store (None: all kinds), or of one queue. The list is never empty."""
 
 
 def _scope(queue: str | None, kind: str | None) -> str:

@@ -51,7 +51,7 @@ def groups(shown: Sequence[tuple[str, str, int]], total: int, ax: Axes | None) -
 
 
 def _states_in_group(state: str, messages: int) -> dict[str, int]:
-    """Return the number of messages by state. One message of a group is in the state of the group: the others wait."""
+    """Return a group's number of messages by state. Its first message has the group's state, and the others wait."""
     if state in ("in flight", "delayed", "ready"):
         return {state: 1, "waiting": messages - 1}
     return {state: messages}

@@ -27,7 +27,7 @@ class Figures:
     total_duration: float = 0
     longest_duration: float | None = None
     waits: int = 0
-    """The first attempts in the history whose call has a time of sending."""
+    """The number of measured waiting times: first attempts in the history whose call has a `sent_at`."""
     total_wait: float = 0
     longest_wait: float | None = None
     queues: set[str] = field(default_factory=set)
@@ -39,12 +39,12 @@ class Figures:
 
     @property
     def mean_duration(self) -> float | None:
-        """How long an attempt took."""
+        """The mean duration of an attempt."""
         return self.total_duration / self.attempts if self.attempts else None
 
     @property
     def mean_wait(self) -> float | None:
-        """How long a call waited between its `send` and its first attempt."""
+        """The mean time between the `send` of a call and its first attempt."""
         return self.total_wait / self.waits if self.waits else None
 
     def add(self, other: Figures) -> None:
@@ -58,12 +58,12 @@ class Figures:
 
 
 def records_calls(source: Source) -> bool:
-    """Whether the activity store has the revision with which attempts know when their call was sent."""
+    """Whether the activity store has the revision `activity.v1.1`, in which attempts record their call's `sent_at`."""
     return source.reader.has("attempts.sent_at")
 
 
 def by_task(sources: Sequence[Source], start: datetime) -> dict[str, Figures]:
-    """Add up the attempts of each task since a full minute."""
+    """Add up the attempts of each task since `start`, which must be a full minute."""
     found = defaultdict[str, Figures](Figures)
     for source in sources:
         for task, figures in (*_totals(source, start, TOTALS.c.kind), *_waits(source, start, ATTEMPTS.c.kind)):

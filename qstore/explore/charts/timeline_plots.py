@@ -22,7 +22,7 @@ COLOURS_OF_FAILURES = ("#D55E00", "#E69F00", "#CC79A7", "#56B4E9", "#009E73", "#
 GREY = "#999999"
 
 MARKERS = "os^Dv"
-"""Tell lines apart if there are more than colours."""
+"""The point markers that tell lines apart if there are more lines than colours."""
 
 PERIODS = {60: "minute", 300: "5 minutes", 900: "15 minutes", 3_600: "hour", 21_600: "6 hours", 86_400: "day"}
 

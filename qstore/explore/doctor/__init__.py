@@ -35,12 +35,28 @@ __all__ = ["Finding", "doctor", "examine"]
 
 
 def doctor(target: Target | Bind, *, naming: Naming | None = None, queue: str | None = None) -> list[Finding]:
-    """List the problems of stores, or of your own engine, and then hints. The list is empty if there are none.
-
-    `queue`: check only the queue with this name, and its database.
+    """Check stores, their workers and their database, and report what is wrong.
 
     This writes nothing, but it reads all messages. If SQLite's write-ahead log is large, it also watches for half a
-    second which processes read from the file.
+    second which processes read from the file. A store that cannot be opened or read is reported as a finding.
+
+    Args:
+        target: A file, a data directory, a URL, or a sync bind, as for `open_view`. If it is your own SQLite engine,
+            the settings of the engine are checked too.
+        naming: Check only the stores of one mount: pass `stores.naming`.
+        queue: Check only the queue with this name, and its database.
+
+    Returns:
+        The problems, followed by the hints. The list is empty if there are none.
+
+    Raises:
+        InvalidInput: The target is not valid, or there is no queue with the name `queue`.
+
+    Example:
+        ```python
+        for finding in qstore.doctor(engine):
+            print(finding.severity, finding.kind, finding.sentence)
+        ```
     """
     return [
         Finding(each.subject, each.kind, each.sentence, each.command, "hint" if each.is_hint else "problem")
@@ -49,7 +65,7 @@ def doctor(target: Target | Bind, *, naming: Naming | None = None, queue: str | 
 
 
 def examine(target: Target | Bind, *, naming: Naming | None = None, queue: str | None = None) -> list[Problem]:
-    """Return the records behind the findings of `doctor`."""
+    """Run the checks of `doctor`, and return each result as a `Problem`, which has more details than a `Finding`."""
     if isinstance(target, sessionmaker):
         target = resolve(target, naming)
     if isinstance(target, Engine) and in_memory(target):
@@ -73,7 +89,7 @@ def examine(target: Target | Bind, *, naming: Naming | None = None, queue: str |
 
 
 def _find_lock_holders(target: Target | Bind, naming: Naming | None) -> list[str]:
-    """Name the processes whose locks keep others from reading."""
+    """Describe the processes whose locks keep other connections from reading."""
     if not isinstance(target, PLACES):
         return _describe_lock_holders(engine_of(target, naming))
     engine = viewing.create(of_file(target))

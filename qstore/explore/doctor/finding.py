@@ -10,10 +10,20 @@ from qstore.escaping import escape
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A problem: the store or database that has it, its kind in a few words, and a sentence that says what to do.
+    """A problem or a hint that `doctor` has found. `str(finding)` gives its subject and its sentence in one line.
 
-    `command`: the arguments of the `qstore` command that helps, or an empty text. Replace PLACE.
-    `severity`: a "problem", or a "hint" if the stores also work without a change.
+    Attributes:
+        subject: The store or database that has the problem.
+        kind: The kind of problem in a few words, such as `"dead letters"`.
+        sentence: What is wrong, and what to do.
+        command: The arguments of the `qstore` command that helps, or an empty text. Replace `PLACE` with the path or
+            URL of your stores.
+        severity: `"problem"`, or `"hint"` if the stores also work without a change.
+
+    Example:
+        ```python
+        problems = [finding for finding in qstore.doctor(engine) if finding.severity == "problem"]
+        ```
     """
 
     subject: str

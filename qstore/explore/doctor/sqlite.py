@@ -25,7 +25,7 @@ IN_MEMORY = (
 )
 
 HINTS = ("not in WAL", "SQLite bug", "savepoints")
-"""The kinds of findings with which the stores also work."""
+"""The kinds of findings that are only hints, because the stores work in spite of them."""
 
 NETWORK = {
     "nfs",
@@ -55,7 +55,7 @@ WRITE_LOCK_WITHOUT_WAL = range(0x40000000, 0x40000002)
 """The bytes of the database file on which SQLite holds a lock during a write transaction without WAL."""
 
 CORRECTED = ((3, 44, 6), (3, 50, 7), (3, 51, 3))
-"""The first SQLite version without the WAL-reset bug, and older ones with a correction of their own."""
+"""The SQLite versions that fix the WAL-reset bug: two patches of older series, and then the first regular release."""
 
 
 def checks(engine: Engine, *, own: bool) -> Iterator[tuple[str, Check]]:

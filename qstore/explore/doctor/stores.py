@@ -1,4 +1,4 @@
-"""The checks of `doctor` for one store: its tables and rows, and for a queue the rules."""
+"""The checks of `doctor` for one store: its tables and rows, and for a queue also the rules in `explore.rules`."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def _which(place: StoreLocation) -> str:
 
 
 def _has_hidden_store(place: StoreLocation) -> bool:
-    """Whether the second release has created this store beside one of the first release."""
+    """Whether the database also has this store in tables without a prefix, which an earlier release created."""
     with place.reading() as connection:
         return find_earlier_naming(connection, place.naming, place.store) == NATIVE
 

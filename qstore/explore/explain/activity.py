@@ -74,9 +74,9 @@ def with_activity(reader: Reader, found: Explanation) -> Explanation:
 
 
 def _subject(found: Explanation) -> tuple[int | None, str, float | None]:
-    """Return the message that has to move first, its state, and the time until which it is held."""
+    """Return the id and state of the message that must be handled first, and the end of its lease or delay."""
     data = found.data
-    if "held" not in data:  # it is no group, and no message in one
+    if "held" not in data:  # the explanation is not about a group or one of its messages
         return data.get("id", data.get("seq")), found.state, data.get("visible_at")
     head = data["next"] if data["held"] is None else data["held"]
     return head, data.get("group_state", found.state), to_seconds(data["until"])

@@ -43,7 +43,7 @@ def _with_end(reader: Reader, found: Explanation, id: int) -> Explanation:
         return found
     data = {**found.data, "ref": call.ref, "task": call.task, "call_state": call.state}
     data["finished_at"] = call.finished_at.timestamp()
-    if "succeeded_at" in data:  # the history has said more
+    if "succeeded_at" in data:  # the sentence already describes the success, from the history
         sentence = f"{found.sentence} It was the call {call.ref} of the task {short_repr(call.task)}."
     else:
         ago = format_duration(max((start_of(reader, 0) - call.finished_at).total_seconds(), 0))

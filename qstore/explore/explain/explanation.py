@@ -75,7 +75,7 @@ def explain_dead_letter(reader: Reader, key: str, id: int, now: float) -> Explan
 
 
 def fetch_row(reader: Reader, statement: Statement, **binds: object) -> tuple[float, Any]:
-    """Execute a statement. Returns the time that it used as the current one, and its row or None."""
+    """Execute a statement. Returns the time that was bound to `:now`, in epoch seconds, and the row or None."""
     place = reader.place
     with place.reading() as connection:
         now = reader.now(connection)

@@ -1,4 +1,4 @@
-"""Explain what a message of the queue waits for."""
+"""Explain what a message of a localqueue waits for."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _QUEUED = Statement(f"""
 
 
 def explain_queued(reader: Reader, id: int) -> Explanation:
-    """Explain what a message of the queue waits for."""
+    """Explain what a message of a localqueue waits for."""
     id = check_id("id", id)
     now, row = fetch_row(reader, Statement(reader.adapted(_QUEUED.text)), id=id)
     if row is None and (dead := explain_dead_letter(reader, "id", id, now)):

@@ -82,7 +82,7 @@ def of_records(columns: Sequence[Column], found: Sequence[dict[str, Any]], libra
 
 
 def _with_versions(readers: Sequence[Reader]) -> Sequence[Reader]:
-    """If one localkv has versions, let the rows of all have that column."""
+    """Give the rows of all readers the column `version` if one of their localkvs has versions."""
     has_versions = any(each.has_versions() for each in readers)
     return [replace(each, shows_versions=has_versions) for each in readers]
 
@@ -94,7 +94,7 @@ def _columns(kind: str, readers: Sequence[Reader], payload: Payload | None) -> l
 
 
 def _named(rows: Rows, reader: Reader, readers: Sequence[Reader]) -> Rows:
-    """Put the name of their store before the rows of one of the readers, if `_columns` has a column for it."""
+    """Prepend the name of the reader's store to each row, if the data frame has a column for that name."""
     has_column = name_column([each.place for each in readers])
     return [(reader.place.name, *row) for row in rows] if has_column else rows
 

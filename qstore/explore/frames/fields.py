@@ -26,7 +26,7 @@ Path = tuple[str, ...]
 
 
 def expanded(columns: Sequence[Column], rows: Rows) -> tuple[list[Column], list[Sequence[Any]]]:
-    """Like `transposed`, with a column for each field of the JSON payloads: `event.kind`, `event.data.total`.
+    """Return the columns and their values, plus a column for each field of the JSON payloads, such as `event.kind`.
 
     The column with the stored text remains, because a payload can be something else than a JSON object. If all payloads
     are numbers, the column contains numbers.
@@ -82,7 +82,10 @@ def _leaves(path: Path, value: dict[str, Any], whole: Collection[Path]) -> Itera
 
 
 def _fit(path: Path, fields: Iterable[Path], most: int, whole: set[Path]) -> int:
-    """Add objects to `whole`, until the fields of an object need at most `most` columns. Returns how many they need."""
+    """Choose nested objects that stay in one column, until the fields below `path` need at most `most` columns.
+
+    Adds the paths of these objects to `whole`, and returns the number of columns that are needed.
+    """
     children: dict[Path, list[Path]] = defaultdict(list)
     for field in fields:
         children[field[: len(path) + 1]].append(field)

@@ -37,23 +37,64 @@ class FrameMethods(ABC):
         state: str | None = None,
         group_id: str | None = None,
     ) -> Any:
-        """Return the messages of the transport in order of `seq`, as a data frame of pandas or polars.
+        """Return the messages of transports and ordered queues as a data frame, in the order of `seq`.
 
-        `library`: `"pandas"` or `"polars"`. By default, pandas if it is installed, otherwise polars. `payload="json"`
-        adds a column for each field of the events (`event.kind`, `event.data.total`), and `payload=None` leaves out the
-        events. With `chunk`, you get an iterator of data frames with at most this number of rows.
+        The columns are `seq`, `group_id`, `state`, `event`, `locked_by`, `lock_expiry` and `lease_left`. The last one
+        is a duration, which polars cannot write as CSV: convert it to seconds first. A value in an integer column that
+        is no integer, which another program can write to a SQLite file, is missing in a data frame. `peek` shows it.
 
-        The column `state` is ready (it can be claimed now), waiting (another message of its group comes first), in
-        flight, delayed, stuck (locked without an expiry), or orphaned (its group has no row in the groups table).
-        `state=` and `group_id=` choose rows in SQL.
+        With `payload="json"`, the fields get at most 500 columns, or ten times as many as an average payload has
+        fields. If they need more, the objects with the most different keys stay in one column each. If the payloads
+        themselves have too many different keys, you get only their text.
+
+        Args:
+            queue: Only the transport or ordered queue with this name. By default, all of them.
+            library: `"pandas"` or `"polars"`. By default, pandas if it is installed, otherwise polars.
+            payload: `"text"` for the stored text of each event, `"json"` to add a column for each field (`event.kind`,
+                `event.data.total`), or None to leave the events out.
+            chunk: Return an iterator of data frames with at most this number of rows each.
+            state: Only messages in this state: `"ready"` (it can be claimed now), `"waiting"` (another message of its
+                group comes first), `"in flight"`, `"delayed"`, `"stuck"` (locked without an expiry) or `"orphaned"`
+                (its group has no row in the groups table).
+            group_id: Only the messages of this group.
+
+        Raises:
+            FormatError: The view has no transport and no ordered queue.
+
+        Example:
+            ```python
+            with qstore.TransportRepository.open("data", event_type=dict) as transport:
+                transport.publish("order-17", {"kind": "paid", "data": {"total": 30}})
+            with qstore.open_view("data") as view:
+                print(view.messages(payload="json").groupby("state")["event.data.total"].sum())
+            ```
         """
         readers = [of_transport(each, state, group_id) for each in self._choose(TRANSPORT.name, queue)]
         return _frame_of("messages", readers, library, payload, chunk)
 
     def groups(self, *, queue: str | None = None, library: Library | None = None, chunk: int | None = None) -> Any:
-        """Return the groups of the transport, with their number of messages, next message, worker and last claim.
+        """Return the groups of transports and ordered queues as a data frame, the longest blocked first.
 
-        The groups that have been blocked longest come first.
+        The columns are `group_id`, `state`, `messages` (their number), `head` (the `seq` of the next message),
+        `priority`, `last_claimed_at`, `age` (the time since the last claim, missing if there was none), `locked_by`,
+        `lock_expiry` and `lease_left`.
+
+        Args:
+            queue: Only the transport or ordered queue with this name. By default, all of them.
+            library: `"pandas"` or `"polars"`. By default, pandas if it is installed, otherwise polars.
+            chunk: Return an iterator of data frames with at most this number of rows each. The groups are still read at
+                one moment, and kept in a temporary file.
+
+        Raises:
+            FormatError: The view has no transport and no ordered queue.
+
+        Example:
+            ```python
+            with qstore.TransportRepository.open("data", event_type=dict) as transport:
+                transport.publish("order-17", {"kind": "paid", "data": {"total": 30}})
+            with qstore.open_view("data") as view:
+                print(view.groups()[["group_id", "state", "messages", "age"]])
+            ```
         """
         return self._frame("groups", queue, library, None, chunk)
 
@@ -67,10 +108,32 @@ class FrameMethods(ABC):
         state: str | None = None,
         since: Since | None = None,
     ) -> Any:
-        """Return the messages of the queue in order of `id`. See `messages`. `since`: only those sent since then.
+        """Return the messages of localqueues and unordered queues as a data frame, in the order of `id`.
 
-        The column `state` is ready (it can be received now), in flight (a worker has it), or delayed (it was sent with
-        a delay, or waits for its next attempt).
+        The columns are `id`, `state`, `payload_type`, `payload`, `enqueued_at`, `age` (the time since the send),
+        `visible_at`, `lease_left`, `attempt` and `receipt_handle`. `age` and `lease_left` are durations, which polars
+        cannot write as CSV: convert them to seconds first.
+
+        Args:
+            queue: Only the localqueue or unordered queue with this name. By default, all of them.
+            library: `"pandas"` or `"polars"`. By default, pandas if it is installed, otherwise polars.
+            payload: `"text"` for the stored text, `"json"` to add a column for each field as in `messages`, or None to
+                leave the payload out. The names of the added columns begin with `payload.`.
+            chunk: Return an iterator of data frames with at most this number of rows each.
+            state: Only messages in this state: `"ready"` (it can be received now), `"in flight"` (a worker has it) or
+                `"delayed"` (it was sent with a delay, or waits for its next attempt).
+            since: The earliest `enqueued_at`: seconds, a `timedelta` or a text such as `"12h"` before now, or an aware
+                datetime.
+
+        Raises:
+            FormatError: The view has no localqueue and no unordered queue.
+
+        Example:
+            ```python
+            print(view.queue(state="ready", since="1h")[["id", "age"]])
+            for part in view.queue(chunk=100_000):  # for a table that does not fit into memory
+                print(len(part))
+            ```
         """
         readers = [of_localqueue(each, state, since) for each in self._choose(LOCALQUEUE.name, queue)]
         return _frame_of("queue", readers, library, payload, chunk)
@@ -83,12 +146,29 @@ class FrameMethods(ABC):
         payload: Payload | None = None,
         chunk: int | None = None,
     ) -> Any:
-        """Return the keys that start with a prefix, in order. Expired keys are included.
+        """Return the keys of the localkv as a data frame, in sorted order. Expired keys are included.
 
-        To include the values, pass `payload="bytes"`, `"text"` or `"json"`. The last one adds a column for each field,
-        and converts the values to numbers if all of them are numbers.
+        The columns are `key`, `state` (`live` or `expired`), `size`, `expires_at` and `ttl_left`. With several
+        localkvs, the first column is `store`.
 
-        In the format `localkv.v2`, the column `version` has the stored version. It is not the token for `if_version=`.
+        In the format `localkv.v2`, the column `version` has the 32 stored hex digits. It is not the token for
+        `if_version=`, which `get_entry` returns. Beside such a store, the keys of a `localkv.v1` have no version.
+
+        Args:
+            prefix: Only the keys that start with this text.
+            library: `"pandas"` or `"polars"`. By default, pandas if it is installed, otherwise polars.
+            payload: Add the column `value`, as `"bytes"`, `"text"` or `"json"`. With `"json"`, each field gets a column
+                whose name begins with `value.`, and the values become numbers if all of them are numbers.
+            chunk: Return an iterator of data frames with at most this number of rows each.
+
+        Raises:
+            FormatError: The view has no localkv.
+
+        Example:
+            ```python
+            tasks.stores.localkv(engine).put("user:1", b'{"name": "Ada"}')
+            print(view.keys("user:", payload="json")[["key", "value.name"]])
+            ```
         """
         return self._frame("keys", None, library, payload, chunk, prefix)
 
@@ -103,7 +183,32 @@ class FrameMethods(ABC):
         kind: str | None = None,
         older_than: Seconds | str | None = None,
     ) -> Any:
-        """Return the dead letters of the transport in order of `seq`. See `messages` and `dead_letters`."""
+        """Return the dead letters of transports and ordered queues as a data frame, in the order of `seq`.
+
+        The columns are `seq`, `group_id`, `reason`, `attempts`, `dead_at`, `priority` and `event`.
+
+        Args:
+            queue: Only the transport or ordered queue with this name. By default, all of them.
+            library: `"pandas"` or `"polars"`. By default, pandas if it is installed, otherwise polars.
+            payload: `"text"` for the stored text, `"json"` to add a column for each field as in `messages`, or None to
+                leave the payload out.
+            chunk: Return an iterator of data frames with at most this number of rows each.
+            reason: Only dead letters whose reason contains this text. Case matters, and an empty text is refused.
+            kind: Only messages with this text in the field `kind` of their payload, such as the name of a task.
+            older_than: Only messages that became dead letters at least this long ago: seconds, a `timedelta` or a text
+                such as `"7d"`.
+
+        Raises:
+            FormatError: The view has no transport and no ordered queue.
+
+        Example:
+            ```python
+            with qstore.TransportRepository.open("data", event_type=dict) as transport:
+                transport.publish("order-17", {"kind": "paid", "data": {"total": 30}})
+            with qstore.open_view("data") as view:
+                print(view.dead_messages()[["group_id", "reason"]])
+            ```
+        """
         readers = [filter_dead_letters(each, reason, kind, older_than) for each in self._choose(TRANSPORT.name, queue)]
         return _frame_of("dead_messages", readers, library, payload, chunk)
 
@@ -118,7 +223,29 @@ class FrameMethods(ABC):
         kind: str | None = None,
         older_than: Seconds | str | None = None,
     ) -> Any:
-        """Return the dead letters of the queue in order of `id`. See `messages` and `dead_letters`."""
+        """Return the dead letters of localqueues and unordered queues as a data frame, in the order of `id`.
+
+        The columns are `id`, `reason`, `attempts`, `dead_at`, `enqueued_at`, `payload_type` and `payload`.
+
+        Args:
+            queue: Only the localqueue or unordered queue with this name. By default, all of them.
+            library: `"pandas"` or `"polars"`. By default, pandas if it is installed, otherwise polars.
+            payload: `"text"` for the stored text, `"json"` to add a column for each field as in `messages`, or None to
+                leave the payload out.
+            chunk: Return an iterator of data frames with at most this number of rows each.
+            reason: Only dead letters whose reason contains this text. Case matters, and an empty text is refused.
+            kind: Only messages with this text in the field `kind` of their payload, such as the name of a task.
+            older_than: Only messages that became dead letters at least this long ago: seconds, a `timedelta` or a text
+                such as `"7d"`.
+
+        Raises:
+            FormatError: The view has no localqueue and no unordered queue.
+
+        Example:
+            ```python
+            print(view.dead_queue(kind="charge")[["id", "reason", "dead_at"]])
+            ```
+        """
         readers = [filter_dead_letters(each, reason, kind, older_than) for each in self._choose(LOCALQUEUE.name, queue)]
         return _frame_of("dead_queue", readers, library, payload, chunk)
 
@@ -135,10 +262,33 @@ class FrameMethods(ABC):
         limit: int | None = None,
         library: Library | None = None,
     ) -> Any:
-        """Return the calls of tasks that match all filters as a data frame, the newest first. See `Tasks.find`.
+        """Return the calls of tasks that match all filters as a data frame, the newest first.
 
-        It has the attributes of `CallStatus`, and `wait` and `duration` in seconds. `arguments` and `progress` are
-        dicts in pandas, and JSON in polars. FormatError if the stores lack the revision for calls.
+        The columns are `ref`, `task`, `queue`, `group`, `arguments`, `state`, `attempts`, `sent_at`, `started_at`,
+        `finished_at`, `error`, `progress`, `wait`, `duration` and `waits_for`, as `CallStatus` describes them. `wait`
+        and `duration` are in seconds. `arguments` and `progress` are dicts in pandas, and JSON text in polars.
+
+        Args:
+            task: Only calls of the task with this name.
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            state: One state or a list of states: `"queued"`, `"running"`, `"succeeded"`, `"dead"`, `"cancelled"` or
+                `"expired"`.
+            group: Only calls of this group in an ordered queue.
+            arguments: Top-level arguments that must have these values. Defaults are not stored, so they are not found.
+            since: The earliest `sent_at`: seconds, a `timedelta` or a text such as `"12h"` before now, or an aware
+                datetime.
+            until: The latest `sent_at`, in the same forms as `since`.
+            limit: The largest number of calls. By default, all that match.
+            library: `"pandas"` or `"polars"`. By default, pandas if it is installed, otherwise polars.
+
+        Raises:
+            FormatError: The database lacks the revision `activity.v1.1`. The error names the command that adds it.
+
+        Example:
+            ```python
+            calls = view.calls(task="charge", since="12h")
+            print(calls.groupby("state")["duration"].mean())
+            ```
         """
         filter = CallFilter(
             task=task, queue=queue, state=state, group=group, arguments=arguments, since=since, until=until
@@ -164,9 +314,28 @@ class FrameMethods(ABC):
     ) -> Any:
         """Return the recorded attempts that match all filters as a data frame, the newest first.
 
-        `outcome`: `"succeeded"`, `"failed"` or `"dead-lettered"`. `failed=True` chooses the last two. `since`: seconds
-        or a timedelta before now, or an aware datetime. `error`: a part of the error. `kind=""` chooses the messages
-        without a kind. The column `duration` has seconds. Successes are only recorded by workers with `history=`.
+        The columns are `id`, `queue`, `message_id`, `group_id`, `kind`, `attempt`, `outcome`, `worker_id`,
+        `started_at`, `duration` (in seconds), `error` and `traceback`. Workers record each failure, but successes only
+        if they have a `history`. Without an activity store, the data frame is empty.
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            kind: Only attempts of this task, or of messages of this kind. `""` selects the messages without a kind.
+            outcome: `"succeeded"`, `"failed"` (a retry follows) or `"dead-lettered"`.
+            failed: True selects the outcomes `"failed"` and `"dead-lettered"`, and False selects `"succeeded"`.
+            since: The earliest `started_at`: seconds, a `timedelta` or a text such as `"12h"` before now, or an aware
+                datetime.
+            message_id: Only attempts of the message with this `id` or `seq`.
+            group_id: Only attempts of this group.
+            error: Only attempts whose error contains this text. Case matters.
+            limit: The largest number of attempts. By default, all that match.
+            library: `"pandas"` or `"polars"`. By default, pandas if it is installed, otherwise polars.
+
+        Example:
+            ```python
+            failures = view.attempts(failed=True, since="12h")
+            print(failures.groupby(["kind", "error"])["started_at"].min())
+            ```
         """
         found = self.activity.attempts(
             queue=queue,
@@ -189,35 +358,85 @@ class FrameMethods(ABC):
         since: Since | None = None,
         library: Library | None = None,
     ) -> Any:
-        """Return a data frame with a row for each minute, queue and kind, the oldest first.
+        """Return the number of attempts for each minute, queue and kind as a data frame, the oldest first.
 
-        It has the numbers of attempts that `succeeded` and `failed`, and their `total_duration` and `longest_duration`
-        in seconds. The row with the kind `""` counts the messages without a kind, and has the `backlog` of the queue.
+        The columns are `minute`, `queue`, `kind`, `succeeded`, `failed`, `total_duration`, `longest_duration` and
+        `backlog`. Durations are in seconds. The row with the kind `""` counts the messages without a kind, and only
+        that row has the `backlog` of the queue. Without an activity store, the data frame is empty.
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            kind: Only attempts of this task, or of messages of this kind. `""` selects the messages without a kind.
+            since: The earliest `minute`: seconds, a `timedelta` or a text such as `"12h"` before now, or an aware
+                datetime.
+            library: `"pandas"` or `"polars"`. By default, pandas if it is installed, otherwise polars.
+
+        Example:
+            ```python
+            print(view.totals(since="1h").groupby("kind")[["succeeded", "failed"]].sum())
+            ```
         """
         return frames.of_records(TOTALS.columns, self.activity.totals(queue=queue, kind=kind, since=since), library)
 
     def workers(self, *, queue: str | None = None, library: Library | None = None) -> Any:
-        """Return a data frame of the workers, with the `messages` that each was handling at `seen_at`.
+        """Return the workers as a data frame, with those that are alive first.
 
-        A worker `is_alive` if it has not stopped, and was seen within 60 seconds. `kinds` is empty if it takes any.
+        The columns are `worker_id`, `is_alive`, `queues`, `started_at`, `seen_at` (the last heartbeat), `stopped_at`,
+        `version`, `kinds`, `schedules` and `messages` (those that the worker was handling at `seen_at`). A worker
+        `is_alive` if it has not stopped, and was seen within 60 seconds. `kinds` is missing if the worker handles any
+        kind. Without an activity store, the data frame is empty.
+
+        Args:
+            queue: Only the workers of the queue with this name.
+            library: `"pandas"` or `"polars"`. By default, pandas if it is installed, otherwise polars.
+
+        Example:
+            ```python
+            print(view.workers()[["worker_id", "is_alive", "queues", "seen_at"]])
+            ```
         """
         return frames.of_records(WORKERS.columns, self.activity.workers(queue=queue), library)
 
     def pauses(self, *, queue: str | None = None, library: Library | None = None) -> Any:
-        """Return a data frame of the paused queues, with the reason and the time."""
+        """Return the paused queues as a data frame with the columns `queue`, `reason` and `paused_at`.
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            library: `"pandas"` or `"polars"`. By default, pandas if it is installed, otherwise polars.
+
+        Example:
+            ```python
+            print(view.pauses())
+            ```
+        """
         return frames.of_records(PAUSES.columns, self.activity.pauses(queue=queue), library)
 
     def limits(self, *, queue: str | None = None, library: Library | None = None) -> Any:
-        """Return a data frame with a row for each limit and key under which calls are `running` or `waiting`.
+        """Return how many calls run and wait under each concurrency limit or rate limit, as a data frame.
 
-        `key` is the argument of the parameter `by`, as text. `first_call` is the ref of the first call in line,
-        and `tasks` are those of the waiting calls. The rows with the earliest `waiting_since` come first.
+        There is a row for each limit and key that has such calls, the earliest `waiting_since` first. The columns:
+
+        - `limit`: the name of the limit
+        - `by`, `key`: the parameter by which the limit counts, and its argument as text, or a hash if that is long.
+          Both are missing for a limit that counts all calls together
+        - `running`, `waiting`: numbers of calls
+        - `waiting_since`, `first_call`: since when calls have waited, and the `ref` of the first call in line
+        - `tasks`, `queues`: the tasks of the waiting calls, and the queues of all these calls
+
+        Args:
+            queue: Only the queue with this name, one of `view.queues`. By default, all queues.
+            library: `"pandas"` or `"polars"`. By default, pandas if it is installed, otherwise polars.
+
+        Example:
+            ```python
+            print(view.limits()[["limit", "key", "running", "waiting"]])
+            ```
         """
         return frames.of_records(limits.COLUMNS, self.activity.limits(queue=queue), library)
 
     @abstractmethod
     def _choose(self, store: str | None, queue: str | None) -> list[Reader]:
-        """Return the readers of a kind of store (None: of all kinds), or that of one queue. There is at least one."""
+        """Return the readers of one kind of store (None: all kinds), or of one queue. The list is never empty."""
 
     def _frame(
         self, kind: str, queue: str | None, library: Any, payload: Any, chunk: int | None, prefix: str = ""

@@ -1,1 +1,1 @@
-"""Reads the rows of the stores: their states, filters and the SQL that all questions share."""
+"""Reads the rows of the stores: their states, their filters, and the SQL that the methods of a view share."""

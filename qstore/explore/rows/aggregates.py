@@ -27,9 +27,9 @@ class Blockage:
 
 
 def blockage(reader: Reader, long: timedelta, parked: Sequence[int] = ()) -> Blockage:
-    """Count the groups whose messages have waited for another one for a `long` time, or will wait for it that long.
+    """Count the groups that are blocked by a leased or delayed message, if that has lasted or will last `long`.
 
-    `parked`: messages behind which a group may wait.
+    `parked`: the ids of parked calls. A group that waits behind one of them does not count as blocked.
     """
     groups = select("groups", reader, None)
     is_blocked = "state IN ('in flight', 'delayed') AND messages > 1 AND (age > :long OR lease_left > :long)"

@@ -42,7 +42,7 @@ def as_record(call: CallStatus) -> dict[str, Any]:
 
 
 def status_of(queue: Reader, id: int) -> CallStatus | None:
-    """Return what is known about the call of a message. None also if the stores lack the revision for calls."""
+    """Return the status of a message's call. None if it is unknown, or if the stores lack the revision for calls."""
     with queue.connected() as reader:
         activity = reader.activity()
         if activity is None or not activity.has("calls"):

@@ -1,4 +1,4 @@
-"""Filters that several kinds of rows have."""
+"""Builds the SQL filters for messages, dead letters and attempts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How far `view.browse` counts and searches, and its results that say so."""
+"""The limits up to which `view.browse` counts and searches, and the records that it returns."""
 
 from __future__ import annotations
 
@@ -16,7 +16,12 @@ SEARCHED = 100_000
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """A number of messages. If it `is_capped`, there can be more. As text, it is `12` or `10,000+`."""
+    """A number of messages that was counted up to a limit. As text, it is `12` or `10,000+`.
+
+    Attributes:
+        value: The number that was counted.
+        is_capped: Whether the count stopped at its limit, so that there can be more messages.
+    """
 
     value: int
     is_capped: bool = False
@@ -27,52 +32,60 @@ class Count:
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """The messages of a queue by their state. With an `error`, the queue cannot be read, and the counts are `0+`."""
+    """The numbers of messages in a queue by their state, from `Browse.counts`."""
 
     name: str
+    """The name of the queue."""
     store: str
+    """The kind of queue: `transport` or `localqueue`."""
     error: str | None
+    """Why the queue cannot be read, or None. With an error, the counts are `0+`."""
     backlog: Count
-    """Neither in flight nor delayed. In the transport, this includes those that wait for their group."""
+    """The messages that are neither in flight nor delayed, including those that wait for their group."""
     in_flight: Count
+    """The messages on which a worker has a lease."""
     delayed: Count
+    """The messages that wait for the end of a delay or for a retry, and the parked calls."""
     dead: Count
+    """The dead letters."""
     oldest_ready: float | None
-    """The most seconds for which a message has been ready. None in the transport, which does not store this."""
+    """The longest time in seconds for which a message has been ready. None if none is, and in a transport."""
     limited: Count = Count(0)
-    """The delayed calls that a limit of their task holds back."""
+    """The calls that wait for a concurrency limit or rate limit. They also count as `delayed`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Some rows, and where the next ones begin."""
+    """One page of rows from `Browse`, and the position at which the next page begins."""
 
     rows: list[dict[str, Any]]
+    """The rows as dicts. The method that returns the page names their keys."""
     after: Any = None
-    """An id or a text. Pass it to the next call. None at the end."""
+    """Pass this as `after=` (to `failures`, as `before=`) to get the next page. None on the last page."""
     stopped: bool = False
-    """Whether a filter has stopped at its limit of rows. `after` continues the search."""
+    """Whether a filter has searched its limit of rows before the page was full. `after` continues the search."""
 
 
 @dataclass(frozen=True, slots=True)
 class Matches:
-    """The dead letters that match some filters, among the first 100,000."""
+    """The result of `Browse.dead_matches`: counts of the matching dead letters among the first 100,000."""
 
     count: int
+    """The number of matching dead letters."""
     up_to: int | None
     """The highest id that was counted, for `DeadLetters.batches`."""
     stopped: bool
     """Whether there are dead letters that were not searched."""
     reasons: list[dict[str, Any]]
-    """The 50 most frequent, each with `reason`, `count`, and the times of its `first` and `last` dead letter."""
+    """The 50 most frequent reasons: `reason`, `count`, and the times of the `first` and `last` dead letter."""
     other_reasons: int
     """The number of dead letters with other reasons."""
     all_reasons: list[dict[str, Any]] = field(default_factory=list, repr=False)
-    """Like `reasons`, but up to 10,000."""
+    """The 10,000 most frequent reasons, in the same form as `reasons`."""
 
     @property
     def errors(self) -> list[dict[str, Any]]:
-        """The counts of `all_reasons`, with similar ones joined as in `DeadLetters.by_error`."""
+        """The counts of `all_reasons`, with similar reasons merged as in `DeadLetters.by_error`."""
         return [joined(group, "reason") for group in similar_groups(self.all_reasons, "reason")]
 
 
@@ -82,5 +95,5 @@ def binds() -> dict[str, int]:
 
 
 def capped(count: int, *, is_partial: bool = False) -> Count:
-    """Return the result of counting up to `:cap`."""
+    """Convert a number of rows that was counted up to `:cap` to a `Count`."""
     return Count(min(count, CAP), is_partial or count > CAP)

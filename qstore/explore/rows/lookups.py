@@ -1,7 +1,7 @@
 """SQL that finds messages by their state with the indexes and side tables that a store has.
 
-`states` defines the states with the tables of the format alone. That reads all messages of a group, or of the queue.
-A store that qstore has never opened has nothing else, so there these queries read the whole table once.
+The SQL in `states` uses only the tables of the format, so it reads all messages of a group, or of the queue. A store
+that qstore has never opened has no side tables, so there the queries of this module read the whole table once.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ class OfTransport(NamedTuple):
     held: str
     """A query for the `id` and `state` of the messages that are in flight or delayed."""
     waits: str
-    """Whether the free message `m` waits for another one. Its seq is above `:after`, and at most `:last`."""
+    """The condition that the unlocked message `m` waits for another one. It needs `:after < m.seq <= :last`."""
     ended: str = "NULL"
     """How many deliveries of the message `m` have ended."""
     holder: str = ""
-    """The seq of the message that holds the group `:group_id`."""
+    """The seq of the message that is in flight or delayed in the group `:group_id`."""
     free: str = ""
     """A query for the `group_id`, `priority`, `last_claimed_at` and `head` of the groups that can be claimed."""
 
     @property
     def state(self) -> str:
-        """The same as `states.MESSAGE`."""
+        """The SQL for the state of the message `m`. It gives the same result as `states.MESSAGE`."""
         return f"""CASE WHEN {states.STORED} <> 'ready' THEN {states.STORED} WHEN {self.waits} THEN 'waiting'
           WHEN (SELECT 1 FROM {{groups}} AS g WHERE g.group_id = m.group_id) = 1 THEN 'ready' ELSE 'orphaned' END"""
 
@@ -87,7 +87,8 @@ def of_transport(reader: Reader) -> OfTransport:
 def held(reader: Reader) -> str:
     """Return a query for the `id` and `state` of the messages of a queue that are in flight or delayed.
 
-    It can stop after `:searched` rows. Those that are due first then come first, because leases are short.
+    The query can stop after `:searched` rows. It reads the messages that are due first, so that it finds those in
+    flight, whose leases are short.
     """
     if reader.place.kind.has_groups:
         return of_transport(reader).held
@@ -101,7 +102,10 @@ def held(reader: Reader) -> str:
 
 
 def backlog(reader: Reader) -> str:
-    """Return a query for the other messages: their `id`, and `since` when they are ready. It can stop after `:cap`."""
+    """Return a query for the messages that are neither in flight nor delayed.
+
+    It has their `id`, and `since` when they are ready. It can stop after `:cap` rows.
+    """
     if reader.place.kind.has_groups:
         free = is_backlog(":now")
         return f"SELECT seq AS id, CAST(NULL AS BIGINT) AS since FROM {{messages}} WHERE {free} LIMIT :cap"

@@ -11,7 +11,7 @@ from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.statements import fetch, selected
 
 SAMPLE = 500
-"""How many of the oldest messages, and of the newest ones, are read. Those of an unknown kind become the oldest."""
+"""How many of the oldest and of the newest messages are read. Messages that no worker knows end up as the oldest."""
 
 DEEPEST = 10
 """On PostgreSQL, a kind is not found behind a field with more levels of objects and arrays than this."""

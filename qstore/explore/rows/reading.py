@@ -110,7 +110,7 @@ class Reader:
         return {"now": self.to_store_time(now), "now_microseconds": int(now * 1_000_000)}
 
     def adapted(self, sql: str) -> str:
-        """Adapt the state of the queue's messages in a statement to what this store records."""
+        """Fill in `states.QUEUED` in a statement, according to whether this store records given-back messages."""
         if states.with_given_back(sql, None) == sql:
             return sql
         given_back = GIVEN_BACK[self.place.engine.name]

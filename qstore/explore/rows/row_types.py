@@ -161,7 +161,7 @@ VERSION = Column("version", "text")
 """The last column of keys, if one of the stores has the format `localkv.v2`."""
 
 NO_VERSION = replace(VERSION, sql="CAST(NULL AS TEXT)")
-"""That column for the keys of the other stores."""
+"""The column `version` for the keys of a `localkv.v1`, which is always NULL."""
 
 
 def name_column(places: Sequence[StoreLocation]) -> str | None:

@@ -23,7 +23,7 @@ from qstore.tasks.timetable import Cron, Interval, from_definition
 
 @dataclass(frozen=True, slots=True)
 class StoredSchedule:
-    """A schedule in a localkv. If its key has another value than a state, it has no timetable."""
+    """A schedule in a localkv. `timetable` is None if the value of its key is no valid state."""
 
     name: str
     state: State
@@ -100,7 +100,7 @@ def _messages(reader: Reader) -> Iterator[tuple[str, StoredMessage | None]]:
 
 
 def _last_call(state: State, message: StoredMessage | None) -> dict[str, Any] | None:
-    """Return the later one of the last tick's call and the last call on request."""
+    """Return the schedule's latest call: the call of its last tick, or a later call from "Run now"."""
     calls: list[SentTick] = [each for each in (message and message.last_run, state.last_sent) if each]
     last = max(calls, key=lambda each: each.tick, default=None)
     return None if last is None else {"queue": last.queue, "id": last.id, "sent_at": _in_utc(last.tick)}

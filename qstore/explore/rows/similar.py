@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 GAP = "…"
-"""What a pattern has in the places where its errors differ."""
+"""The character that a pattern has where its errors differ."""
 
 _ONE_VALUE = r"""\w+://[^\s'"<>)]+|[\w.+-]+@[\w.-]*\w|[\w-]*\d[\w-]*"""
 _ROW = r"(?<=\[parameters: )[(\[{].*|(?<=Failing row contains )\(.*|(?<=\)=)\(.*?\)"
@@ -26,7 +26,7 @@ def shape_of(error: str | None) -> tuple[str, ...]:
 
 
 def similar_groups(rows: Iterable[Counted], field: str, *apart: str) -> list[list[Counted]]:
-    """Group rows by the error in a field, the most frequent first. Rows that differ in a field `apart` stay apart."""
+    """Group rows with similar errors in `field`, the largest group first. A group also shares the fields `apart`."""
     groups = defaultdict(list)
     for row in rows:
         groups[shape_of(row[field]), *(row[name] for name in apart)].append(row)
@@ -34,7 +34,7 @@ def similar_groups(rows: Iterable[Counted], field: str, *apart: str) -> list[lis
 
 
 def joined(group: Sequence[Counted], field: str) -> Counted:
-    """Add up a group. The field keeps its most frequent error, and `pattern` is the text that all errors share."""
+    """Merge a group into one row. `field` keeps the most frequent error, and `pattern` is the text that all share."""
     row = max(group, key=lambda each: each["count"]) | {"count": sum(each["count"] for each in group)}
     for name, extreme in (("first", min), ("last", max)):
         if name in row:
@@ -50,7 +50,7 @@ def _pattern(errors: Sequence[str]) -> str:
 
 
 def _pieces(error: str) -> list[str]:
-    """Split an error into texts and values, in turns. A digit in the name of the exception is no value."""
+    """Split an error into alternating fixed texts and values. A digit in the name of the exception is no value."""
     name = found[0] if (found := _CLASS.match(error)) else ""
     first, *others = _VALUE.split(error[len(name) :])
     return [name + first, *others]

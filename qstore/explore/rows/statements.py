@@ -89,7 +89,7 @@ def select(kind: str, reader: Reader, payload: Payload | None) -> str:
 
 
 def fetch(reader: Reader, query: str, now: float | None = None, /, **binds: object) -> tuple[float, Rows]:
-    """Run a query. Returns the time that it used as the current one, and its rows."""
+    """Run a query. Returns the time that was bound to `:now`, in epoch seconds, and the rows."""
     place = reader.place
     with place.reading() as connection:
         now = reader.now(connection) if now is None else now

@@ -33,7 +33,10 @@ LAST = 253_402_300_799
 
 
 def with_given_back(sql: str, given_back: GivenBack | None) -> str:
-    """Complete QUEUED in a statement. None: the store does not record whether a worker gave a message back."""
+    """Fill in the placeholder of `QUEUED` in a statement, which tells a delayed retry from a message in flight.
+
+    `given_back` is the SQL for whether a worker gave the message back, or None if the store does not record this.
+    """
     return sql.replace("<given back>", "CAST(NULL AS INTEGER)" if given_back is None else given_back.attempt)
 
 
@@ -53,9 +56,9 @@ def between(earlier: str, later: str) -> str:
 
 
 IS_NO_STUB = f"substr(coalesce(CAST(locked_by AS TEXT), ''), 1, {len(STUB_HOLDER)}) <> '{STUB_HOLDER}'"
-"""A stub is what a cancelled call leaves in its group while its task still runs."""
+"""The condition that a message is no stub: the placeholder that blocks a group while a cancelled task still runs."""
 
 
 def is_stub(holder: object) -> bool:
-    """Whether a value of `locked_by` is that of a stub."""
+    """Whether a value of `locked_by` marks a stub, the placeholder of a cancelled call whose task still runs."""
     return isinstance(holder, str) and holder.startswith(STUB_HOLDER)

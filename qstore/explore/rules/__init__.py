@@ -18,7 +18,7 @@ QUICK: tuple[Callable[[Facts], Iterator[Problem]], ...] = (
     workers.killed,
     messages.failures,
 )
-"""The dashboard applies these for each request. They run no statement, except `failures` if there are many."""
+"""The rules that the dashboard applies for each request. Only `failures` can run a statement, if there are many."""
 
 READING: tuple[Callable[[Inquiry], Iterator[Problem]], ...] = (
     messages.dead_dependency,
@@ -29,7 +29,7 @@ READING: tuple[Callable[[Inquiry], Iterator[Problem]], ...] = (
     limits.long_waits,
     schedules.unfinished_schedules,
 )
-"""These read rows. The dashboard applies them in the background, with `doctor`."""
+"""The rules that read rows. The dashboard applies them in the background, with `doctor`."""
 
 
 def quick_problems(facts: Facts) -> list[Problem]:
@@ -45,5 +45,5 @@ def all_problems(inquiry: Inquiry) -> list[Problem]:
 
 
 def _never(_: Facts) -> bool:
-    """A caller with newer facts applies a quick rule again, and does not need its old result."""
+    """Mark the result of a quick rule as outdated: a caller with newer facts applies the rule again."""
     return False

@@ -1,4 +1,4 @@
-"""The rule for limits behind which calls have waited for long."""
+"""The rule that reports calls which have waited long for a concurrency limit or rate limit."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ LONG = 3600
 
 
 def long_waits(inquiry: Inquiry) -> Iterator[Problem]:
-    """Name each such limit. The text has no key, because that is an argument of a call."""
+    """Report each limit for which a call has waited an hour. The text omits the key, which is an argument of a call."""
     facts = inquiry.facts
     if not _has_limited_calls(facts):
         return

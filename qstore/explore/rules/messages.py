@@ -20,11 +20,15 @@ from qstore.explore.rows.statements import fetch
 from qstore.explore.rules.records import Facts, Inquiry, Problem
 
 RECENT, MANY_FAILURES, LARGE_SHARE = 600, 3, 0.05
-"""Failures are a problem if the last one is recent, and those that no retry has healed are many and a large share."""
+"""The thresholds at which failures become a problem: seconds since the last failure, a number, and a share.
+
+The number and the share count only the failures of messages that have not succeeded since.
+"""
 
 LONG = timedelta(hours=1)
 """The time for which a lease or delay can block a group."""
 
+# `witness` is the id of the dependency that a parked call currently waits for, and `key` is the queue of that id.
 _AFTER = f"SELECT queue, message_id, witness FROM {{parked}} WHERE {WAITS_FOR_DEAD} AND key = :queue ORDER BY 1, 2"
 
 _LAST_FAILED = f"""
@@ -38,7 +42,7 @@ _LAST_FAILURES = f"""
 
 
 def dead_letters(facts: Facts) -> Iterator[Problem]:
-    """The queue has dead letters."""
+    """Report that the queue has dead letters."""
     if (dead := facts.counts.dead).value:
         are, them = (" is a dead letter", "it") if dead.value == 1 else ("s are dead letters", "them")
         yield Problem(
@@ -50,7 +54,7 @@ def dead_letters(facts: Facts) -> Iterator[Problem]:
 
 
 def dead_dependency(inquiry: Inquiry) -> Iterator[Problem]:
-    """A dead letter of the queue holds back a call that was sent with `after=`."""
+    """Report a call that cannot start because one of its dependencies is a dead letter of this queue."""
     reader, situation, place = inquiry.reader, inquiry.situation, inquiry.facts.place
     if not inquiry.facts.counts.dead.value or situation is None or not has_calls_revision(reader):
         return
@@ -74,7 +78,7 @@ def dead_dependency(inquiry: Inquiry) -> Iterator[Problem]:
 
 
 def failures(facts: Facts) -> Iterator[Problem]:
-    """Attempts have failed in the last hour."""
+    """Report the attempts that have failed in the last hour, with their most frequent error."""
     errors = facts.errors
     failed = max(facts.failed, sum(each["count"] for each in errors))  # workers write their totals later
     if not failed:
@@ -89,7 +93,7 @@ def failures(facts: Facts) -> Iterator[Problem]:
 
 
 def _count_unhealed(facts: Facts, failed: int) -> float:
-    """Estimate how many of the last failures are those of a message that is still in the queue, or a dead letter."""
+    """Estimate how many of the last failures belong to a message that is still in the queue, or is a dead letter."""
     if not (_has_messages(facts) or facts.counts.dead.value):
         return 0
     with Reader(facts.place).connected() as reader:
@@ -133,7 +137,7 @@ def _has_in_flight_or_delayed(facts: Facts) -> bool:
 
 
 def blocked_group(inquiry: Inquiry) -> Iterator[Problem]:
-    """Messages of a group wait behind one that is held for a long time, or has failed twice."""
+    """Report a group whose first message has a long lease or delay, or has failed twice, while others wait."""
     facts, name = inquiry.facts, inquiry.facts.place.name
     if not (facts.place.kind.has_groups and _has_in_flight_or_delayed(facts)):
         return

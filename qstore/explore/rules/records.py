@@ -25,11 +25,11 @@ class Facts:
     has_activity: bool
     pause: dict[str, Any] | None
     workers: list[dict[str, Any]]
-    """Also those that have ended."""
+    """The workers of the queue, including those that have ended."""
     succeeded: int
     failed: int
     errors: list[dict[str, Any]]
-    """The most frequent one comes first."""
+    """The errors of the last hour, the most frequent first."""
     failing_minutes: list[datetime]
 
     @property
@@ -43,17 +43,17 @@ class Facts:
         return max(self.workers, key=lambda each: each["seen_at"], default=None)
 
     def since(self, time: datetime) -> float:
-        """Return the seconds since then."""
+        """Return the seconds from a time until now."""
         return max((self.now - time).total_seconds(), 0)
 
     def ago(self, time: datetime) -> str:
-        """Format the time since then."""
+        """Format the duration from a time until now."""
         return format_duration(self.since(time))
 
 
 @dataclass(frozen=True, slots=True)
 class Inquiry:
-    """The facts of a queue, and the means to read more. Without an activity store, `situation` is None."""
+    """The input of a rule that reads rows: the facts of a queue, and readers. `situation` needs an activity store."""
 
     facts: Facts
     browse: Browse
@@ -79,7 +79,7 @@ class Problem:
     """The name of the queue in the view. A rule leaves it empty."""
     message_id: int | None = None
     holds: Callable[[Facts], bool] = field(default=lambda _: True, compare=False, repr=False)
-    """Whether newer facts of the queue still agree with it."""
+    """A function that tells whether the problem is still true according to newer facts of the queue."""
 
     @property
     def sentence(self) -> str:

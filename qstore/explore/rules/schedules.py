@@ -1,4 +1,4 @@
-"""The rule for the schedules of a queue: each tick is sent, and its call is done."""
+"""The rule that reports schedules whose ticks are not sent, or whose calls do not finish."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LATE = 300
 
 
 def unfinished_schedules(inquiry: Inquiry) -> Iterator[Problem]:
-    """A schedule does not get its work done."""
+    """Report each schedule of the queue that has missed a tick, or whose last call is late or has failed."""
     facts = inquiry.facts
     for schedule in schedules_of_queue(inquiry.reader):
         tick, sent = schedule.first_open_tick, schedule.state.last_sent

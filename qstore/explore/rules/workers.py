@@ -19,7 +19,10 @@ RESTART = 60
 """Seconds for which messages can be ready after the last worker has ended, as during a deployment."""
 
 LONG = 3600
-"""The same if no worker was ever seen, or one is alive. Loops that call `claim` or `receive` are never seen."""
+"""Seconds for which a message can be ready without a report if no worker was ever seen, or if a worker is alive.
+
+A loop that calls `claim` or `receive` itself sends no heartbeat, so it is never seen.
+"""
 
 DAY = 86_400
 """Seconds for which a killed worker is reported if its queue has had another one since."""
@@ -50,7 +53,7 @@ _LAST_CLAIM = f"""
 
 
 def paused(facts: Facts) -> Iterator[Problem]:
-    """The queue is paused."""
+    """Report that the queue is paused."""
     if pause := facts.pause:
         yield pause_of(facts.place, pause["reason"], pause["paused_at"].timestamp(), facts.now.timestamp())
 
@@ -63,13 +66,16 @@ def pause_of(place: StoreLocation, reason: str, paused_at: float, now: float) ->
 
 
 def old_backlog(facts: Facts) -> Iterator[Problem]:
-    """A message of the localqueue has been ready for too long."""
+    """Report that a message of a localqueue has been ready for too long."""
     if facts.counts.oldest_ready is not None:
         yield from _waited(facts, facts.counts.oldest_ready)
 
 
 def waiting_groups(inquiry: Inquiry) -> Iterator[Problem]:
-    """The same for the transport. It stores no time of sending, but the end of each lease and delay."""
+    """Report that messages of a transport have been ready for too long.
+
+    A transport does not store when a message was sent, so this uses the ends of leases and delays.
+    """
     facts = inquiry.facts
     if not (facts.place.kind.has_groups and _has_work(facts)):
         return
@@ -117,14 +123,14 @@ def absence(facts: Facts) -> str:
 
 
 def describe_absence(last: tuple[str, float] | None) -> str:
-    """The same, from the id of the last worker and the seconds since it was seen."""
+    """Say for how long a queue has had no worker. `last`: its last worker's id, and the seconds since it was seen."""
     if last is None:
         return "no worker has been seen for this queue"
     return f"this queue has had no worker for {format_duration(max(last[1], 0))} (the last one was {last[0]!r})"
 
 
 def killed(facts: Facts) -> Iterator[Problem]:
-    """A worker is no longer seen, although it has not stopped. That is a hint once another one has replaced it."""
+    """Report a worker whose heartbeats have ended without a stop. This is a hint once the worker is replaced."""
     lost = [each for each in facts.workers if not each["is_alive"] and each["stopped_at"] is None]
     if not lost:
         return
@@ -145,7 +151,7 @@ def killed(facts: Facts) -> Iterator[Problem]:
 
 
 def unknown_kinds(inquiry: Inquiry) -> Iterator[Problem]:
-    """No living worker has the task of some messages."""
+    """Report waiting messages whose task no living worker has."""
     if inquiry.situation is None or inquiry.situation.known_kinds is None:
         return
     if unknown := unknown_among(inquiry.situation, (kind for kind, _ in sample_of_kinds(inquiry.reader).most_common())):
