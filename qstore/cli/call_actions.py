@@ -63,7 +63,7 @@ def _command(action: _Action) -> Callable[..., None]:
     @with_filter
     def change(
         place: Place,
-        refs: Annotated[list[str] | None, typer.Argument(help="Calls, such as default:41.", metavar="[REF…]")] = None,
+        refs: Annotated[list[str] | None, typer.Argument(help="Calls, such as default:41.", metavar="REF")] = None,
         *,
         filter: CallFilter,
         yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,

@@ -58,7 +58,7 @@ def add_to(app: typer.Typer) -> None:
 def calls(
     place: Place,
     ref: Annotated[
-        str | None, typer.Argument(help="Show this call completely, such as default:41.", metavar="[REF]")
+        str | None, typer.Argument(help="Show this call completely, such as default:41.", metavar="REF")
     ] = None,
     *,
     filter: CallFilter,

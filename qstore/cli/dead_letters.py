@@ -50,7 +50,7 @@ def dead_letters(
     ids: Annotated[
         list[int] | None,
         typer.Argument(
-            help="Only the dead letters with these ids. Add --queue if there are several queues.", metavar="[ID…]"
+            help="Only the dead letters with these ids. Add --queue if there are several queues.", metavar="ID"
         ),
     ] = None,
     reason: Annotated[

@@ -50,7 +50,7 @@ def history(
     place: Place,
     id: Annotated[
         int | None,
-        typer.Argument(help="Show the attempts of this message, with their tracebacks.", metavar="[ID]"),
+        typer.Argument(help="Show the attempts of this message, with their tracebacks.", metavar="ID"),
     ] = None,
     failed: Annotated[bool, typer.Option("--failed", help="Only failed attempts.")] = False,
     kind: Kind = None,

@@ -218,7 +218,7 @@ def peek(
         RowKind | None,
         typer.Argument(
             help="The kind of rows. By default, the first kind that exists, or the messages of all named queues.",
-            metavar="[KIND]",
+            metavar="KIND",
         ),
     ] = None,
     most: Annotated[
@@ -264,7 +264,7 @@ def _default_kinds(places: Sequence[StoreLocation]) -> list[str]:
 
 def explain(
     place: Place,
-    group: Annotated[str | None, typer.Argument(help="A group of the transport.")] = None,
+    group: Annotated[str | None, typer.Argument(help="A group of the transport.", metavar="GROUP")] = None,
     seq: Annotated[int | None, typer.Option(help="A message of the transport, by its seq.")] = None,
     id: Annotated[int | None, typer.Option(help="A message, by its id. For an ordered queue, add --queue.")] = None,
     key: Annotated[str | None, typer.Option(help="A key.")] = None,

@@ -49,7 +49,8 @@ def get(place: Place, key: Key, json: Json = False, prefix: Prefix = None, schem
     A file or pipe gets the exact bytes. In a terminal, control characters are escaped. The command never writes.
 
     JSON has the keys key, present and value, or base64 if the value is not UTF-8. In the format localkv.v2, it also has
-    version: the token for --if-version. The version that `qstore peek` and `qstore explain` show is not a token.
+    version, which `kv put` and `kv delete` take as the token of --if-version. The version that `qstore peek` and
+    `qstore explain` show is not a token.
 
     Exit code 1 if the key does not exist or has expired.
     """
@@ -77,7 +78,8 @@ def put(
     place: Place,
     key: Key,
     value: Annotated[
-        str, typer.Argument(help="The value as text. Pass - to store up to 16 MiB from stdin, unchanged.")
+        str,
+        typer.Argument(help="The value as text. Pass - to store up to 16 MiB from stdin, unchanged.", metavar="VALUE"),
     ],
     ttl: Annotated[str | None, duration("Let the key expire after this time")] = None,
     if_not_exists: Annotated[
@@ -107,7 +109,7 @@ def put(
 @kv.command()
 def scan(
     place: Place,
-    starting_with: Annotated[str, typer.Argument(help="The prefix of the keys.", metavar="[KEY_PREFIX]")] = "",
+    starting_with: Annotated[str, typer.Argument(help="The prefix of the keys.", metavar="KEY_PREFIX")] = "",
     values: Annotated[bool, typer.Option("--values", help="Also print the values.")] = False,
     json: Json = False,
     prefix: Prefix = None,

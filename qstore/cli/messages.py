@@ -35,7 +35,7 @@ def add_to(app: typer.Typer) -> None:
 
 def send(
     place: Place,
-    payload: Annotated[str, typer.Argument(help="The text to send. Pass - to read it from stdin.")],
+    payload: Annotated[str, typer.Argument(help="The text to send. Pass - to read it from stdin.", metavar="PAYLOAD")],
     as_json: Annotated[
         bool, typer.Option("--as-json", help="Parse the payload as JSON, and store the result.")
     ] = False,
@@ -64,8 +64,12 @@ def send(
 
 def publish(
     place: Place,
-    group: Annotated[str, typer.Argument(help="The group. Only one message of a group is in flight at a time.")],
-    event: Annotated[str, typer.Argument(help='A JSON object with a "kind". Pass - to read it from stdin.')],
+    group: Annotated[
+        str, typer.Argument(help="The group. Only one message of a group is in flight at a time.", metavar="GROUP")
+    ],
+    event: Annotated[
+        str, typer.Argument(help='A JSON object with a "kind". Pass - to read it from stdin.', metavar="EVENT")
+    ],
     priority: Annotated[
         int, typer.Option(help="The priority of the group, 0 to 4. Only used if the group has no messages.")
     ] = 0,
@@ -135,7 +139,7 @@ def receive(
 
 def ack(
     place: Place,
-    receipts: Annotated[list[str], typer.Argument(help="Receipt handles, as receive prints them.", metavar="RECEIPT…")],
+    receipts: Annotated[list[str], typer.Argument(help="Receipt handles, as receive prints them.", metavar="RECEIPT")],
     queue: OneQueue = None,
     json: Json = False,
     prefix: Prefix = None,

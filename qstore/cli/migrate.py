@@ -180,11 +180,13 @@ def stamp(options: Options, json: bool) -> None:
 
 @migrate.command()
 def sql(
-    dialect: Annotated[Dialect, typer.Argument(help="The database for which to write the script.")] = Dialect.sqlite,
+    dialect: Annotated[
+        Dialect, typer.Argument(help="The database for which to write the script.", metavar="DIALECT")
+    ] = Dialect.sqlite,
     store: Stores = None,
-    queue: Queue = None,
-    prefix: Prefix = None,
-    schema: Schema = None,
+    queue: Annotated[str | None, typer.Option(help="Create the queue with this name.", metavar="NAME")] = None,
+    prefix: Annotated[str | None, typer.Option(help="The prefix of the tables.", metavar="TEXT")] = None,
+    schema: Annotated[str | None, typer.Option(help="The schema of the tables on PostgreSQL.", metavar="NAME")] = None,
 ) -> None:
     """Print an SQL script that creates the stores.
 

@@ -31,7 +31,7 @@ def signal(
     place: Place,
     name: Annotated[str, typer.Argument(help="The name that `steps.wait` waits for.", metavar="NAME")],
     value: Annotated[
-        str, typer.Argument(help="The value that `steps.wait` returns. Pass - to read it from stdin.", metavar="[JSON]")
+        str, typer.Argument(help="The value that `steps.wait` returns. Pass - to read it from stdin.", metavar="JSON")
     ] = "null",
     keep: Annotated[str, duration("How long the signal is kept for later waits")] = f"{KEEP.days}d",
     json: Json = False,

@@ -43,8 +43,12 @@ TargetSchema = Annotated[str | None, typer.Option(help="The schema of the target
 
 _IN_THE_TARGET = """\
 Ids, order, leases, attempts and expiries stay the same. Each queue takes along its history, its totals, its calls and
-its pause, so a paused queue is still paused. The target gets an activity store if they need one, and keeps the
-activity that it has. The printed numbers do not include these rows. The list of workers stays behind.
+its pause, so a paused queue is still paused. The printed numbers do not include these rows. The list of workers stays
+behind.
+
+The target gets an activity store if it needs one. Activity that it has already stays, except for its calls with an id
+that the source has used. An attempt keeps its id, unless the target has used this one or a higher one. Of two totals
+for the same minute and kind, the one with more attempts is kept.
 
 With --queue, signals stay behind too, and calls no longer wait for calls of other queues. The command warns of both.
 
@@ -60,6 +64,7 @@ need the same file. Otherwise, the names depend on the target:
 
 A new localkv gets the format of the source, and an empty one keeps its own. From localkv.v2 to localkv.v2, version
 tokens stay valid. A target in localkv.v1 loses the versions, with a warning. Keys from localkv.v1 get new versions.
+`export` and `copy` replace a version that is not 32 hex digits.
 
 If the command is interrupted, run it again.
 """
