@@ -40,74 +40,40 @@ extra_css:
 
 nav:
   - Overview: index.md
-  - Tutorial: getting-started.md
-  - concepts.md
-  - How to:
-      - Write tasks:
-          - how-to/slow-tasks.md
-          - how-to/retries.md
-          - how-to/send.md
-          - how-to/keep-order.md
-          - how-to/duplicates.md
-          - how-to/schedule.md
-          - how-to/user-schedules.md
-          - how-to/limits.md
-          - how-to/priorities.md
-          - how-to/after.md
-          - how-to/steps.md
-          - how-to/workflows.md
-      - Ask about calls:
-          - how-to/results.md
-          - how-to/progress.md
-          - how-to/cancel.md
-          - how-to/find-calls.md
-          - how-to/query-in-a-notebook.md
-      - Fit it into your application:
-          - how-to/organize.md
-          - how-to/tenants.md
-          - how-to/migrate.md
-          - how-to/test.md
-          - how-to/middleware.md
-          - how-to/fastapi.md
-          - how-to/flask.md
-          - how-to/handle-messages.md
-          - how-to/port-from-celery.md
-          - how-to/outbox.md
-      - Operate it:
-          - how-to/deploy-workers.md
-          - how-to/change-tasks.md
-          - how-to/use-postgresql.md
-          - how-to/open-the-dashboard.md
-          - how-to/find-a-stuck-call.md
-          - how-to/alerts.md
-          - how-to/metrics.md
-          - how-to/back-up.md
-      - Upgrade:
-          - how-to/upgrade.md
-          - how-to/upgrade-from-02f065f.md
-          - how-to/convert-a-localkv.md
-  - Reference:
+  - Start:
+      - getting-started.md
+      - concepts.md
+      - coming-from.md
+  - Write tasks:
       - tasks.md
-      - sessions.md
+      - slow-tasks.md
+      - retries.md
       - calls.md
-      - waiting.md
+      - limits.md
+      - workflows.md
       - schedules.md
+      - testing.md
+  - Integrate:
+      - application.md
+      - middleware.md
+      - migrations.md
+  - Operate:
       - workers.md
-      - stores.md
-      - sqlalchemy.md
-      - alembic.md
       - postgresql.md
-      - operations.md
-      - command-line.md
+      - sqlite.md
       - dashboard.md
+      - monitoring.md
       - notebooks.md
       - troubleshooting.md
-      - coming-from.md
+      - command-line.md
       - upgrading.md
+  - Below tasks:
+      - stores.md
+      - handlers.md
+      - file-formats.md
+  - Look up:
       - guarantees.md
       - benchmarks.md
-      - file-formats.md
-      - turso.md
       - api.md
       - contributing.md
 

@@ -15,7 +15,7 @@ from unittest import mock
 
 import uvicorn
 
-SESSIONS = [{"user_id": 1, "role": "admin"}, {"user_id": 2, "role": "support"}, {"user_id": 3, "role": "customer"}]
+SESSIONS = [{"role": "admin"}, {"role": "support"}, {"role": "customer"}]
 
 
 def get(port: int, address: str) -> tuple[int, str]:
@@ -51,10 +51,7 @@ def check_mounts(page: dict[str, Any]) -> None:
             cookie = TimestampSigner(os.environ["SECRET_KEY"]).sign(b64encode(json.dumps(session).encode()))
             api.cookies.set("session", cookie.decode())
 
-        assert api.get("/admin/queues/").status_code == 403
         _check_roles(api, "/queues/", log_in)
-        assert _access(api, "/admin/queues/", log_in) == ["write", "read", None]
-    asyncio.run(page["async_engine"].dispose())
 
     with TestClient(page["site"], session_config=ServerSideSessionConfig()) as site:
         site.follow_redirects = False
@@ -82,7 +79,7 @@ def _access(client: Any, address: str, log_in: Callable[[dict[str, Any]], None])
     found: list[str | None] = []
     for session in SESSIONS:
         log_in(session)
-        response = client.get(f"{address}queue?name=mails")
+        response = client.get(f"{address}queue?name=default")
         assert response.status_code in (200, 403), response.text
         found.append(None if response.status_code == 403 else "write" if "action=pause" in response.text else "read")
     return found

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 __all__ = ["DOCS", "PAGES", "README", "ROOT", "RUNNABLE", "Block", "blocks_of", "blocks_to_run", "text_of"]
@@ -42,20 +42,29 @@ def blocks_of(page: Path) -> list[Block]:
     return blocks
 
 
+TUTORIAL = DOCS / "getting-started.md"
+
 CONTINUES = {
-    **dict.fromkeys(
-        ("alerts", "back-up", "find-a-stuck-call", "metrics", "middleware", "query-in-a-notebook"),
-        DOCS / "getting-started.md",
-    ),
-    "dashboard": DOCS / "how-to" / "open-the-dashboard.md",
+    *("application", "calls", "coming-from", "dashboard", "handlers", "limits", "middleware", "migrations"),
+    *("postgresql", "retries", "schedules", "slow-tasks", "sqlite", "tasks", "testing", "workers", "workflows"),
 }
-"""Pages that use the application of another page."""
+"""Pages that use the names of the tutorial's `shop.py`, with an empty database."""
+
+AFTER_THE_TUTORIAL = {"monitoring", "notebooks", "troubleshooting"}
+"""Pages that also use the calls which the tutorial has sent."""
 
 
 def blocks_to_run(page: Path) -> list[Block]:
-    """Return the blocks of a page, after the Python blocks of the page that it continues."""
-    earlier = blocks_of(CONTINUES[page.stem]) if page.stem in CONTINUES else []
-    return [block for block in earlier if block.language == "python"] + blocks_of(page)
+    """Return the blocks of a page, after the blocks of the tutorial on which the page builds."""
+    if page.stem not in CONTINUES | AFTER_THE_TUTORIAL:
+        return blocks_of(page)
+    shop, *later = (block for block in blocks_of(TUTORIAL) if block.language == "python")
+    if page.stem == "migrations":  # there, Alembic creates the tables
+        shop = replace(shop, code=shop.code.replace("Base.metadata.create_all(engine)", ""))
+    imports = shop.code.partition("\nclass ")[0]
+    names = "from shop import Base, Order, SessionLocal, confirm, engine, tasks, worker\n"
+    earlier = [shop, replace(shop, title=None, code=imports + names)]
+    return earlier + (later if page.stem in AFTER_THE_TUTORIAL else []) + blocks_of(page)
 
 
 RUNNABLE = [page for page in PAGES if any(block.language in ("python", "sh") for block in blocks_of(page))]

@@ -2,19 +2,16 @@
 
 import os
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
-from sqlalchemy import MetaData, create_engine, make_url
-
-from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository, mount
+from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository
 from tests import postgres
 from tests.programs import run
 
 ENVIRONMENT = """
 from alembic import context
 from sqlalchemy import create_engine
-from {module} import Base
+from shop import Base
 
 with create_engine("sqlite:///shop.sqlite").connect() as connection:
     context.configure(connection=connection, target_metadata=Base.metadata)
@@ -23,20 +20,13 @@ with create_engine("sqlite:///shop.sqlite").connect() as connection:
 """
 
 
-def alembic_directory(module):
+def alembic_directory():
     assert run("-m", "alembic", "init", "migrations").returncode == 0
-    Path("migrations/env.py").write_text(ENVIRONMENT.format(module=module), encoding="utf-8")
+    Path("migrations/env.py").write_text(ENVIRONMENT, encoding="utf-8")
 
 
-def application_with_users():
+def secret_key():
     os.environ["SECRET_KEY"] = "only for this test"
-    metadata, engine = MetaData(), create_engine("sqlite:///shop.sqlite")
-    mount(metadata, queues=["mails"])
-    with engine.begin() as connection:
-        metadata.create_all(connection)
-        connection.exec_driver_sql("CREATE TABLE users (id, role)")
-        connection.exec_driver_sql("INSERT INTO users VALUES (1, 'admin'), (2, 'support'), (3, 'customer')")
-    engine.dispose()
 
 
 def data_directory():
@@ -51,18 +41,13 @@ def data_directory():
 
 
 def server():
-    url = postgres.empty_database().render_as_string(hide_password=False)
-    os.environ["DATABASE_URL"] = os.environ["PGBOUNCER_URL"] = url  # PgBouncer has tests of its own
-    read_only = make_url(url).update_query_dict({"options": "-cdefault_transaction_read_only=on"})
-    os.environ["REPLICA_URL"] = read_only.render_as_string(hide_password=False)
+    os.environ["DATABASE_URL"] = postgres.empty_database().render_as_string(hide_password=False)
 
 
 PREPARATIONS: dict[str, Callable[[], None]] = {
-    "README": partial(alembic_directory, "shop"),
-    "alembic": partial(alembic_directory, "models"),
-    **dict.fromkeys(("dashboard", "open-the-dashboard"), application_with_users),
-    **dict.fromkeys(
-        ("convert-a-localkv", "notebooks", "operations", "upgrade", "upgrade-from-02f065f"), data_directory
-    ),
-    **dict.fromkeys(("postgresql", "tenants", "use-postgresql"), server),
+    "README": alembic_directory,
+    "dashboard": secret_key,
+    "middleware": server,
+    "postgresql": server,
+    "upgrading": data_directory,
 }

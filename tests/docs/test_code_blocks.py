@@ -65,21 +65,17 @@ def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleTy
             del sys.modules[name]
 
 
-QUICK = ("getting-started", "slow-tasks", "sqlalchemy", "stores")
+QUICK = ("getting-started", "slow-tasks", "stores", "tasks")
 """Pages that the default tests run. CI runs all."""
 
 LIBRARIES = {
     "README": ["pandas"],
+    "application": ["fastapi", "flask_sqlalchemy"],
+    "coming-from": ["celery"],
     "dashboard": ["fastapi", "flask", "litestar"],
-    "fastapi": ["fastapi"],
-    "file-formats": ["harel"],
-    "flask": ["flask_sqlalchemy"],
-    "metrics": ["prometheus_client", "opentelemetry.trace"],
-    "middleware": ["sentry_sdk"],
-    "open-the-dashboard": ["fastapi"],
-    "outbox": ["celery"],
-    "port-from-celery": ["celery"],
-    "query-in-a-notebook": ["pandas", "matplotlib"],
+    "file-formats": ["turso"],
+    "monitoring": ["prometheus_client", "opentelemetry.trace", "sentry_sdk"],
+    "notebooks": ["pandas", "matplotlib"],
 }
 """What the code of a page needs besides the extra `test`."""
 
@@ -129,6 +125,21 @@ def test_code_blocks_run_in_the_order_of_their_page(
         previous = block.language
     if page.stem == "dashboard":
         check_mounts(vars(reader))
+    elif page.stem == "application":
+        _check_requests()
+
+
+def _check_requests() -> None:
+    """The views of the FastAPI and Flask applications in docs/application.md send their calls."""
+    from fastapi.testclient import TestClient
+
+    with TestClient(importlib.import_module("api").app) as client:
+        assert client.post("/orders/17").json() == "confirmed"
+    flask = importlib.import_module("newsletter")
+    assert flask.app.test_client().post("/subscribers/ada").status_code == 200
+    assert flask.create_worker().drain() == 1
+    with flask.app.app_context():
+        flask.db.engine.dispose()
 
 
 def _commands(block: Block) -> list[str]:

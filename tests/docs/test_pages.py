@@ -32,16 +32,17 @@ def words_of(page: Path) -> int:
 
 
 def test_the_manual_is_short() -> None:
-    """Rare rules belong in the reference, which has no limit."""
-    how_to = list((DOCS / "how-to").glob("*.md"))
-    start = [DOCS / name for name in ("index.md", "getting-started.md", "concepts.md")]
-    limits = {README: 900, **dict.fromkeys(start, 1200), **dict.fromkeys(how_to, 600)}
+    """A rule about one argument belongs in its docstring, and a rule about one flag in `--help`."""
+    manual = [page for page in DOCS.rglob("*.md") if page.name != "contributing.md"]
+    limits = {README: 900, **dict.fromkeys(manual, 2500)}
     assert {page.name: words_of(page) for page, limit in limits.items() if words_of(page) > limit} == {}
-    assert sum(map(words_of, start + how_to)) <= 18_000
+    assert len(manual) <= 32
+    assert sum(map(words_of, manual)) <= 32_000
 
 
-def test_the_overview_lists_each_page() -> None:
-    listed = {DOCS / link for link in re.findall(r"\]\(([^)#]*)", text_of(DOCS / "index.md"))}
+@pytest.mark.parametrize("overview", [README, DOCS / "index.md"], ids=lambda page: page.stem)
+def test_the_overview_lists_each_page(overview: Path) -> None:
+    listed = {overview.parent / link for link in re.findall(r"\]\(([^)#]*)", text_of(overview))}
     assert set(DOCS.rglob("*.md")) - listed == {DOCS / "index.md"}
 
 
@@ -68,5 +69,5 @@ def test_excerpts_are_from_code_that_runs() -> None:
     code = [*files, *(block.code for block in blocks if block.language == "python")]
     tested = {line.strip() for text in code for line in text.splitlines()}
     excerpts = [block.code for block in blocks if block.language == "py"]
-    assert len(excerpts) >= 4
+    assert len(excerpts) >= 3
     assert [line for text in excerpts for line in text.splitlines() if line.strip() not in tested] == []

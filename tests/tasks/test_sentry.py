@@ -174,7 +174,7 @@ def test_the_other_records_of_a_worker_are_still_events(each_app, sentry):
 
 
 def test_the_sampler_of_the_manual_drops_the_spans_of_sql(tmp_path):
-    [code] = [each.code for each in blocks_of(DOCS / "how-to" / "middleware.md") if each.title == "monitored.py"]
+    [code] = [each.code for each in blocks_of(DOCS / "monitoring.md") if each.title == "monitored.py"]
     program = f"""{code[code.index("def sample") : code.index("sentry_sdk.init")]}
 rates = []
 sentry_sdk.init(traces_sampler=lambda context: rates.append(sample(context)) or 0, trace_lifecycle="stream")
