@@ -89,6 +89,9 @@ plugins:
       handlers:
         python:
           options:
+            docstring_options:  # docstrings list the keys of `**options` as arguments, which no signature has
+              warn_missing_types: false
+              warn_unknown_params: false
             filters: ["!^_"]
             heading_level: 3
             inherited_members: true
