@@ -82,7 +82,7 @@ class CallQueries(Catalog):
 
         Returns:
             The `CallStatus`, or `None` for an unknown call, such as one that has succeeded longer ago than the worker's
-            `history`.
+                `history`.
 
         Example:
             ```python
@@ -105,7 +105,7 @@ class CallQueries(Catalog):
 
         Returns:
             The steps, oldest first, or an empty list for an unknown call. A call that has succeeded or was cancelled
-            keeps its last 100 steps as long as its history, without their results.
+                keeps its last 100 steps as long as its history, without their results.
 
         Example:
             ```python

@@ -333,6 +333,7 @@ class Tasks(CallQueries):
 
         Start it with `qstore work MODULE:WORKER`, or with its method `run`. Durations are seconds or a `timedelta`. A
         task's own `atomic`, `max_attempts`, `retry_delay` and `timeout` win over those given here.
+        In an async worker, `on_event` and the context managers of `around` and `lifespan` can be async.
 
         Args:
             sessions: A `sessionmaker` or `scoped_session` for a sync worker, which runs sync tasks. Or an
@@ -403,7 +404,7 @@ class Tasks(CallQueries):
 
         Returns:
             The calls by queue, and then in the order of sending. They include delayed calls, and those of
-            `send_on_commit` that the session has not committed yet.
+                `send_on_commit` that the session has not committed yet.
 
         Example:
             ```python
