@@ -265,6 +265,8 @@ class Delivery:
     """The latest progress that the task has reported, as a key and a value for the localkv."""
     earlier_runs = 0.0
     """Seconds for which the handler has run in earlier deliveries of this attempt."""
+    lock_wait = lock_held = 0.0
+    """Seconds for which the handler's atomic session has waited for SQLite's write lock, and has held it."""
     start_shift = 0.0
     """Seconds that the attempt has spent in sleeps and waits. The history must not count them as time in the queue."""
     save_run_time: Callable[[float], Write] | None = None

@@ -24,6 +24,7 @@ from qstore.worker.store.consumer import Consumer
 from qstore.worker.store.history import History, NotRecorded
 from qstore.worker.store.leases import Leases
 from qstore.worker.store.retries import Retries
+from qstore.worker.store.serial_writes import SerialWrites
 from qstore.worker.store.write_lock import WriteLock
 
 PAUSES = (0.01, 0.05, 0.25)
@@ -64,6 +65,7 @@ class Handling:
         self._retries = Retries(consumer, report, history)
         self.leases = Leases(settings, consumer, write_lock, self._retries, report)
         self.acks = Acks(runtime, consumer, write_lock, history, report)
+        self.serial_writes = SerialWrites(runtime)
         self._sessions = None
         if settings.session is not None:
             self._sessions = Sessions(settings, runtime, write_lock, SessionLease(consumer, self.leases, history))
@@ -79,8 +81,12 @@ class Handling:
     def handle(self, deliveries: list[Delivery]) -> None:
         """Run the handler for some messages. Ack each message, try it again later, or make it a dead letter."""
         began = time.monotonic()
-        for delivery in deliveries:
+        for index, delivery in enumerate(deliveries):
+            started = time.monotonic()
             try:
+                if index and self.serial_writes.is_surplus(deliveries):
+                    self.leases.give_back_unstarted(deliveries[index:])
+                    break
                 self._runtime.isolate(context := copy_context(), self._handle, delivery)
                 if delivery.is_unreported:
                     self.acks.report_later(delivery, context)
@@ -89,6 +95,9 @@ class Handling:
                 self._on_error(error)
             finally:
                 self._consumer.abandoned.discard(delivery)
+            if delivery.started is not None:
+                self.serial_writes.measure(delivery, started)
+        self.serial_writes.end(deliveries)
         if count := sum(delivery.started is not None for delivery in deliveries):
             mean = (time.monotonic() - began) / count
             self.usual_duration = mean + max(0, self.usual_duration - mean) * 0.8**count

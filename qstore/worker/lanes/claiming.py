@@ -115,7 +115,8 @@ class Claiming:
         self._idle_threads.append(None)
         with self._lock:
             try:
-                taken = self._take()
+                self._handling.serial_writes.wait()
+                self._handling.serial_writes.begin(taken := self._take())
             finally:
                 self._idle_threads.pop()
         return _as_batch(taken)

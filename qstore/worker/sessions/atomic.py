@@ -181,10 +181,12 @@ class AtomicSession(HandlerSession):
         self._held[connection.engine] = _HeldConnection(connection, root, Writes(connection))
         join(transaction, connection, root, commits=False)
         if connection.dialect.name == "sqlite":
+            asked_at = time.monotonic()
             if self._write_lock.take(self._delivery):
                 with translating_errors(connection.engine):
                     take_write_lock(connection)
             self.holds_write_lock, self._locked_at = True, time.monotonic()
+            self._delivery.lock_wait += self._locked_at - asked_at
             if self._delivery.is_abandoned:  # it must not block other writers if it hangs
                 self.abort()
                 raise LeaseLost(self._delivery)
@@ -226,7 +228,9 @@ class AtomicSession(HandlerSession):
         with self._handing_over:
             connections = [self._held.pop(engine).connection for engine in engines]
             if self.holds_write_lock:
-                self.holds_write_lock, self.locked_for = False, max(self.locked_for, time.monotonic() - self._locked_at)
+                held = time.monotonic() - self._locked_at
+                self.holds_write_lock, self.locked_for = False, max(self.locked_for, held)
+                self._delivery.lock_held += held
         try:
             for connection in connections:
                 connection.close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
+from collections.abc import Sequence
 from contextlib import nullcontext
 
 from qstore.backends.database.errors import in_one_line
@@ -82,6 +83,15 @@ class Leases:
                         break
         finally:
             self._write_lock.urgent_waiters.discard(self)
+
+    def give_back_unstarted(self, deliveries: Sequence[Delivery]) -> None:
+        """Return prefetched messages from the thread that has taken them, unless the renewal is already doing so."""
+        consumer, waiting = self._consumer, [each for each in deliveries if each.abandon(State.WAITING)]
+        try:
+            if waiting:
+                consumer.give_back_many(consumer.queue, waiting)
+        finally:
+            consumer.held.difference_update(waiting)
 
     def hold_until_timeout(self, delivery: Delivery) -> None:
         """Renew a lease once for as long as its handler may run.

@@ -1,0 +1,67 @@
+"""Lets one thread at a time run the handlers of a queue while they do little but write to SQLite.
+
+Such handlers cannot overlap, because each one holds the write lock. If the lock passes to another thread after each
+message, they take about 1.5 times as long as in one thread.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from qstore.worker.delivery import Delivery
+from qstore.worker.runtime import Runtime
+
+LONGEST_UNLOCKED = 0.002
+"""Seconds that a handler may take without the write lock. Beyond that, the overlap of several threads saves more."""
+
+LONGEST_STALL = 0.05
+"""Seconds without a finished handler after which all threads go on, because the handlers have become slower."""
+
+WEIGHT = 0.2
+"""The weight of the latest handler in the moving averages."""
+
+
+class SerialWrites:
+    """Measures how long handlers run with and without the write lock, and decides when threads wait for each other."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._batch_ended = runtime.new_wakeup()
+        self._batch: Sequence[Delivery] | None = None
+        """The batch of messages that a thread has taken last, until it ends."""
+        self._progress_at = 0.0
+        self._locked = self._unlocked = 0.0
+        """Moving averages of the seconds for which a handler runs with the write lock, and without it."""
+
+    @property
+    def is_on(self) -> bool:
+        """Whether the recent handlers have spent most of their time with the write lock, and very little without."""
+        return self._unlocked < min(self._locked, LONGEST_UNLOCKED)
+
+    def wait(self) -> None:
+        """Before a thread takes messages, wait for the end of the last batch. Only one thread at a time calls this."""
+        while self._batch is not None and self.is_on:
+            if (left := self._progress_at + LONGEST_STALL - time.monotonic()) > 0:
+                self._batch_ended.wait(left)
+            else:
+                self._locked = 0.0
+
+    def begin(self, batch: Sequence[Delivery]) -> None:
+        """Note that a thread has taken a batch."""
+        self._batch, self._progress_at = batch or None, time.monotonic()
+
+    def measure(self, delivery: Delivery, began: float) -> None:
+        """Note the times of a handler that has just ended."""
+        self._progress_at = now = time.monotonic()
+        self._locked += (delivery.lock_held - self._locked) * WEIGHT
+        self._unlocked += (now - began - delivery.lock_wait - delivery.lock_held - self._unlocked) * WEIGHT
+
+    def is_surplus(self, batch: Sequence[Delivery]) -> bool:
+        """Whether a thread should give the rest of its batch back, because another thread runs a later one."""
+        return self._batch is not None and self._batch is not batch and self.is_on
+
+    def end(self, batch: Sequence[Delivery]) -> None:
+        """Note that a batch has ended, and let the next thread go on."""
+        if self._batch is batch:
+            self._batch = None
+            self._batch_ended.set()
