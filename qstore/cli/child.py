@@ -34,7 +34,7 @@ WATCHDOG = "import os, signal; os.read(0, 1); os.killpg({group}, signal.SIGKILL)
 
 
 class Report(StrEnum):
-    """The first word of a line that a child sends. A value can follow."""
+    """The first word of a line that a worker process sends to its supervisor. A value can follow."""
 
     LOADED = auto()
     """The child has loaded the application. The value is the `grace` of its worker."""

@@ -282,7 +282,10 @@ def delete_locked(tx: Transaction, seqs: Sequence[int]) -> None:
 
 
 def _publish(tx: Transaction, statement: Statement, binds: Mapping[str, Any], groups: Mapping[str, Any]) -> list[int]:
-    """Run PUBLISH or PUBLISH_MANY. `groups`: the group ids and priorities."""
+    """Insert messages with PUBLISH or PUBLISH_MANY, and return their ids.
+
+    `groups` has the bind values with their group ids and priorities, for a group whose priority must change first.
+    """
     binds = {**binds, "notify": tx.notify_in_send()}
     rows = tx.rows(statement, **binds)
     if not rows:  # a group without messages still has another priority

@@ -58,7 +58,10 @@ NOTIFY_IN_SEND = f"""({NOTIFY} WHERE CASE CAST(:notify AS text)
 
 
 class Notifier:
-    """Decides when the operations on one engine notify. `commits`: each statement commits by itself."""
+    """Decides whether a write on one engine sends a NOTIFY to wake the waiting workers.
+
+    The methods take `commits`, which is true if each statement commits by itself, and false in a transaction.
+    """
 
     def __init__(self) -> None:
         self._has_listeners = False

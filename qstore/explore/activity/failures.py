@@ -81,7 +81,7 @@ def _counted(source: Source, stored: str, start: datetime) -> Select[Any]:
 
 
 def _each_queue(sources: Sequence[Source]) -> Generator[Source, None, None]:
-    """Yield a source for each queue. The sources of one activity store share a connection."""
+    """Split each `Source` of attempts into one for each of its queues. Those of one store share a connection."""
     for source in sources:
         with source.reader.connected() as reader:
             yield from (Source(reader, {stored: name}) for stored, name in source.names.items())
