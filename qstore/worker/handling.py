@@ -63,7 +63,7 @@ class Handling:
         self.cancellations = Cancellations(runtime, consumer, history.activity, write_lock)
         report.is_cancelled = consumer.check_cancelled = self.cancellations.check
         self._retries = Retries(consumer, report, history)
-        self.leases = Leases(settings, consumer, write_lock, self._retries, report)
+        self.leases = Leases(settings, runtime, consumer, write_lock, self._retries, report)
         self.acks = Acks(runtime, consumer, write_lock, history, report)
         self.serial_writes = SerialWrites(runtime)
         self._sessions = None

@@ -210,7 +210,7 @@ def test_handler_that_starts_while_the_worker_looks_for_late_ones_keeps_its_mess
     late.interrupt = waiting.start
     store = Mock(stops_at=math.inf, held=MagicMock(__iter__=lambda _: iter([late, waiting])))
     store.queue = Mock()
-    Leases(Mock(), store, Mock(), Mock(), Mock()).take_from_late_handlers()
+    Leases(Mock(), Mock(), store, Mock(), Mock(), Mock()).take_from_late_handlers()
     assert (late.state, waiting.state) == (State.ABANDONED, State.RUNNING)
 
 

@@ -12,8 +12,10 @@ from unittest.mock import Mock
 import pytest
 from sqlalchemy.orm import Session
 
+from qstore import StoreBusy
 from qstore.worker.runtime import Threads
 from qstore.worker.store import serial_writes
+from qstore.worker.store.queue import Queue
 from qstore.worker.store.serial_writes import SerialWrites
 from tests.worker.shop import Effect, Shop, id_of, shop_on
 from tests.worker.test_leases import until
@@ -105,3 +107,58 @@ def test_an_earlier_batch_goes_back_without_an_attempt(shop: Shop, monkeypatch: 
 
     assert shop.worker(handle, in_session=False, concurrency=2).drain() == 6
     assert seen == [(sent[index], 1, False) for index in (0, 3, 4, 5, 1, 2)]
+
+
+@pytest.mark.parametrize("awaited", [False, True])
+def test_an_earlier_batch_goes_back_after_the_store_was_busy(
+    shop: Shop, awaited: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors, give_back_many = [StoreBusy("another program has the write lock")], Queue.give_back_many
+
+    def fail_once(queue: Queue, messages: Any) -> set[int]:
+        if errors:
+            raise errors.pop()
+        return give_back_many(queue, messages)
+
+    monkeypatch.setattr(Queue, "give_back_many", fail_once)
+    monkeypatch.setattr(SerialWrites, "is_surplus", lambda *_: bool(errors))
+    shop.awaited, sent, seen = awaited, shop.send(*"abc"), []
+
+    shop.worker(lambda message: seen.append((id_of(message), message.attempt)), in_session=False).drain()
+    assert (sorted(seen), errors) == ([(id, 1) for id in sent], [])
+
+
+def test_an_earlier_batch_goes_back_after_a_session_that_outlasts_the_busy_timeout(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent, seen, has_lock, errors = shop.send(*"abcdef"), [], threading.Event(), list[Exception]()
+    gives_back, give_back_many = threading.Event(), Queue.give_back_many
+
+    def fail_if_locked(queue: Queue, messages: Any) -> set[int]:
+        if has_lock.is_set():
+            errors.append(StoreBusy("a session has the write lock"))
+            raise errors[-1]
+        return give_back_many(queue, messages)
+
+    def is_surplus(_writes: SerialWrites, batch: Any) -> bool:
+        if batch[0].message.id != sent[0]:
+            return False
+        assert has_lock.wait(60)
+        gives_back.set()
+        return True
+
+    monkeypatch.setattr(Queue, "give_back_many", fail_if_locked)
+    monkeypatch.setattr(SerialWrites, "is_surplus", is_surplus)
+    monkeypatch.setattr(SerialWrites, "is_on", False)
+
+    def handle(session: Session, message: Any) -> None:
+        seen.append((id_of(message), message.attempt))
+        if id_of(message) == sent[3]:
+            session.connection()
+            has_lock.set()
+            assert gives_back.wait(60)
+            time.sleep(0.2)
+            has_lock.clear()
+
+    shop.worker(handle, concurrency=2).drain()
+    assert (sorted(seen), errors) == ([(id, 1) for id in sent], [])

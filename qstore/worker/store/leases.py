@@ -12,8 +12,9 @@ from qstore.backends.database.errors import in_one_line
 from qstore.worker.delivery import Delivery, State, Write
 from qstore.worker.events import Reporter, log
 from qstore.worker.outcomes import LeaseLost
+from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
-from qstore.worker.store.consumer import STALE, TRANSIENT, Consumer
+from qstore.worker.store.consumer import RETRY_PAUSE, STALE, TRANSIENT, Consumer
 from qstore.worker.store.retries import Retries
 from qstore.worker.store.write_lock import WriteLock
 
@@ -25,15 +26,16 @@ class Leases:
     """Renews the leases and enforces the timeouts of one queue. The renewal thread calls most of the methods."""
 
     def __init__(
-        self, settings: Settings, consumer: Consumer, write_lock: WriteLock, retries: Retries, report: Reporter
+        self,
+        settings: Settings,
+        runtime: Runtime,
+        consumer: Consumer,
+        write_lock: WriteLock,
+        retries: Retries,
+        report: Reporter,
     ) -> None:
-        self._settings, self._consumer, self._write_lock, self._retries, self._report = (
-            settings,
-            consumer,
-            write_lock,
-            retries,
-            report,
-        )
+        self._settings, self._runtime, self._consumer = settings, runtime, consumer
+        self._write_lock, self._retries, self._report = write_lock, retries, report
         self._is_sqlite = consumer.queue.engine.name == "sqlite"
         self._taken: list[tuple[Delivery, bool]] = []
         """The messages that were taken from their handlers, each with True after a timeout and False after `grace`."""
@@ -85,12 +87,21 @@ class Leases:
             self._write_lock.urgent_waiters.discard(self)
 
     def give_back_unstarted(self, deliveries: Sequence[Delivery]) -> None:
-        """Return prefetched messages from the thread that has taken them, unless the renewal is already doing so."""
+        """Return prefetched messages from the thread that has taken them, unless the renewal is already doing so.
+
+        This goes before the next session. While the store is not available, it tries again until the leases expire.
+        """
         consumer, waiting = self._consumer, [each for each in deliveries if each.abandon(State.WAITING)]
+        waiter, ends = object(), time.monotonic() + consumer.visibility
         try:
-            if waiting:
-                consumer.give_back_many(consumer.queue, waiting)
+            while waiting:
+                if self._write_lock.wait_until_free(waiter) or time.monotonic() >= consumer.stops_at:
+                    is_returned = consumer.give_back_many(consumer.own, waiting)
+                    if is_returned or time.monotonic() >= min(ends, consumer.stops_at):
+                        return
+                    self._runtime.pause(RETRY_PAUSE)
         finally:
+            self._write_lock.urgent_waiters.discard(waiter)
             consumer.held.difference_update(waiting)
 
     def hold_until_timeout(self, delivery: Delivery) -> None:
