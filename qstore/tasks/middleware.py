@@ -6,10 +6,8 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, null
 from dataclasses import dataclass, field
 from typing import Any
 
-from qstore.errors import InvalidType
 from qstore.tasks.current import CurrentMessage
 from qstore.tasks.sent import Sent
-from qstore.worker.runtime import Surrounding
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,12 +89,3 @@ class Middleware:
             error: The exception with which the attempt has failed.
             is_dead: Whether the call has become a dead letter. Otherwise, it will be retried.
         """
-
-
-def entered(name: str, manager: Any, *, is_async: bool) -> Surrounding:
-    """Check that the application's function `name` has returned a context manager, and wrap it for `with`."""
-    surrounding = Surrounding(manager, is_async=is_async)
-    if not surrounding.is_awaited and not hasattr(manager, "__enter__"):
-        advice = "It cannot be async" if name == "around_send" else "An async one needs async sessions"
-        raise InvalidType.of(name, manager, f"a context manager as its result. {advice}")
-    return surrounding

@@ -24,11 +24,11 @@ from qstore.errors import InvalidInput, short_repr
 from qstore.repository import Join
 from qstore.tasks.checkpoints import Checkpoints
 from qstore.tasks.current import CurrentMessage
-from qstore.tasks.middleware import entered
 from qstore.tasks.steps import Park, StepLog
 from qstore.tasks.task import Catalog, Task
 from qstore.worker.delivery import Delivery, Write
 from qstore.worker.outcomes import Dropped, Reject, Retry
+from qstore.worker.runtime import entered
 
 LOST_LIST = (
     "the call was sent with after=, but its list of calls is lost. A downgrade has dropped it, or an export of qstore"

@@ -24,13 +24,14 @@ from qstore.errors import InvalidInput, InvalidType
 from qstore.naming import Naming
 from qstore.tasks import deduplication
 from qstore.tasks.message import OutgoingMessage, SendOptions, check_headers
-from qstore.tasks.middleware import Sending, entered
+from qstore.tasks.middleware import Sending
 from qstore.tasks.parameters import Parameters
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sent import AnyCall, Sent
 from qstore.tasks.writing import write
 from qstore.validation import Seconds, check_list, check_text
 from qstore.worker.handler import loop_of_thread
+from qstore.worker.runtime import entered
 from qstore.write_session import commit_work, in_own_transaction
 
 if TYPE_CHECKING:

@@ -24,7 +24,6 @@ from qstore.errors import InvalidInput, QstoreError
 from qstore.localqueue import ReceivedMessage
 from qstore.queues.records import QueuedMessage
 from qstore.repository import awaiting
-from qstore.tasks.middleware import entered
 from qstore.tasks.running import RunningCall, check_ready
 from qstore.tasks.savepoints import Savepoints, in_each_app_context, in_place_of_zope
 from qstore.tasks.steps import Park
@@ -34,6 +33,7 @@ from qstore.transport import Lease
 from qstore.worker.delivery import Received
 from qstore.worker.handler import NOT_IN_THREAD, using
 from qstore.worker.outcomes import Dropped
+from qstore.worker.runtime import entered
 from qstore.worker.settings import Settings
 
 LONGEST_CHAIN = 100

@@ -14,7 +14,7 @@ from qstore.worker.delivery import Delivery, State
 from qstore.worker.events import LOST, Reporter, log
 from qstore.worker.handler import session_of_attempt
 from qstore.worker.outcomes import LeaseLost, Reject, Retry, is_conflict
-from qstore.worker.runtime import Runtime, Surrounding
+from qstore.worker.runtime import Runtime, entered
 from qstore.worker.sessions.attempt import AttemptSession, Sessions
 from qstore.worker.sessions.lease import SessionLease
 from qstore.worker.settings import Settings
@@ -236,7 +236,7 @@ class Handling:
                     self._run_handler(delivery, session, None)
                     return
                 manager = self._settings.around(delivery.message.received)
-                with Surrounding(manager, is_async=self._runtime.is_async) as context:
+                with entered("around", manager, is_async=self._runtime.is_async) as context:
                     self._run_handler(delivery, session, context)
         finally:
             if session is not None:

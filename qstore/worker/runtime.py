@@ -22,6 +22,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from typing_extensions import override
 
 from qstore.backends.database.watcher import release
+from qstore.errors import InvalidType
 from qstore.worker.delivery import Delivery
 
 
@@ -70,6 +71,15 @@ class Surrounding:
 
     def __exit__(self, *error: object) -> None:
         await_only(self._manager.__aexit__(*error)) if self.is_awaited else self._manager.__exit__(*error)
+
+
+def entered(name: str, manager: Any, *, is_async: bool) -> Surrounding:
+    """Check that the application's function `name` has returned a context manager, and wrap it for `with`."""
+    surrounding = Surrounding(manager, is_async=is_async)
+    if not surrounding.is_awaited and not hasattr(manager, "__enter__"):
+        advice = "It cannot be async" if name == "around_send" else "An async one needs async sessions"
+        raise InvalidType.of(name, manager, f"a context manager as its result. {advice}")
+    return surrounding
 
 
 class Runtime(ABC):

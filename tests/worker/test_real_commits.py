@@ -281,3 +281,11 @@ def test_current_session_is_that_of_the_handler_also_in_around(shop, atomic):
     assert (drain(shop, handle, atomic=atomic, around=around), same, shop.effects()) == (["succeeded"], [True], [1, 2])
     with pytest.raises(QstoreError, match="no current session"):
         qstore.current_session()
+
+
+def test_an_around_that_returns_no_context_manager_is_named_in_the_dead_letter(shop):
+    shop.send("a")
+    shop.worker(lambda _session, _message: None, around=lambda _message: None, max_attempts=1).drain()
+    [(_, reason)] = shop.dead_letters()
+    assert "InvalidType" in reason
+    assert "around: expected a context manager" in reason
