@@ -87,6 +87,8 @@ class _Sentry(Middleware):
     def on_failure(self, message: CurrentMessage, error: BaseException, *, is_dead: bool) -> None:
         if isinstance(decision(error), Retry) and not is_dead:
             return
+        if is_dead:  # if the task has logged the error, SDK 3 would drop the only event with `qstore.dead`
+            vars(error).pop("_handled_by_sentry", None)
         has_run = current_message() is message
         with nullcontext() if has_run else self._scope(message), self._sdk.new_scope() as scope:
             scope.set_tag("qstore.dead", str(is_dead).lower())

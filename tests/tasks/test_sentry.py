@@ -108,6 +108,23 @@ def test_each_failure_is_one_event_in_the_scope_of_its_run_and_the_trace_of_its_
     assert (sentry.spans("greet"), sentry.spans("fail")) == ([(trace, False)], [(trace, True)] * 2)
 
 
+def test_a_dead_letter_is_reported_also_if_the_task_has_logged_its_error(each_app, sentry):
+    app = each_app
+
+    @app.task(max_attempts=1)
+    def fail() -> None:
+        try:
+            int("no number")
+        except ValueError:
+            logging.getLogger("shop").exception("it has failed")
+            raise
+
+    fail.send(app.engine)
+    app.drain()
+
+    assert [each["tags"].get("qstore.dead") for each in sentry.events()] == [None, "true"]
+
+
 def test_a_retry_is_reported_only_as_a_dead_letter_and_a_sleep_is_no_failure(each_app, sentry):
     app = each_app
 
