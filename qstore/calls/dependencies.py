@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from typing import NamedTuple
@@ -132,6 +133,19 @@ class Dependencies(Parked):
         """Delete the `after=` row of a call that starts. A row of `steps.wait_for` stays: it marks a resuming call."""
         is_new = f"NOT EXISTS (SELECT 1 FROM {{steps}} WHERE {OF_CALL})"
         self._delete_where(f"{OF_CALL} AND {HAS_DEPENDENCIES} AND {is_new}", queue=queue, id=id)
+
+    def end_delays(self, queue: str, ids: Sequence[int]) -> None:
+        """Remove the earliest start from these delayed calls. Otherwise, a worker would delay them again."""
+        key, [messages] = self._stores.tables_of(queue, "messages")
+        if key != "id":  # an ordered queue has no such calls
+            return
+        update = f"""
+            UPDATE {messages} SET payload_data = CAST(:json AS text)
+             WHERE id = CAST(:id AS bigint) AND attempt = 0 AND <bounded>"""
+        for call in self._stores.calls(queue, ids):
+            if call.earliest_start and call.started_at is None:
+                with suppress(InvalidInput):  # another program has written a value that qstore cannot store
+                    self._change(update, id=call.id, json=call.without_delay())
 
     def without_list(self) -> list[CallId]:
         """Return the messages that have the long delay of `after=`, but no row in `parked`.

@@ -19,6 +19,7 @@ from qstore.activity import ActivityRepository
 from qstore.backends.binds import engine_of
 from qstore.backends.database.dialects import has_one_writer
 from qstore.calls import cancelling, search, trail
+from qstore.calls.dependencies import Dependencies
 from qstore.calls.filter import CallFilter
 from qstore.calls.parking import Parked
 from qstore.calls.places import Place, connected, rows_in, stored_name
@@ -245,16 +246,18 @@ class Calls:
         queue = self._repository(place, transaction)
         queue._begin_writing()
         queue.activity.require_calls()
+        name = stored_name(place)
         if action == "retry":
             calls = scan.among(ids, transaction)
             delayed, dead = ([call.id for call in calls if call.state == state] for state in ("queued", "dead"))
+            if delayed:
+                Dependencies(CallStores([name], lambda _: queue, None)).end_delays(name, delayed)
             return int((queue.make_due(delayed) if delayed else 0) + (queue.redrive(dead) if dead else 0))
         if not filter.is_empty:  # since the search, a call can have started, or have been replaced
             ids = sorted(call.id for call in scan.among(ids, transaction))
         localkv = None
         if (keys := self._localkv(place)) is not None:
             localkv = partial(LOCALKV.repository, transaction, naming=keys.naming, clock=self._clock)
-        name = stored_name(place)
         return cancelling.cancel(CallStores([name], lambda _: queue, localkv), name, ids) if ids else 0
 
     def _with_progress(self, calls: list[CallStatus]) -> list[CallStatus]:

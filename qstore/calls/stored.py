@@ -139,6 +139,10 @@ class StoredCall:
         changed = {"started_at": round(started_at, 6), "run_time": round(run_time, 6)}
         return dump_json("message", self._fields | changed, at_most=HIGHEST_INTEGER)
 
+    def without_delay(self) -> str:
+        """Return the JSON of the message of a call with dependencies, with 0 as its `earliest_start`."""
+        return dump_json("message", self._fields | {"after": 0}, at_most=HIGHEST_INTEGER)
+
     @property
     def scheduled_for(self) -> datetime | None:
         """The tick, if a schedule has sent the call."""

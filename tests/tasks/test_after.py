@@ -100,6 +100,16 @@ def test_the_delay_and_the_deadline_of_a_waiting_call_hold(each_database):
     assert (app.calls, app.tasks.status(app.engine, expiring).state) == (["quick", "delayed"], "expired")
 
 
+def test_a_retry_ends_the_delay_of_a_call_whose_dependencies_have_ended(each_app):
+    app, record = each_app, each_app.recorder()
+    record.options(after=record.send(app.engine, "first"), delay=3600).send(app.engine, "second")
+    assert app.drain() == 1
+
+    assert app.tasks.retry_all(app.engine, task=record) == 1
+
+    assert (app.drain(), app.calls) == (1, ["first", "second"])
+
+
 @pytest.mark.parametrize("removal", ["cancel", "delete"])
 def test_the_list_goes_with_its_call(each_database, removal):
     app, record = each_database, each_database.recorder()
