@@ -47,11 +47,12 @@ def readiness(stores: CallStores, call: StoredCall, now: float | None = None) ->
         if (row := dependencies.get(call.queue, call.id)) is not None:
             if is_lost(row):
                 return Readiness("lost", left)
+            pending = dependencies.pending(row)  # first, because a dependency can be cancelled between the two reads
             if row.is_strict and (failure := dependencies.first_failure(json.loads(row.calls or "{}"))) is not None:
                 # A call that has begun waits in `steps.wait_for`, which raises an error instead.
                 has_begun = Steps(stores).has_begun(call.queue, call.id)
                 return Readiness("ready", left) if has_begun else Readiness("cancelled", left, failure=failure)
-            if (pending := dependencies.pending(row)) is not None:
+            if pending is not None:
                 return Readiness("waiting", left, waits_for=pending)
         if call.earliest_start > now:
             return Readiness("delayed", left, delay=call.earliest_start - now)

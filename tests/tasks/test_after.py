@@ -4,7 +4,9 @@ import pytest
 from sqlalchemy.orm import Session
 
 import qstore
+from qstore.calls.dependencies import Dependencies
 from qstore.calls.parking import Parked
+from qstore.calls.readiness import readiness
 from qstore.tasks.waking import wake_due
 from tests.tasks.application import Note, notes_in, wait_until
 from tests.tasks.conftest import no_statements
@@ -108,6 +110,22 @@ def test_a_retry_ends_the_delay_of_a_call_whose_dependencies_have_ended(each_app
     assert app.tasks.retry_all(app.engine, task=record) == 1
 
     assert (app.drain(), app.calls) == (1, ["first", "second"])
+
+
+def test_a_dependency_that_is_cancelled_during_the_check_cancels_a_strict_call(app, monkeypatch):
+    record, pending = app.recorder(), Dependencies.pending
+    first = record.options(delay=3600).send(app.engine, "first")
+    second = record.options(after=first, despite_cancelled=False).send(app.engine, "second")
+    app.queue("default").make_due([second.id])
+
+    def after_cancelling(self, row):
+        app.tasks.cancel(app.engine, first)
+        return pending(self, row)
+
+    monkeypatch.setattr(Dependencies, "pending", after_cancelling)
+    [call] = (stores := app.tasks.call_stores(app.engine)).calls("default", [second.id])
+
+    assert readiness(stores, call).state == "cancelled"
 
 
 @pytest.mark.parametrize("removal", ["cancel", "delete"])
