@@ -146,7 +146,7 @@ def wait_for(name: str, calls: AnyCall | Iterable[AnyCall], *, despite_dead: boo
             a number into it.
         calls: Up to 100,000 calls of the same `Tasks`, or a single one, each as a `Sent`, a `CallStatus` or a `ref`. An
             unknown call holds nothing back. Waiting for the task's own call, or for a later call of its group, makes a
-            dead letter.
+            dead letter. So does waiting for a dead letter of its group, unless you pass `despite_dead`.
         despite_dead: Also go on if one of the calls is a dead letter. By default, the task waits until that call is
             retried and succeeds, or is removed.
 
@@ -271,7 +271,7 @@ async def wait_for_async(name: str, calls: AnyCall | Iterable[AnyCall], *, despi
             a number into it.
         calls: Up to 100,000 calls of the same `Tasks`, or a single one, each as a `Sent`, a `CallStatus` or a `ref`. An
             unknown call holds nothing back. Waiting for the task's own call, or for a later call of its group, makes a
-            dead letter.
+            dead letter. So does waiting for a dead letter of its group, unless you pass `despite_dead`.
         despite_dead: Also go on if one of the calls is a dead letter. By default, the task waits until that call is
             retried and succeeds, or is removed.
 

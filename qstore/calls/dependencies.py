@@ -147,6 +147,12 @@ class Dependencies(Parked):
                 with suppress(InvalidInput):  # another program has written a value that qstore cannot store
                     self._change(update, id=call.id, json=call.without_delay())
 
+    def has_dead_letter(self, queue: str, group: str, ids: Sequence[int]) -> bool:
+        """Whether one of these calls of an ordered queue is a dead letter of this group."""
+        _, [dead_letters] = self._stores.tables_of(queue, "dead_letters")
+        query = f"SELECT 1 FROM {dead_letters} WHERE seq <among :ids> AND group_id = CAST(:group AS text) LIMIT 1"
+        return any(self._read(query, ids=chunk, group=group) for chunk in in_batches(ids, CHUNK))
+
     def without_list(self) -> list[CallId]:
         """Return the messages that have the long delay of `after=`, but no row in `parked`.
 

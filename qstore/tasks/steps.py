@@ -199,7 +199,7 @@ class StepLog:
             if step is None or step.kind == "waiting for calls":
                 ids, now = dependencies.check_calls(calls, self._stores.names, "calls"), checkpoints.read_time()
                 if kept is None:
-                    self._refuse_deadlock(name, ids)
+                    self._refuse_deadlock(name, ids, despite_dead=despite_dead)
                 step = step or Checkpoint(name, "waiting for calls", started_at=checkpoints.next_start())
                 row = dependencies.row_for(checkpoints.message.kind, ids, despite_dead=despite_dead, is_strict=True)
                 if row is not None and (pending := table.pending(row)) is not None:
@@ -338,8 +338,13 @@ class StepLog:
         self._interruption = self._interruption or mistake
         raise mistake
 
-    def _refuse_deadlock(self, name: str, ids: Ids) -> None:
+    def _refuse_deadlock(self, name: str, ids: Ids, *, despite_dead: bool) -> None:
         call, listed = self._call, ids.get(self._call.queue, ())
+        table = Dependencies(self._stores)
+        # Dead letters first, because a redrive can move one to the messages between the two reads.
+        if call.group is not None and not despite_dead and table.has_dead_letter(call.queue, call.group, listed):
+            found = "a dead letter of its own group, which cannot run while this call waits. Retry both calls"
+            raise StepMisuse(f"{short_repr(name)} would never end, because it waits for {found}")
         batches = in_batches(listed, 1000) if call.group is not None else ()
         groups = {each.group for batch in batches for each in self._stores.calls(call.queue, batch)}
         if call.id in listed or call.group in groups:

@@ -12,7 +12,7 @@ from qstore import steps
 from qstore.explore import doctor
 from tests.tasks.application import BOTH_KINDS, message, notes_in
 from tests.tasks.conftest import no_statements
-from tests.tasks.workflows import pass_sleeps, state_of, workflow
+from tests.tasks.workflows import failing, pass_sleeps, state_of, workflow
 
 
 def states(app, *calls):
@@ -150,6 +150,29 @@ def test_going_on_after_other_calls_is_no_start_for_a_rate(each_app, has_after):
     app.drain()
 
     assert state_of(app, sent) == "succeeded"
+
+
+def test_waiting_for_a_dead_letter_of_its_group_does_not_block_the_retry_of_both(each_app):
+    app = each_app
+
+    @workflow(app, queue="orders", max_attempts=1)
+    async def charge(flow):
+        await flow.run("charge", failing(app.calls, "charge", OSError()))
+
+    @workflow(app, queue="orders")
+    async def ship(flow):
+        await flow.wait_for("ended", first, despite_dead=True)
+        await flow.wait_for("charged", first)
+        app.calls.append("ship")
+
+    first, second = (task.options(group="order").send(app.engine) for task in (charge, ship))
+    app.drain()
+    assert app.tasks.steps(app.engine, second)[0].finished_at is not None
+
+    app.tasks.retry_all(app.engine, state="dead")
+    app.drain()
+
+    assert app.calls == ["charge", "charge", "ship"]
 
 
 @pytest.mark.parametrize("whom", ["itself", "its group"])
