@@ -102,7 +102,8 @@ class Replay:
         call = self._call
         if record is None:
             listed = [self._rules.calls[ref] for ref in self._plan.lists[step.name]]
-            if any(each is call or (each.shares_group(call) and not each.has_ended) for each in listed):
+            blocked = ("queued", "running") if step.despite_dead else ("queued", "running", "dead")
+            if any(each is call or (each.shares_group(call) and each.state in blocked) for each in listed):
                 raise qstore.Reject("a mistake")
             record = self._note(Record(step, is_open=True, calls=listed))
             call.was_free = False
