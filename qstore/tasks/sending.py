@@ -252,7 +252,7 @@ class DefaultSender(Sender[P]):
             unique_for: With `unique`: skip the send if a call with this key was sent within this time, whatever has
                 become of that call. A skipped send does not lengthen the time. Not with `replace`.
             replace: With `unique`: the waiting call gets the new arguments, headers and `expires`. It keeps its time
-                and its queue. If its group changes, it is deleted, and a new call goes to the end of the new group.
+                and its queue. If its group changes, it is cancelled, and a new call goes to the end of that group.
             max_delay: Debounces, together with `unique`, `replace` and `delay`: each send moves the waiting call to
                 `delay` from now, but to at most `max_delay` after its first send. It is at least `delay`. No call moves
                 to an earlier time, and a call that is due stays due.

@@ -57,7 +57,7 @@ class Model(Rules):
             elif not options.get("replace"):
                 return old
             elif old.group != call.group:
-                self._settle(old, "deleted")
+                self._settle(old, "cancelled")
             else:
                 old.arguments, old.in_line_at = arguments, -math.inf
                 old.unread_since = old.surely_unread_since = math.inf

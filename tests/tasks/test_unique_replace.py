@@ -103,3 +103,20 @@ def test_the_key_is_deleted_before_the_task_starts(each_app: Application, queue:
     assert len(app.stored_keys()) == 1
     app.drain()
     assert app.calls == [[]]
+
+
+def test_a_call_that_is_replaced_in_another_group_does_not_count_as_a_success(each_app: Application) -> None:
+    app, record = each_app, each_app.recorder()
+
+    @app.task(queue="orders", group="account")
+    def charge(account: str) -> None: ...
+
+    latest = charge.options(unique="key", replace=True)
+    old = latest.send(app.engine, "a")
+    shipment = record.options(after=old, despite_cancelled=False).send(app.engine)
+    new = latest.send(app.engine, "b")
+    assert latest.send(app.engine, "b").ref == new.ref
+    app.drain(queues=["default"])
+
+    states = [status and status.state for status in (app.tasks.status(app.engine, it) for it in (old, shipment, new))]
+    assert (states, app.calls) == (["cancelled", "cancelled", "queued"], [])
