@@ -436,7 +436,8 @@ class Tasks(CallQueries):
         that does not end, stays in its queue. To test retries, dead letters or limits, use a worker.
 
         Args:
-            session: The session of the test. With an `AsyncSession`, await the result.
+            session: The session of the test. With an `AsyncSession`, await the result. Async tasks need one, and it
+                also runs sync tasks.
             around: The worker's `around`, for tasks with `context=True`.
             time_out: With `True`, each `steps.wait` that is still waiting when nothing else can run raises
                 `steps.NoSignal`. Waits that begin after that keep waiting.

@@ -177,8 +177,10 @@ def _run(
         end_calls(stores, [stored], dropped.event or "expired")
         return False
     stored.attempts += 1
+    if is_async and (task := tasks.lookup(stored.task)) is not None and task.session_mismatch(is_async=True):
+        given = session  # the task of a sync worker. In this greenlet, it can use the session inside the AsyncSession
     call = RunningCall.read(
-        tasks, stores, stored, Settings.max_attempts, is_async=is_async, has_around=around is not None
+        tasks, stores, stored, Settings.max_attempts, is_async=given is not session, has_around=around is not None
     )
     atomic = call.is_atomic = call.task.message_options.get("atomic", True)
     savepoints = Savepoints(
@@ -199,7 +201,7 @@ def _run(
         manager = nullcontext() if around is None else around(_as_received(entry.message, rows[0].payload))
         with entered("around", manager, is_async=is_async) as context:
             follow_zope()
-            value = _call(call, given, context, is_async=is_async)
+            value = _call(call, given, context, is_async=given is not session)
             if call.task.keep_result is not None:
                 call.keep_result(value)
             write_pending(session)

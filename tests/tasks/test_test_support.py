@@ -188,3 +188,26 @@ def test_with_an_async_session_sent_and_drain_are_awaited(each_database: Applica
 
     asyncio.run(test())
     assert (app.calls, app.notes()) == (["a"], [])
+
+
+def test_an_async_session_runs_the_tasks_of_both_kinds_of_worker(each_database: Application) -> None:
+    app = each_database
+    write = app.writer()
+
+    @app.task(queue="reports", atomic=False)
+    def workflow(session: Session) -> None:
+        assert qstore.current_session() is session
+        qstore.steps.run("write", write.send, session, "second")
+
+    @app.task(queue="orders")
+    async def ping(session: AsyncSession) -> None:
+        await workflow.send(session)
+
+    async def main() -> None:
+        async with app.async_engine() as engine, AsyncSession(engine) as session:
+            await write.send(session, "first")
+            await ping.send(session)
+            assert await app.tasks.drain(session) == 4
+            assert await session.run_sync(notes_in) == ["first", "second"]
+
+    asyncio.run(main())
