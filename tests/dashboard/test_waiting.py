@@ -79,7 +79,11 @@ def test_a_dead_letter_shows_its_steps_and_the_call_that_it_holds_back(engine):
 
     with qstore.open_view(engine) as view:
         assert f"{dead.ref} holds back the call {waiting.ref}" in str(doctor(engine))
+        assert "retry or cancel the dead call" in str(doctor(engine))
         assert f"waits for the call {dead.ref}" in view.explain(id=waiting.id, queue="default").sentence
+    with browsing(engine) as get:
+        page = get(f"confirm?action=delete-dead&queue=default&id={dead.id}")
+        assert "A call that waits for it then starts, as after a success" in page.text
     for is_shown in (True, False):
         with browsing(engine, show_payloads=is_shown) as get:
             text = get(f"call?ref={dead.ref}").text

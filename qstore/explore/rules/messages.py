@@ -70,7 +70,7 @@ def dead_dependency(inquiry: Inquiry) -> Iterator[Problem]:
             "held back",
             f"the dead letter {place.name}:{witness} holds back the call {queue}:{id}"
             + (f". Dead letters hold back this call{more}" if more else ""),
-            "redrive the dead letter, or delete it",
+            "retry or cancel the dead call",
             command=f"dead-letters PLACE {place.option}",
             message_id=witness,
             holds=lambda facts: bool(facts.counts.dead.value),
