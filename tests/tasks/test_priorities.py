@@ -495,7 +495,11 @@ def test_free_threads_do_not_poll(app: Application, statements: list[str], monke
 
 
 def test_the_watcher_wakes_a_free_thread(app: Application, send: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("shared_threads.PAUSED_INTERVAL", "shared_threads.IDLE_WAIT", "store.consumer.LONGEST_UNWATCHED"):
+    for name in (
+        "lanes.shared_threads.PAUSED_INTERVAL",
+        "lanes.shared_threads.IDLE_WAIT",
+        "store.consumer.LONGEST_UNWATCHED",
+    ):
         monkeypatch.setattr(f"qstore.worker.{name}", 3600)
     with running(app, total_concurrency=2) as worker:
         for count, queue in enumerate(QUEUES * 2, 1):

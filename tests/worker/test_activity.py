@@ -48,7 +48,7 @@ def app(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("FIRST_ROUND", "TOTALS_INTERVAL", "PRESENCE_INTERVAL"):
         monkeypatch.setattr(f"qstore.worker.background.heartbeat.{name}", 0.02)
-    for name in ("store.pauses.PAUSES_INTERVAL", "store.pauses.MISSING_INTERVAL", "claiming.PAUSED_INTERVAL"):
+    for name in ("store.pauses.PAUSES_INTERVAL", "store.pauses.MISSING_INTERVAL", "lanes.claiming.PAUSED_INTERVAL"):
         monkeypatch.setattr(f"qstore.worker.{name}", 0.02)
 
 
