@@ -98,10 +98,10 @@ def test_the_example_runs(
     code = compile(source, example.page, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
     with ExitStack() as stack:
         names = vars(module)
+        stack.callback(close_all, names)  # last, because the session must first return its connection
         names |= stack.enter_context(application(shutil.copyfile(database, tmp_path / "app.db")))
         if "view" in example.code:
             names["view"] = stack.enter_context(qstore.open_view(names["engine"]))
-        stack.callback(close_all, names)
         if inspect.iscoroutine(result := eval(code, names)):
             asyncio.run(result)
     assert global_names(code) - names.keys() - vars(builtins).keys() == set()  # also in functions that have not run
