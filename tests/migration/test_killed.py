@@ -146,7 +146,7 @@ def test_store_of_the_reference_implementation_keeps_all_rows_after_its_upgrade_
     for number in range(COPIES + 1):
         (tmp_path / f"f.{number}").write_bytes(reference.read_bytes())
     count = killed_at_every_write(opens, tmp_path / "f", store, "after_cursor_execute")
-    assert 3 < count < COPIES
+    assert 3 <= count < COPIES  # a localkv needs only three writes
     complete = schema(make_complete(tmp_path / "complete", store))
     for number in range(1, count + 1):
         path = tmp_path / f"f.{number}"
