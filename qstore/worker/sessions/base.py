@@ -109,7 +109,10 @@ class HandlerSession(ABC):
         )
 
     def _end_with(self, manager: Any, *, commits: bool) -> None:
-        """Commit or abort through zope's manager. An explicit manager begins anew, for `with manager:` in `around`."""
+        """Commit or abort the session through zope's transaction manager.
+
+        If the manager is in explicit mode, begin a new transaction, because `with manager:` in `around` must end one.
+        """
         if current_transaction(manager) is None or (manager is self.reopened and not commits):
             return
         manager.commit() if commits else manager.abort()
