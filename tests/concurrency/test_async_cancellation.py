@@ -88,7 +88,7 @@ async def _step(
         assert rows in (0, operation.rows), f"{operation.name} has happened partially"
     else:
         assert rows == rows_of(operation, outcome), f"{operation.name} returned {outcome!r}"
-    if takes and outcome is CANCELLED and stores.end is None:
+    if takes and outcome is CANCELLED and commits:  # as after a nack, the group can have had its turn
         assert model.held(operation.store) == held_before, "messages of a cancelled call are still leased"
     elif operation.name == "claim":
         assert changed(stamps, model.stamps()) == rows, "only the message or only its group is claimed"
