@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, Never
 
 from typing_extensions import override
 
+from qstore import errors
 from qstore.calls import dependencies
 from qstore.calls.dependencies import Dependencies, Failure, Ids
 from qstore.calls.parking import Parked, ParkedCall
@@ -24,7 +25,7 @@ from qstore.calls.signals import Signals, deliver_kept
 from qstore.calls.steps import BEGUN, Checkpoint, Kind
 from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores, in_batches
-from qstore.errors import CallFailed, InvalidInput, PayloadTooLarge, QstoreError, short_repr
+from qstore.errors import InvalidInput, PayloadTooLarge, QstoreError, short_repr
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.repository import Join, engine_behind
 from qstore.tasks import kept_errors
@@ -67,8 +68,11 @@ class NoSignal(Reject, QstoreError):
     """
 
 
-class ListedCallFailed(CallFailed, Reject):
-    """The `CallFailed` of `steps.wait_for`. Each retry would raise it again, so it makes a dead letter at once."""
+class CallFailed(errors.CallFailed, Reject):
+    """The error of `steps.wait_for`. Each retry would raise it again, so it makes a dead letter at once.
+
+    It has the name of its public base class, because tracebacks show this name.
+    """
 
 
 class StepMisuse(Reject, QstoreError):
@@ -211,7 +215,7 @@ class StepLog:
                 step = checkpoints.keep(step._replace(kind=kind, result=failure and json.dumps(failure), until=now))
         if step.result is not None:
             failure = Failure(*json.loads(step.result))
-            self._fail_wait(ListedCallFailed(str(failure), state=failure.state, error=None))
+            self._fail_wait(CallFailed(str(failure), state=failure.state, error=None))
 
     def finish(self, error: BaseException | None) -> None:
         """Called when the task has returned or raised. Raises the interruption of the run, if there was one.

@@ -85,7 +85,9 @@ def test_a_dead_letter_holds_the_task_back_until_its_redrive(each_app, despite_d
 
 @pytest.mark.parametrize("is_released", [False, True])
 @pytest.mark.parametrize("ending", ["cancelled", "expired"])
-def test_a_cancelled_or_expired_call_raises_a_kept_error_however_long_the_others_take(each_app, ending, is_released):
+def test_a_cancelled_or_expired_call_raises_a_kept_error_however_long_the_others_take(
+    each_app, ending, is_released, caplog
+):
     app, record, errors = each_app, each_app.recorder(), []
     failed, slow = (
         record.options(delay=10, expires=1).send(app.engine),
@@ -115,6 +117,7 @@ def test_a_cancelled_or_expired_call_raises_a_kept_error_however_long_the_others
     text = f"the call {failed.ref} " + ("was cancelled" if ending == "cancelled" else "has expired")
     assert (set(errors), app.tasks.status(app.engine, sent).attempts) == ({(text, ending)}, 1)
     assert (state_of(app, sent), text in app.reasons()[0]) == ("dead", True)
+    assert f".CallFailed: {text}" in caplog.text
 
 
 def test_the_outcome_of_a_wait_is_stored_when_the_call_is_woken(each_app):
