@@ -42,7 +42,7 @@ def check_ready(stores: CallStores, call: StoredCall, *, ignores_delay: bool = F
     if found.state == "expired":
         raise Dropped("expired", "its deadline has passed")
     if found.state == "cancelled":
-        raise Dropped("cancelled", str(found.failure))
+        raise Dropped("cancelled", f"it has not started, because {found.failure}")
     if found.state == "lost":
         raise Reject(LOST_LIST)
     if found.waits_for is not None:

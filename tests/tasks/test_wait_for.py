@@ -198,7 +198,8 @@ def test_waiting_for_itself_or_its_group_is_a_mistake(each_app, whom):
 
 
 @pytest.mark.parametrize("ending", ["cancelled", "expired", "deleted", "succeeded"])
-def test_a_chain_is_cancelled_with_its_first_call_unless_despite_cancelled(each_app, ending):
+def test_a_chain_is_cancelled_with_its_first_call_unless_despite_cancelled(each_app, ending, caplog):
+    caplog.set_level("INFO", "qstore.worker")
     app, record, events = each_app, each_app.recorder(), []
     first = record.options(delay=10, expires=5 if ending == "expired" else None).send(app.engine, "first")
     second = record.options(after=first, despite_cancelled=False, despite_dead=True).send(app.engine, "second")
@@ -216,6 +217,7 @@ def test_a_chain_is_cancelled_with_its_first_call_unless_despite_cancelled(each_
     assert states(app, second, third) == ["cancelled" if is_cancelled else "succeeded"] * 2
     assert (states(app, anyway, free), events.count("cancelled")) == (["succeeded"] * 2, 2 * is_cancelled)
     assert (app.tasks.status(app.engine, third).attempts, app.rows_of_waiting()) == (not is_cancelled, {})
+    assert (f"it has not started, because the call {second.ref} was cancelled" in caplog.text) == is_cancelled
 
 
 def test_pruning_spares_only_the_cancelled_calls_that_a_waiting_call_lists(each_database):
