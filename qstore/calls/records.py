@@ -37,6 +37,24 @@ class CallStatus:
 
     Times are aware datetimes in UTC. You can pass a status to each method that takes a call.
 
+    Attributes:
+        ref: The text that identifies the call: `QUEUE:ID`, such as `default:41`. A redrive keeps it.
+        task: The name under which the task was sent, also if the task has been renamed since.
+        queue: The name of the call's queue.
+        group: The group of the call in an ordered queue. None in other queues.
+        arguments: The arguments that were passed, as JSON values. Defaults are not stored. None for a finished call of
+            a task with `keep_arguments=False`. A dead letter still has its arguments.
+        state: `queued`, `running`, `succeeded`, `dead`, `cancelled` or `expired`.
+        attempts: The number of attempts, including one that is running. A redrive begins again at 0.
+        sent_at: When the call was sent. A redrive keeps this time. None if the sender or the worker has not recorded
+            it.
+        started_at: When the last attempt that has ended began, if the history still has it. None during the first
+            attempt. For a call with steps, this is the first start of the call.
+        finished_at: When the call ended. None while it is queued or running.
+        error: The error of the last failed attempt, or None.
+        progress: The last progress that the running attempt has reported. None if it has reported none, or has ended.
+        waits_for: Why a queued call is parked: for a limit, for other calls, in a sleep or for a signal.
+
     Example:
         ```python
         sent = charge.send(session, order_id=17)
@@ -46,37 +64,18 @@ class CallStatus:
     """
 
     ref: str
-    """The text that identifies the call: `QUEUE:ID`, such as `default:41`. A redrive keeps it."""
     task: str
-    """The name under which the task was sent, also if the task has been renamed since."""
     queue: str
-    """The name of the call's queue."""
     group: str | None
-    """The group of the call in an ordered queue. None in other queues."""
     arguments: dict[str, Any] | None
-    """The arguments that were passed, as JSON values. Defaults are not stored.
-
-    None for a finished call of a task with `keep_arguments=False`. A dead letter still has its arguments.
-    """
     state: State
-    """`queued`, `running`, `succeeded`, `dead`, `cancelled` or `expired`."""
     attempts: int
-    """The number of attempts, including one that is running. A redrive begins again at 0."""
     sent_at: datetime | None
-    """When the call was sent. A redrive keeps this time. None if the sender or the worker has not recorded it."""
     started_at: datetime | None
-    """When the last attempt that has ended began, if the history still has it. None during the first attempt.
-
-    For a call with steps, this is the first start of the call.
-    """
     finished_at: datetime | None
-    """When the call ended. None while it is queued or running."""
     error: str | None
-    """The error of the last failed attempt, or None."""
     progress: Progress | None = None
-    """The last progress that the running attempt has reported. None if it has reported none, or has ended."""
     waits_for: str | None = None
-    """Why a queued call is parked: for a limit, for other calls, in a sleep or for a signal."""
     _run_time: float | None = field(default=None, repr=False, compare=False)
     """The total duration in seconds of all attempts in the history."""
 

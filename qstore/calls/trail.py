@@ -26,6 +26,14 @@ LONGEST_ERROR = 300
 class StepStatus:
     """A step that has ended, or a sleep or wait of a call, as `Tasks.steps` returns it. Times are in UTC.
 
+    Attributes:
+        name: The name that the task has given to the step, sleep or wait.
+        kind: `step` for `steps.run`, `sleep` for `steps.sleep`, and `wait` for `steps.wait` and `steps.wait_for`.
+        started_at: When the step, sleep or wait began.
+        finished_at: When the step, sleep or wait ended. None while the call still sleeps or waits here.
+        result: The return value of a step or the value of a signal, as JSON values. None once the call has finished.
+        error: The type and the message of the error that the step or the wait has raised.
+
     Example:
         ```python
         @tasks.task(atomic=False)
@@ -41,17 +49,11 @@ class StepStatus:
     """
 
     name: str
-    """The name that the task has given to the step, sleep or wait."""
     kind: Literal["step", "sleep", "wait"]
-    """`step` for `steps.run`, `sleep` for `steps.sleep`, and `wait` for `steps.wait` and `steps.wait_for`."""
     started_at: datetime
-    """When the step, sleep or wait began."""
     finished_at: datetime | None
-    """When the step, sleep or wait ended. None while the call still sleeps or waits here."""
     result: Any = None
-    """The return value of a step or the value of a signal, as JSON values. None once the call has finished."""
     error: str | None = None
-    """The type and the message of the error that the step or the wait has raised."""
 
     @property
     def duration(self) -> timedelta | None:

@@ -12,18 +12,21 @@ from qstore.tasks.sent import Sent
 
 @dataclass(frozen=True, slots=True)
 class Sending:
-    """One `send`, `send_many`, `send_on_commit` or tick of a schedule, as `Middleware.around_send` gets it."""
+    """One `send`, `send_many`, `send_on_commit` or tick of a schedule, as `Middleware.around_send` gets it.
+
+    Attributes:
+        kind: The name of the task.
+        queue: The name of the queue.
+        is_delayed: Whether the send has `delay` or `at`.
+        headers: A copy of the headers in `options`. Change it before the write, with JSON values.
+        sent: The calls, after the write. It stays empty with `send_on_commit`, which writes later.
+    """
 
     kind: str
-    """The name of the task."""
     queue: str
-    """The name of the queue."""
     is_delayed: bool
-    """Whether the send has `delay` or `at`."""
     headers: dict[str, Any]
-    """A copy of the headers in `options`. Change it before the write, with JSON values."""
     sent: list[Sent] = field(default_factory=list)
-    """The calls, after the write. It stays empty with `send_on_commit`, which writes later."""
 
 
 class Middleware:
