@@ -185,3 +185,10 @@ def test_the_ack_of_a_task_with_a_session_and_its_history_are_one_statement(on_s
     [_, ack] = [each for each in statements if "pg_locks" not in each and "pg_notify" not in each]
     assert "DELETE" in ack
     assert (successes(on_server), on_server.notes()) == (before + 2, ["a", "b"])
+
+
+def test_a_built_in_method_can_listen_to_commits(app):
+    app.recorder().send(app.engine, "ran")
+    commits = []
+    event.listen(app.sessions, "after_commit", commits.append)
+    assert (app.drain(), app.calls, len(commits)) == (1, ["ran"], 1)

@@ -197,6 +197,6 @@ def _watches_commits(session: Session) -> bool:
     """Whether code of the application runs at a commit without changes."""
     for name in COMMIT_EVENTS:
         for listener in getattr(session.dispatch, name):
-            if not getattr(listener, "__module__", "").startswith("qstore."):
+            if not (getattr(listener, "__module__", None) or "").startswith("qstore."):
                 return True
     return type(session).commit is not Session.commit or transaction_manager(session) is not None
