@@ -76,7 +76,7 @@ class _Spans(Middleware):
     def around_run(self, message: CurrentMessage) -> Iterator[None]:
         trace = self._trace
         carrier = {name: value for name, value in message.headers.items() if isinstance(value, str)}
-        context = self._propagate.extract(carrier)
+        context = self._propagate.extract(carrier, self._context.Context())  # without propagators, it is the result
         sender = trace.get_current_span(context).get_span_context()
         links = [trace.Link(sender)] if sender.is_valid else []
         if message.attempt > 1 or DELAYED in message.headers:  # a late run would stretch the sender's trace

@@ -5,7 +5,8 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
-from opentelemetry import trace
+from opentelemetry import propagate, trace
+from opentelemetry.propagators.composite import CompositePropagator
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -121,3 +122,12 @@ def test_a_sleep_is_no_error_of_the_span_and_instrumenting_again_adds_no_span(ap
 
     assert len(app.tasks.middleware) == 1
     assert [span.status.status_code for span in spans.named("process default")] == [StatusCode.UNSET] * 2
+
+
+def test_tasks_run_without_propagators(each_app: Application, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As with OTEL_PROPAGATORS=none."""
+    monkeypatch.setattr(propagate, "get_global_textmap", lambda: CompositePropagator([]))
+    spans = Spans(each_app)
+    each_app.recorder().send(each_app.engine, "ran")
+    assert (each_app.drain(), each_app.calls) == (1, ["ran"])
+    assert [span.parent for span in spans.named("process default")] == [None]
