@@ -117,6 +117,9 @@ class Parameters:
                 fields = unpacked(self._annotation(self._rest))
             except UNRESOLVED as error:
                 raise _unresolved(self._rest.name, self._name, error) from error
+            except ValueError as error:  # a key such as "from"
+                expected = f"expected keys that can be names of parameters in {self._name}"
+                raise InvalidInput(self._rest.name, f"{expected}: {error}. Pass the dict as one argument") from error
             parameters[-1:] = [self._rest] if fields is None else fields
         return inspect.Signature(parameters)
 

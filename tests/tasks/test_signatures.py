@@ -172,6 +172,20 @@ def test_unpacked_keyword_arguments(app: Application) -> None:
     assert app.calls == [("a", {"to": to}), ("b", {"to": to, "copies": 2})]
 
 
+Envelope = TypedDict("Envelope", {"from": str})
+
+
+def test_an_unpacked_key_that_is_no_name_stops_only_its_task(app: Application) -> None:
+    @app.task()
+    def mail(**fields: Unpack[Envelope]) -> None: ...
+
+    with pytest.raises(InvalidInput, match=r"fields.*mail.*'from'"):
+        mail.send(app.engine, **{"from": "ada"})
+    app.recorder().send(app.engine, "ran")
+    app.drain()
+    assert app.calls == ["ran"]
+
+
 def test_a_decorator_can_supply_an_argument(app: Application) -> None:
     def with_own_parameters(function):
         @wraps(function)
