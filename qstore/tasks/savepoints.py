@@ -91,8 +91,18 @@ class Savepoints:
         error = self._release(self._current)
         if self._identity is not None and resets_role:
             self._connection.execute(SET_LOCAL, self._identity._asdict())
-        self._current = self._begin(nested=True)
+        self._begin_next()
         return error
+
+    def _begin_next(self) -> None:
+        """Begin the savepoint for the task's next transaction, also inside a `with` block whose savepoint has ended."""
+        # Private: SQLAlchemy refuses a savepoint until the block is left, and has no event for that.
+        own = vars(self._session)
+        block = own.pop("_trans_context_manager", None)
+        try:
+            self._current = self._begin(nested=True)
+        finally:
+            own["_trans_context_manager"] = block
 
     def _release(self, savepoint: SessionTransaction) -> Exception | None:
         """Release a savepoint. Returns the error of a listener of `after_commit`, if there is one."""
@@ -107,7 +117,7 @@ class Savepoints:
     def rollback(self) -> None:
         """End the task's transaction, and undo its changes."""
         self._current.rollback()
-        self._current = self._begin(nested=True)
+        self._begin_next()
 
     def _close(self) -> None:
         self.commit() if self._atomic and self._session.is_active else self.rollback()

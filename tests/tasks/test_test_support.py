@@ -109,6 +109,33 @@ def test_commit_and_rollback_of_a_task_stay_inside_the_test(each_database: Appli
     assert (app.notes(), app.waiting()) == ([], [])
 
 
+@pytest.mark.parametrize("atomic", [True, False])
+def test_a_task_can_end_its_transaction_inside_a_block(each_app: Application, atomic: bool) -> None:
+    @each_app.task(atomic=atomic)
+    def write(session: Session, run: str) -> None:
+        for number, begin in enumerate((session.begin, session.begin_nested)):
+            for end in ("commit", "rollback"):
+                with begin():
+                    session.add(Note(text=f"{run} {end} {number}"))
+                    getattr(session, end)()
+
+    async def drain() -> list[str]:
+        async with each_app.async_engine() as engine, AsyncSession(engine) as session, session.begin():
+            await each_app.tasks.drain(session)
+            return await session.run_sync(notes_in)
+
+    write.send(each_app.engine, "worker")
+    each_app.drain()
+    write.send(each_app.engine, "test")
+    expected = ["worker commit 0", "worker commit 1", "test commit 0", "test commit 1"]
+    if each_app.is_async:
+        assert asyncio.run(drain()) == expected
+    else:
+        with each_app.sessions.begin() as session:
+            each_app.tasks.drain(session)
+            assert notes_in(session) == expected
+
+
 def test_the_objects_of_the_test_are_expired(app: Application) -> None:
     @app.task()
     def rename(session: Session) -> None:
