@@ -7,7 +7,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
@@ -43,7 +43,7 @@ from qstore.worker.handler import (
     Handler,
     PeriodicFunction,
     WriteWithLease,
-    loop_of_thread,
+    run_on_loop,
     session_of_attempt,
 )
 from qstore.worker.outcomes import Dropped, Interrupted, LeaseLost
@@ -291,6 +291,14 @@ async def _keep_result(call: RunningCall, value: Awaitable[object]) -> None:
     call.keep_result(await value)
 
 
+def _run_on(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine on the loop of another thread. If this thread runs a loop of its own, leave it to the caller."""
+    with suppress(RuntimeError):
+        asyncio.get_running_loop()
+        return coroutine
+    return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
+
+
 async def _run_in_thread(call: RunningCall, first: object, delivery: Delivery) -> Any:
     """Run a sync task in a daemon thread of its own.
 
@@ -302,7 +310,7 @@ async def _run_in_thread(call: RunningCall, first: object, delivery: Delivery) -
     loop = asyncio.get_running_loop()
 
     def run() -> None:
-        loop_of_thread.set(loop)
+        run_on_loop.set(partial(_run_on, loop))
         value = None
         try:
             value = call.run(first)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
@@ -26,7 +25,7 @@ from qstore.errors import InvalidInput, InvalidType
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.serialization import dump_json
 from qstore.tasks.running import current_call
-from qstore.tasks.sending import check_bind, in_transaction, loop_to_send_on
+from qstore.tasks.sending import check_bind, finished_in_sync_task, in_transaction
 from qstore.tasks.sent import AnyCall, ref_of
 from qstore.tasks.task import Catalog, Task
 from qstore.validation import Seconds, Since, check_text, seconds
@@ -321,7 +320,4 @@ class CallQueries(Catalog):
         if not is_async(bind):
             raise InvalidType.of("bind", bind, "a session, connection or engine first")
         inner = sync_bind(bind, write_for(self.stores.naming))
-        coroutine = greenlet_spawn(work, self.calls_on(inner))
-        if (loop := loop_to_send_on()) is not None and isinstance(inner, Engine):
-            return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
-        return coroutine
+        return finished_in_sync_task(greenlet_spawn(work, self.calls_on(inner)), inner)

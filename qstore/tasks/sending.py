@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
@@ -30,7 +29,7 @@ from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sent import AnyCall, Sent
 from qstore.tasks.writing import write
 from qstore.validation import Seconds, check_list, check_text
-from qstore.worker.handler import loop_of_thread
+from qstore.worker.handler import run_on_loop
 from qstore.worker.runtime import entered
 from qstore.write_session import commit_work, in_own_transaction
 
@@ -369,10 +368,12 @@ def in_transaction(bind: Any, naming: Naming, work: Callable[[Any], Any]) -> Any
         return work(bind)
     if isinstance(bind, (Engine, sessionmaker)):
         return in_own_transaction(bind, naming, work)
-    sending = _in_async_transaction(bind, naming, work)
-    if (loop := loop_to_send_on()) is not None and isinstance(sync_bind(bind, write_for(naming)), Engine):
-        return send_on(loop, sending)
-    return sending
+    result = _in_async_transaction(bind, naming, work)
+    if run_on_loop.get() is not None:  # otherwise, a scoped session is looked up only when the coroutine runs
+        result = finished_in_sync_task(result, sync_bind(bind, write_for(naming)))
+    if isinstance(result, Sent):
+        return _FinishedSent(result.queue, result.id, result.is_new)
+    return _FinishedList(result) if isinstance(result, list) else result
 
 
 def check_bind(bind: object) -> None:
@@ -399,20 +400,10 @@ async def _in_async_transaction(bind: Any, naming: Naming, work: Callable[[Any],
         return await session.run_sync(commit_work, naming, work)
 
 
-def loop_to_send_on() -> asyncio.AbstractEventLoop | None:
-    """In the thread of a sync task of an async worker, return the worker's event loop. None if the caller can await."""
-    if (loop := loop_of_thread.get()) is not None:
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
-            return loop
-    return None
-
-
-def send_on(loop: asyncio.AbstractEventLoop, sending: Coroutine[Any, Any, Any]) -> Sent | list[Sent]:
-    """Run a send on the loop, and wait for its result."""
-    result = asyncio.run_coroutine_threadsafe(sending, loop).result()
-    return _FinishedList(result) if isinstance(result, list) else _FinishedSent(result.queue, result.id, result.is_new)
+def finished_in_sync_task(coroutine: Coroutine[Any, Any, Any], bind: Bind) -> Any:
+    """Return a coroutine that works on the sync `bind` of an async one, or its result if the caller cannot await it."""
+    run = run_on_loop.get()
+    return run(coroutine) if run is not None and isinstance(bind, Engine) else coroutine
 
 
 class _Finished(Coroutine[Any, Any, Any]):

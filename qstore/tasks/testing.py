@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Never
+from typing import Any, NamedTuple
 
 from pydantic import TypeAdapter
 from sqlalchemy.exc import InvalidRequestError
@@ -31,7 +31,7 @@ from qstore.tasks.task import Catalog
 from qstore.tasks.waking import wake_due
 from qstore.transport import Lease
 from qstore.worker.delivery import Received
-from qstore.worker.handler import NOT_IN_THREAD, using
+from qstore.worker.handler import run_on_loop, using
 from qstore.worker.outcomes import Dropped
 from qstore.worker.runtime import entered
 from qstore.worker.settings import Settings
@@ -217,12 +217,12 @@ def _call(call: RunningCall, session: object, context: object, *, is_async: bool
     first = context if call.task.parameters.takes_context else session
     if call.task.is_async:
         return await_only(call.run(first))
-    with using(_no_session if is_async else lambda: session):
-        return call.run(first)
-
-
-def _no_session() -> Never:
-    raise QstoreError(NOT_IN_THREAD)
+    token = run_on_loop.set(await_only if is_async else None)
+    try:
+        with using(lambda: session):
+            return call.run(first)
+    finally:
+        run_on_loop.reset(token)
 
 
 def _as_received(message: QueuedMessage, payload: bytes | str) -> Received:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from asyncio import AbstractEventLoop
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, NamedTuple
@@ -130,8 +129,8 @@ NOT_IN_THREAD = (
 
 session_of_attempt: ContextVar[Callable[[], Any] | None] = ContextVar("qstore_session", default=None)
 
-loop_of_thread: ContextVar[AbstractEventLoop | None] = ContextVar("qstore_loop", default=None)
-"""In the thread of a sync task of an async worker: the worker's event loop."""
+run_on_loop: ContextVar[Callable[[Coroutine[Any, Any, Any]], Any] | None] = ContextVar("qstore_loop", default=None)
+"""In a sync task of an async worker or test: a function that runs a coroutine on their loop, and returns its result."""
 
 
 def current_session() -> Any:
@@ -159,7 +158,7 @@ def current_session() -> Any:
     """
     if (get_session := session_of_attempt.get()) is None:
         raise QstoreError(NO_SESSION)
-    if loop_of_thread.get() is not None:
+    if run_on_loop.get() is not None:
         raise QstoreError(NOT_IN_THREAD)
     return get_session()
 

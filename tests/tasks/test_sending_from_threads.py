@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from sqlalchemy.ext.asyncio import async_sessionmaker
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 
 import qstore
 from tests.tasks.application import Application
@@ -63,3 +63,28 @@ def test_the_task_can_still_run_the_send_in_its_own_loop(each_database: Applicat
         ]
 
     assert run_in_worker(app, work) == [qstore.Sent("default", each.id) for each in app.waiting()]
+
+
+def test_a_signal_is_sent_and_returns_its_result(each_database: Application) -> None:
+    app = each_database
+    assert run_in_worker(app, lambda engine: [app.tasks.signal(engine, "go") for _ in range(2)]) == [True, False]
+
+
+def test_drain_runs_the_sends_and_queries_of_a_sync_task_as_a_worker_does(each_database: Application) -> None:
+    app = each_database
+    record = app.recorder()
+
+    async def run() -> None:
+        async with app.async_engine() as engine, AsyncSession(engine) as session:
+
+            @app.tasks.task(atomic=False)
+            def outer(ref: str) -> None:
+                app.calls.append(app.tasks.status(engine, ref).task)  # type: ignore[attr-defined]  # no coroutine here
+                if engine.dialect.name != "sqlite":  # there, the session of the test has the write lock
+                    record.send(engine, "sent")
+
+            await outer.send(session, (await record.send(engine, "first")).ref)
+            await app.tasks.drain(session)
+
+    asyncio.run(run())
+    assert app.calls == ["first", "record", *["sent"] * (app.engine.dialect.name != "sqlite")]
