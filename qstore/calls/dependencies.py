@@ -153,6 +153,12 @@ class Dependencies(Parked):
         query = f"SELECT 1 FROM {dead_letters} WHERE seq <among :ids> AND group_id = CAST(:group AS text) LIMIT 1"
         return any(self._read(query, ids=chunk, group=group) for chunk in in_batches(ids, CHUNK))
 
+    def has_earlier_call(self, queue: str, group: str, id: int) -> bool:
+        """Whether a group of an ordered queue has a message that was sent before the call `id`."""
+        _, [messages] = self._stores.tables_of(queue, "messages")
+        query = f"SELECT 1 FROM {messages} WHERE group_id = CAST(:group AS text) AND seq < CAST(:id AS bigint) LIMIT 1"
+        return bool(self._read(query, group=group, id=id))
+
     def without_list(self) -> list[CallId]:
         """Return the messages that have the long delay of `after=`, but no row in `parked`.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -19,16 +19,18 @@ _NEVER_ESCAPED = re.compile(r"[A-Za-z0-9 _.,:;@#()*=!?-]*")
 class CallFilter:
     """Conditions that a call must all meet.
 
-    `state`: one state or several. `arguments`: top-level values that must be equal. `argument_texts`: argument values
-    as a person has typed them, so `17` finds the number and the text. `since` and `until`: the earliest and the latest
-    `sent_at`, as an aware datetime or as a duration before now. `encodings`: a function that returns the JSON values as
-    which tasks send an argument. Each value is also compared as pydantic encodes its type.
+    `former_names`: further names of the `task`. `state`: one state or several. `arguments`: top-level values that must
+    be equal. `argument_texts`: argument values as a person has typed them, so `17` finds the number and the text.
+    `since` and `until`: the earliest and the latest `sent_at`, as an aware datetime or as a duration before now.
+    `encodings`: a function that returns the JSON values as which tasks send an argument. Each value is also compared as
+    pydantic encodes its type.
     """
 
     def __init__(
         self,
         *,
         task: str | None = None,
+        former_names: Sequence[str] = (),
         queue: str | None = None,
         state: str | Iterable[str] | None = None,
         group: str | None = None,
@@ -39,6 +41,7 @@ class CallFilter:
         encodings: Callable[[str, Any], list[Any]] = lambda _name, _value: [],
     ) -> None:
         self.task = None if task is None else check_text("task", task)
+        self.task_names = () if self.task is None else (self.task, *former_names)
         self.queue = None if queue is None else check_text("queue", queue)
         self.group = None if group is None else check_text("group", group)
         self.states: tuple[str, ...] | None = None

@@ -175,12 +175,12 @@ class Scan:
     def _parameters(self) -> dict[str, Any]:
         filter = self._filter
         values = {
-            "wanted_task": filter.task,
-            "task_text": filter.task and _pattern(text_in_json(filter.task)),
             "wanted_group": filter.group,
             "since": self._since and self._since.timestamp() - 0.001,
             "until": self._until and self._until.timestamp() + 0.001,
         }
+        for number, name in enumerate(filter.task_names):
+            values |= {f"task_{number}": name, f"task_text_{number}": _pattern(text_in_json(name))}
         for number, texts in enumerate(self._texts):
             values |= {f"text_{number}_{choice}": _pattern(text) for choice, text in enumerate(texts)}
         return {name: value for name, value in values.items() if value is not None}
@@ -197,10 +197,11 @@ class Scan:
         for number, texts in enumerate(self._texts):
             patterns = (bindparam(f"text_{number}_{choice}", type_=Text) for choice in range(len(texts)))
             conditions.append(or_(false(), *map(part.json.like, patterns)))
-        if self._filter.task is not None and part.task is None:
-            conditions.append(part.json.like(bindparam("task_text", type_=Text)))
-        if self._filter.task is not None and part.task is not None:
-            conditions.append(part.task == bindparam("wanted_task", type_=Text))
+        names = range(len(self._filter.task_names))
+        if names and part.task is None:
+            conditions.append(or_(*(part.json.like(bindparam(f"task_text_{each}", type_=Text)) for each in names)))
+        if names and part.task is not None:
+            conditions.append(or_(*(part.task == bindparam(f"task_{each}", type_=Text) for each in names)))
         if part.sent_at is not None and self._is_dated is not None:
             conditions.append(part.sent_at.is_not(None) if self._is_dated else part.sent_at.is_(None))
         elif self._is_dated:
@@ -224,7 +225,7 @@ class Scan:
                 return None
             task, arguments, sent = call.task, call.arguments if isinstance(call.arguments, dict) else {}, call.sent_at
             started = started and (call.started_at or started)
-        if self._filter.task not in (None, task) or not self._filter.accepts_arguments(arguments):
+        if task not in (self._filter.task_names or [task]) or not self._filter.accepts_arguments(arguments):
             return None
         if not self._is_in_time(sent_at := _datetime(sent)):
             return None

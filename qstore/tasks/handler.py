@@ -22,6 +22,7 @@ from typing_extensions import override
 
 from qstore.backends.postgresql.checkouts import Use, used_for
 from qstore.calls.deadlines import longest_delay
+from qstore.calls.dependencies import Dependencies
 from qstore.calls.ending import Ending, end_calls, forget_postponements, free_unique_keys
 from qstore.calls.steps import Steps
 from qstore.calls.stored import StoredCall, postponement_key
@@ -53,6 +54,9 @@ POSTPONEMENT, LONGEST_POSTPONEMENT = 5, 3600
 """Seconds for which a call that this worker cannot run is left to other workers: each time, and in all."""
 
 POSTPONEMENT_KEY_LIFETIME = 30 * 86400
+
+ORDER_PAUSE = 0.5
+"""Seconds after which a call of a renamed task checks again whether the earlier calls have ended."""
 
 STORE_ERRORS = (QstoreError, SQLAlchemyError)
 
@@ -152,6 +156,8 @@ class TaskHandler(Handler):
         with used_for(Use.QSTORE):
             time_left = self._check_ready(delivery, stored) if stored.has_conditions else math.inf
             call = self._read(delivery, stored)
+            if call.task.former_names and call.task.group is None:
+                self._keep_order_across((call.task.name, *call.task.former_names), stored)
         try:
             if call.task.limits or stored.has_conditions or stored.started_at is not None:
                 with used_for(Use.QSTORE), self._before_task(stored):
@@ -231,6 +237,13 @@ class TaskHandler(Handler):
                     self._ending(replace(call, attempts=call.attempts - 1), dropped.event or "expired"),
                 )
                 raise
+
+    def _keep_order_across(self, names: Sequence[str], call: StoredCall) -> None:
+        """Raise Retry while an earlier call waits under another name of the task, which is also that call's group."""
+        others = [name for name in names if name != call.group] if call.group in names else []
+        with self._before_task(call):
+            if any(Dependencies(self._stores).has_earlier_call(call.queue, name, call.id) for name in others):
+                raise Retry(ORDER_PAUSE, count=False)
 
     def _read(self, delivery: Delivery, stored: StoredCall) -> RunningCall:
         """Decode a call for this run. Raises Retry or Reject if this worker cannot run it."""

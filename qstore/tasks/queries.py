@@ -128,7 +128,7 @@ class CallQueries(Catalog):
         Args:
             bind: A session, a connection, an engine or a `sessionmaker`. With an async one, await the result.
             limit: The most calls to return.
-            task: A task or its name.
+            task: A task or its name. This includes the calls that were sent under its `former_names`.
             queue: The name of a queue.
             state: One or several of `queued`, `running`, `succeeded`, `dead`, `cancelled` and `expired`.
             group: A group of an ordered queue.
@@ -195,7 +195,7 @@ class CallQueries(Catalog):
             bind: With a session or a connection, all changes are part of your transaction, which holds their locks.
                 With an engine or a `sessionmaker`, 500 calls are committed at a time, so that the application can go on
                 writing. With an async one, await the result.
-            task: A task or its name.
+            task: A task or its name. This includes the calls that were sent under its `former_names`.
             queue: The name of a queue.
             state: One or several of `queued`, `running`, `succeeded`, `dead`, `cancelled` and `expired`.
             group: A group of an ordered queue.
@@ -230,7 +230,7 @@ class CallQueries(Catalog):
             bind: With a session or a connection, all changes are part of your transaction, which holds their locks.
                 With an engine or a `sessionmaker`, 500 calls are committed at a time, so that the application can go on
                 writing. With an async one, await the result.
-            task: A task or its name.
+            task: A task or its name. This includes the calls that were sent under its `former_names`.
             queue: The name of a queue.
             state: One or several of `queued`, `running`, `succeeded`, `dead`, `cancelled` and `expired`.
             group: A group of an ordered queue.
@@ -299,7 +299,8 @@ class CallQueries(Catalog):
             raise InvalidType(min(unknown), f"the filter has no such condition. Expected {expected}")
         task = conditions.get("task")
         name = getattr(task, "name", task)
-        return CallFilter(**conditions | {"task": name}, encodings=partial(self._encodings, name))
+        former = self.registered[name].former_names if isinstance(name, str) and name in self.registered else ()
+        return CallFilter(**conditions | {"task": name}, former_names=former, encodings=partial(self._encodings, name))
 
     def _encodings(self, task: str | None, name: str, value: Any) -> list[Any]:
         """Encode a value as each task with this parameter would send it. An annotation can have its own serializer."""

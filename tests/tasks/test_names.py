@@ -85,3 +85,31 @@ def test_the_nicknames_of_cron(app: Application) -> None:
         app.recorder(name=cron, cron=cron)
         _, tick = app.tasks.schedules.registered[cron].timetable.around(datetime(2030, 3, 13, 10, 30, tzinfo=UTC))
         assert tick.isoformat() == f"{expected}:00:00+00:00"
+
+
+@pytest.mark.parametrize("queue", ["default", "orders"])
+def test_a_filter_for_a_task_includes_its_former_names(each_database: Application, queue: str) -> None:
+    app, new = each_database, each_database.next_release()
+    old = app.task(name="old", queue=queue, max_attempts=1)(lambda value: 1 / value)
+    for value in (1, 0):
+        old.send(app.engine, value)
+    app.drain()
+    old.send(app.engine, 2)
+    record = new.recorder(queue=queue, former_names=["older", "old"])
+    record.send(new.engine, 3)
+    new.writer(queue=queue).send(new.engine, "other")
+
+    found = [[each.task for each in new.tasks.find(new.engine, task=task)] for task in (record, "record", "old")]
+    assert found == [["record", "old", "old", "old"]] * 2 + [["old"] * 3]
+    assert (new.tasks.retry_all(new.engine, task=record), new.tasks.cancel_all(new.engine, task=record)) == (1, 3)
+
+
+def test_a_task_without_a_group_keeps_its_order_after_a_renaming(each_app: Application) -> None:
+    app, new = each_app, each_app.next_release()
+    old, record = app.recorder(name="old", queue="orders"), new.recorder(queue="orders", former_names=["old"])
+    for value, task in enumerate([old, old, old, record, record, old, record]):
+        task.send(app.engine, value)
+    for _ in range(4):
+        new.drain(max_attempts=1)
+        app.clock.advance(2)
+    assert new.calls == list(range(7))
