@@ -158,6 +158,10 @@ _STRICT_LISTS = f"""
     SELECT calls FROM {{parked}} WHERE reason IN ('strictly after', 'strictly after despite dead')
        AND EXISTS (SELECT 1 FROM {{calls}} WHERE {_HAS_FAILED_AND_IS_OLD})"""
 
+_SENT_BY_STEPS = f"""
+    SELECT result FROM {{steps}} WHERE kind = 'step' AND result LIKE CAST(:sent AS text)
+       AND EXISTS (SELECT 1 FROM {{calls}} WHERE {_HAS_FAILED_AND_IS_OLD})"""
+
 _KEEP_CALLS = f"""
     UPDATE {{calls}} SET kept_until = <ago :later>
      WHERE queue = CAST(:queue AS text) AND message_id <among :ids> AND {_HAS_FAILED_AND_IS_OLD} AND <bounded>"""
@@ -188,12 +192,19 @@ def prune(tx: Transaction, sql: Dialect, queue: Queue, history: float | None, co
 
 
 def _keep_failed_dependencies(tx: Transaction, sql: Dialect) -> None:
-    """Keep a cancelled or expired call for another day if a waiting call depends on it and needs its outcome."""
+    """Keep a cancelled or expired call for another day if an unfinished call can need its outcome.
+
+    That call waits for it, or has sent it in a step and may wait for it later.
+    """
     soon, later = sql.ago(tx, -600), sql.ago(tx, -86_400)
     listed: dict[str, set[int]] = {}
     for (calls,) in tx.rows(sql[_STRICT_LISTS], soon=soon):
         for queue, ids in json.loads(calls).items():
             listed.setdefault(queue, set()).update(ids)
+    for (result,) in tx.rows(sql[_SENT_BY_STEPS], soon=soon, sent='%"sent": true}'):
+        sent = json.loads(result)["data"]["return"]
+        for call in sent if isinstance(sent, list) else [sent]:
+            listed.setdefault(call["queue"], set()).add(call["id"])
     for queue, ids in sorted(listed.items()):
         tx.change(sql[_KEEP_CALLS], queue=queue, ids=sql.ids(sorted(ids)), soon=soon, later=later)
 

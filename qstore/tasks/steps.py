@@ -32,6 +32,7 @@ from qstore.tasks import kept_errors
 from qstore.tasks.checkpoints import Checkpoints
 from qstore.tasks.parameters import Parameters
 from qstore.tasks.sent import Sent
+from qstore.tasks.task import Task
 from qstore.validation import check_text
 from qstore.worker.outcomes import Interrupted, LeaseLost, Reject, Retry, is_database_unavailable, is_of_other_database
 from qstore.worker.sessions.base import has_uncommitted_changes
@@ -145,7 +146,7 @@ class StepLog:
     ) -> Any:
         """Replay a step: return its stored result, or raise its stored error. Without a checkpoint, run the step."""
         with self._step(name, handled, "step", "error") as kept:
-            result = Parameters.of_result(function)
+            result = _result_of(function)
             outcome = kept or self._call_function(name, result, call)
             if isinstance(outcome, _Raised):
                 self._unkept = outcome
@@ -381,6 +382,13 @@ def _retry_after(cancellation: BaseException) -> Retry:
 
 def _utc(seconds: float) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC):%F %T} UTC"
+
+
+def _result_of(function: Callable[..., Any]) -> Parameters:
+    """Return how the result of a step is encoded. `Task.result` has the return annotation of its task."""
+    if isinstance(task := getattr(function, "__self__", None), Task) and function == task.result:
+        return task.parameters
+    return Parameters.of_result(function)
 
 
 def _encode(name: str, result: Parameters, value: object) -> str:

@@ -120,6 +120,48 @@ def test_a_cancelled_or_expired_call_raises_a_kept_error_however_long_the_others
     assert f".CallFailed: {text}" in caplog.text
 
 
+@pytest.mark.parametrize("many", [False, True])
+def test_a_call_that_a_step_has_sent_is_known_as_cancelled_however_late_the_wait_begins(each_database, many):
+    app, record = each_database, each_database.recorder()
+
+    @workflow(app)
+    async def ship(flow):
+        send = record.options(delay=600).send_many if many else record.options(delay=600).send
+        charge = await flow.run("charge", send, flow.session, [{}, {}])
+        await flow.wait("packed", "packed", timeout=7 * 86400)
+        await flow.wait_for("charged", charge)
+
+    sent, other = ship.send(app.engine), record.options(delay=600).send(app.engine)
+    app.drain()
+    app.tasks.cancel_all(app.engine, task=record)
+    for _ in range(2):
+        app.clock.advance(2 * 86400)
+        prune(app)
+    app.tasks.signal(app.engine, "packed")
+    app.drain()
+
+    assert (state_of(app, sent), app.tasks.status(app.engine, other)) == ("dead", None)
+    assert "was cancelled" in app.reasons()[0]
+
+
+def test_a_step_reads_a_result_with_the_type_of_its_task(each_app):
+    app = each_app
+
+    @app.task(keep_result=3600)
+    def quote() -> qstore.Progress:
+        return qstore.Progress(1)
+
+    @workflow(app)
+    async def order(flow):
+        await flow.wait_for("quoted", call := await flow.run("quote", quote.send, flow.session))
+        app.calls.append(await flow.run("read", quote.result, flow.session, call))
+        await flow.sleep("pause", 60)
+
+    order.send(app.engine)
+    pass_sleeps(app)
+    assert app.calls == [qstore.Progress(1)] * 2
+
+
 def test_the_outcome_of_a_wait_is_stored_when_the_call_is_woken(each_app):
     app = each_app
     child = app.recorder(queue="reports").options(delay=60).send(app.engine)
