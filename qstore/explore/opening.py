@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from contextlib import ExitStack
 
@@ -11,7 +12,8 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore.backends.aio.binds import is_async
 from qstore.backends.binds import Bind, resolve
-from qstore.backends.urls import Target
+from qstore.backends.sqlite.probe import on_turso
+from qstore.backends.urls import Target, of_file
 from qstore.clock import Clock
 from qstore.discovery import StoreLocation, choose_queue, display_target, find_stores, urls_at, with_unique_names
 from qstore.errors import FormatError, InvalidType, QstoreError
@@ -44,7 +46,8 @@ def open_view(
         queue: Show only the queue with this name.
         clock: A function that returns the current time in epoch seconds, for tests.
         immutable: Open a SQLite file in a directory that you cannot write to. No process may write to the file
-            meanwhile. This applies only to a path or URL.
+            meanwhile. If your engine cannot read such a file, the view opens the file by its path. With a connection
+            or session, or an engine of PostgreSQL or turso, this has no effect.
 
     Returns:
         The view. Close it, or use it in a `with` block.
@@ -52,7 +55,7 @@ def open_view(
     Raises:
         FormatError: The target has no store.
         InvalidType: The target is an async engine, connection or session. Pass its path or URL.
-        InvalidInput: There is no queue with the name `queue`, or `immutable` is set for PostgreSQL or turso.
+        InvalidInput: There is no queue with the name `queue`, or `immutable` is set for a URL of PostgreSQL or turso.
 
     Example:
         ```python
@@ -71,8 +74,20 @@ def open_view(
     if isinstance(target, sessionmaker):
         target = resolve(target, naming)
     if isinstance(target, (Engine, Connection, Session, scoped_session)):
-        return View(_chosen(find_stores(target, naming), queue), clock=clock)
+        try:
+            return View(_chosen(find_stores(target, naming), queue), clock=clock)
+        except (FormatError, SQLAlchemyError):
+            if not (immutable and isinstance(target, Engine) and _is_in_read_only_directory(target)):
+                raise
+            target = of_file(target.url.database or "")
     return open_databases(target, naming, lambda engine: find_stores(engine, naming), queue, clock, immutable=immutable)
+
+
+def _is_in_read_only_directory(engine: Engine) -> bool:
+    """Whether the engine has a SQLite file beside which it cannot create the `-wal` and `-shm` files."""
+    path = engine.url.database or ""
+    is_file = engine.name == "sqlite" and not on_turso(engine.url) and os.path.isfile(path)
+    return is_file and not os.access(os.path.dirname(os.path.realpath(path)), os.W_OK)
 
 
 def _chosen(places: list[StoreLocation], queue: str | None) -> list[StoreLocation]:

@@ -231,6 +231,11 @@ for arguments in ({}, {"immutable": True}):
         print(error)
 """
 
+ENGINE = """
+import sqlalchemy
+engine = sqlalchemy.create_engine("sqlite:///" + sys.argv[1])
+"""
+
 
 def test_a_read_only_file_in_a_read_only_directory_is_refused_or_read_as_immutable(
     read_only_file: Path,
@@ -248,6 +253,14 @@ def test_a_read_only_file_in_a_read_only_directory_is_refused_or_read_as_immutab
     assert "directory must exist and be writable for the -wal and -shm files" in refused
     assert "open_view(path, immutable=True)" in refused
     assert read == "1 Key 'a' is live, 1 byte, and never expires."
+    assert os.listdir(read_only_file.parent) == ["localkv.sqlite"]
+
+
+def test_an_engine_on_a_file_in_a_read_only_directory_is_read_as_immutable(read_only_file: Path) -> None:
+    program = UNPRIVILEGED.replace("if os.geteuid", ENGINE + "if os.geteuid").replace("view(sys.argv[1]", "view(engine")
+    command = [sys.executable, "-W", "error", "-c", program, str(read_only_file)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    assert done.stdout.splitlines()[-1] == "1 Key 'a' is live, 1 byte, and never expires."
     assert os.listdir(read_only_file.parent) == ["localkv.sqlite"]
 
 
