@@ -108,8 +108,9 @@ def test_a_call_counts_as_running_under_each_of_its_limits_also_after_a_sleep(sh
 
 def test_the_overview_leads_to_whom_a_limit_holds_back(shop):
     with browsing(shop.engine) as get:
-        assert "+ 1 behind a limit" in get("queue?name=orders").text
-        page = get(get("./").link("+ 2 behind a limit"))
+        assert "Delayed1 1 of them behind a limit" in get("queue?name=orders").text
+        assert " 0 2 2 of them behind a limit" in get("./").text
+        page = get(get("./").link("2 of them behind a limit"))
         assert f"customer {ADA} 0 1" in page.text
         assert "b" not in page.names
         assert "Waits for its turn under the limit each" in get(page.link("text")).text
