@@ -92,7 +92,8 @@ def dead_letters(
     """Show, redrive or delete dead letters.
 
     A dead letter is a message that workers could not handle. Correct the cause before you redrive it. For the calls of
-    tasks, use `qstore calls` and `qstore retry`.
+    tasks, use `qstore calls`, `qstore retry` and `qstore cancel`. If you delete a dead call, the calls that wait for it
+    start as after a success.
 
     By default, the command counts the dead letters by their ten most frequent reasons, and lists the first 20. Reasons
     that differ only in ids, numbers or addresses count as one. With ids, it shows these dead letters with the
