@@ -39,6 +39,8 @@ from qstore.errors import InvalidInput, QstoreError
 from qstore.escaping import escape
 from qstore.explore.doctor import doctor as examine
 from qstore.explore.explain.explanation import count_dead_letters
+from qstore.explore.rows.calls import is_dead_call
+from qstore.explore.rows.reading import Reader
 from qstore.explore.summary import HEADINGS, Summary, cells
 from qstore.stores import LOCALKV, LOCALQUEUE, QUEUES, TRANSPORT
 from qstore.validation import parse_seconds
@@ -328,16 +330,18 @@ def _first_of_each_queue(view: View, summaries: list[Summary]) -> Iterator[tuple
 def _explain_dead_letters(
     view: View, summaries: list[Summary], place: str, prefix: str | None, schema: str | None, *, json: bool
 ) -> bool:
-    """Print how many dead letters each queue has, and the commands that show and redrive them.
+    """Print how many dead letters each queue has, and the commands that show them and retry or redrive them.
 
     Returns True if there are any.
     """
     counts = {each.name: each.count("dead") for each in summaries if each.count("dead")}
     for name, count in counts.items():
         queue = view.place(name)
-        sentence = f"{name}: {count_dead_letters(count)}"
+        are_calls = is_dead_call(Reader(queue))
+        sentence = f"{name}: {count_dead_letters(count, are_calls=are_calls)}"
         show = f"dead-letters PLACE {queue.option}"
-        command = shell_commands(f"{show}\n{show} --redrive", place, prefix, schema)
+        again = f"retry PLACE --queue {name} --state dead" if are_calls else f"{show} --redrive"
+        command = shell_commands(f"{show}\n{again}", place, prefix, schema)
         if json:
             about = {"store": queue.store, **queue.label, "dead_letters": count}
             print_json({"state": "dead", "sentence": sentence, "command": command, **about})

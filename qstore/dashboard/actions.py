@@ -12,7 +12,7 @@ from typing import Any
 from qstore.backends.database.errors import hide_passwords, in_one_line
 from qstore.calls.operations import Calls
 from qstore.calls.records import parse_ref
-from qstore.dashboard.call_search import CONDITIONS, call_filter, call_stores
+from qstore.dashboard.call_search import CONDITIONS, call_filter, call_stores, task_queues
 from qstore.dashboard.reasons import FILTERS, dead_filters
 from qstore.dashboard.source import Reachable, repository_of, writing_engine, writing_to
 from qstore.discovery import choose_queue
@@ -38,12 +38,12 @@ _FIELDS = {
     "resume": (),
     "run": ("schedule",),
     "cancel": ("id", *_OF_CALLS),
-    "retry": _OF_CALLS,
+    "retry": ("id", "attempts", *_OF_CALLS),
 }
 """The form fields of each action, besides `action` and `queue`.
 
-`state`, `attempt` and `counted_at` record what the page showed, so that an action on an outdated page changes nothing
-unexpected.
+`state`, `attempt`, `attempts` and `counted_at` record what the page showed, so that an action on an outdated page
+changes nothing unexpected.
 """
 
 _STATES = {state: "ready" if state in ("waiting", "orphaned") else state for state in OF_TRANSPORT}
@@ -86,6 +86,11 @@ class Action:
             raise InvalidInput("form", "expected the state and the attempt of the message. Load its page again")
         return cls(name, queue, fields, show_payloads)
 
+    def name_in(self, view: View) -> str:
+        """Return the name of the action for its result. In a queue of tasks, a redrive is called a retry."""
+        is_retry = self.name == "redrive" and any(each.name == self.queue for each in task_queues(view))
+        return "retry" if is_retry else self.name
+
     def run(self, view: View, target: Reachable, client: str) -> int:
         """Make the change, and log it. Returns the number of messages that it has changed, or of queues."""
         count = 0
@@ -109,7 +114,12 @@ class Action:
         """Run the transactions of the action, and yield the number of changes of each transaction."""
         if self.name in ("cancel", "retry"):
             with writing_to(call_stores(view), target) as places:
-                yield self._cancel_call(Calls(places)) if "id" in self.fields else self._change_calls(Calls(places))
+                if "id" not in self.fields:
+                    yield self._change_calls(Calls(places))
+                elif self.name == "cancel":
+                    yield self._cancel_call(Calls(places))
+                else:
+                    yield self._retry_delayed_call(view, Calls(places))
             return
         queue = choose_queue(view.places, self.queue)
         if self.name == "run":
@@ -129,6 +139,18 @@ class Action:
         raise Outdated(
             f"The call {ref} is not queued, running or dead. {now} Nothing was changed. Load its page again."
         )
+
+    def _retry_delayed_call(self, view: View, calls: Calls) -> int:
+        """Make a call due. After a mere release, a worker would delay a call with `after=` again."""
+        if "attempts" not in self.fields:
+            raise InvalidInput("form", "expected the attempts of the call. Load its page again")
+        id, attempts = self._number("id"), self._number("attempts", "a number of attempts")
+        found = view.browse.message(self.queue, id)
+        if found is None or found["state"] == "dead":
+            raise _outdated(id, "delayed", None)
+        if (found["state"], found["attempt"]) != ("delayed", attempts):
+            raise _outdated(id, "delayed", _STATES[found["state"]])
+        return calls.retry([f"{self.queue}:{id}"])
 
     def _change_calls(self, calls: Calls) -> int:
         """Change the calls that match, but none that was sent after the confirmation had counted them."""
@@ -166,13 +188,7 @@ class Action:
         found = repository._change_if("release" if self.name == "release" else "delete", id, shown)
         if found == shown:
             return 1
-        if found is None:
-            change = "It has left the queue since: it was handled, deleted or made a dead letter."
-        elif found.name == shown.name:
-            change = "A worker has taken it again since."
-        else:
-            change = f"Now it is {'due' if found.name == 'ready' else found.name}."
-        raise Outdated(f"The page showed message {id} as {state}. {change} Nothing was changed. Load its page again.")
+        raise _outdated(id, state, found.name if found else None)
 
     def _change_dead_letters(self, view: View, repository: QueueRepository[Any]) -> Iterator[int]:
         """Redrive or delete the dead letters that the page showed or counted.
@@ -196,8 +212,8 @@ class Action:
             yield 1
         else:
             raise Outdated(
-                f"The page showed message {id} as dead. It was redriven or deleted since. Nothing was changed. Load its"
-                " page again."
+                f"The page showed message {id} as dead. It was returned to the queue or deleted since. Nothing was"
+                " changed. Load its page again."
             )
 
     def _number(self, field: str, meaning: str = "the id of a message") -> int:
@@ -209,3 +225,14 @@ class Action:
     def _describe(self, client: str) -> str:
         fields = "".join(f" {name}={value!r}" for name, value in self.fields.items())
         return escape(f"{self.name} queue={self.queue!r}{fields} from {client}")
+
+
+def _outdated(id: int, shown: str, found: str | None) -> Outdated:
+    """Return the error for a message that has changed since a page has `shown` its state."""
+    if found is None:
+        change = "It has left the queue since: it was handled, deleted or made a dead letter."
+    elif found == _STATES[shown]:
+        change = "A worker has taken it again since."
+    else:
+        change = f"Now it is {'due' if found == 'ready' else found}."
+    return Outdated(f"The page showed message {id} as {shown}. {change} Nothing was changed. Load its page again.")

@@ -149,10 +149,12 @@ class Site:
         path, query = _own_address(form.pop("back", ""))
         action = Action.parse(form, show_payloads=self._show_payloads)
         try:
-            count = self._with_view(lambda view, target: action.run(view, target, request.client))
+            count, done = self._with_view(
+                lambda view, target: (action.run(view, target, request.client), action.name_in(view))
+            )
         except (FormatError, BackendUnsupported, Outdated) as error:
             raise Conflict(_reason(error)) from error
-        return _redirect(303, path, query | {"done": action.name, "count": str(count)})
+        return _redirect(303, path, query | {"done": done, "count": str(count)})
 
     def _with_view(self, work: Callable[[View, Reachable], T]) -> T:
         def opened(target: Reachable) -> T:

@@ -22,11 +22,12 @@ class Checkup:
 
 
 class Words(NamedTuple):
-    """The terms that a page uses for a message, its kind and its payload."""
+    """The terms that a page uses for a message, its kind, its payload, and the return of a dead letter."""
 
     message: str
     kind: str
     payload: str
+    redrive: str
 
 
 @dataclass(frozen=True)
@@ -56,4 +57,6 @@ class Visit:
 
     def words(self, queue: str | None = None) -> Words:
         """Return the terms for the messages of a queue, or of all queues."""
-        return Words("call", "task", "arguments") if self.has_calls(queue) else Words("message", "kind", "payload")
+        if self.has_calls(queue):
+            return Words("call", "task", "arguments", "retry")
+        return Words("message", "kind", "payload", "redrive")

@@ -14,7 +14,7 @@ from qstore.dashboard import actions
 from tests.dashboard.calling import FORM, SAME_ORIGIN, act, add, call, contents, text_of
 
 
-def try_each_action(app: Any, queue: Any, target: Any) -> None:
+def try_each_action(app: Any, queue: Any, target: Any, *, has_tasks: bool = False) -> None:
     name = queue.name
     first, second, third, fourth = (add(queue, dead=reason) for reason in ("a", "b", "timeout", "timeout"))
     released, deleted = add(queue), add(queue)
@@ -27,7 +27,8 @@ def try_each_action(app: Any, queue: Any, target: Any) -> None:
         ("pause", {"note": "incident"}),
     ]
     for action, fields in forms:
-        assert act(app, action, name, **fields).location == f"./?done={action}&count=1"
+        done = "retry" if action == "redrive" and has_tasks else action
+        assert act(app, action, name, **fields).location == f"./?done={done}&count=1"
     ready = dict.fromkeys((first, third, released), "ready")
     assert contents(target, name) == {"messages": ready, "dead": [fourth], "pauses": ["incident"]}
     assert act(app, "delete-dead", name, up_to=fourth).location == "./?done=delete-dead&count=1"
@@ -41,8 +42,8 @@ def test_each_action_on_mounted_queues(empty_engine: Engine, create: Any, as_url
     stores = mount(MetaData(), queues=["mail"], ordered_queues=["orders"])
     migrate.upgrade(empty_engine, naming=stores.naming)
     app = create(empty_engine.url if as_url else empty_engine)
-    try_each_action(app, stores.localqueue(empty_engine, name="mail"), empty_engine)
-    try_each_action(app, stores.transport(empty_engine, name="orders"), empty_engine)
+    try_each_action(app, stores.localqueue(empty_engine, name="mail"), empty_engine, has_tasks=True)
+    try_each_action(app, stores.transport(empty_engine, name="orders"), empty_engine, has_tasks=True)
 
 
 def test_each_action_in_a_data_directory(create: Any, tmp_path: Path) -> None:

@@ -184,11 +184,11 @@ def test_an_operator_finds_a_failure_redrives_all_that_match_and_pauses_a_queue(
 
     page.go_back()
     link(page, "Show those with this error").click()
-    link(page, "Redrive all 3").click()
-    expect(page.get_by_role("heading", name="Redrive 3 dead letters?")).to_be_visible()
+    link(page, "Retry all 3").click()
+    expect(page.get_by_role("heading", name="Retry 3 dead calls?")).to_be_visible()
     assert mails(shop) == ([], [1, 2, 3, 4])
-    button(page, "Redrive 3 dead letters").click()
-    expect(page.get_by_role("status")).to_have_text("Redrove 3 dead letters.")
+    button(page, "Retry 3 dead calls").click()
+    expect(page.get_by_role("status")).to_have_text("Retried 3 calls.")
     redriven = (["ada@example.org", "ada@example.org", "grace@example.org"], [2])
     assert mails(shop) == redriven
 

@@ -266,7 +266,7 @@ def test_without_the_revision_the_old_pages_work_and_the_new_ones_name_the_comma
         for column in ("data", "sent_at"):
             connection.exec_driver_sql(f"ALTER TABLE qstore_activity_attempts DROP COLUMN {column}")
     found = crawl(file)
-    assert "Redrive" in found["message?queue=default&id=1"].text
+    assert "Retry" in found["message?queue=default&id=1"].text
     with browsing(file) as visit:
         for address in ("calls", "tasks", "task?name=export", "call?ref=default:1"):
             assert "qstore migrate upgrade" in visit(address).text, address

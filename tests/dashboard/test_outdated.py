@@ -80,7 +80,7 @@ def test_a_message_that_has_died_again_is_left_alone(mounted, empty_engine, crea
     monkeypatch.setattr(DeadLetters, "batches", dying_again)
     assert redrive_all().location.endswith("count=1")
     for click in for_one:
-        assert_refused(click(), "It was redriven or deleted since")
+        assert_refused(click(), "It was returned to the queue or deleted since")
     assert contents(empty_engine, mounted.name)["dead"] == [id]
 
 

@@ -78,7 +78,7 @@ def test_values_that_an_error_quotes_are_hidden_with_the_payloads(shop):
     pages = crawl(shop.engine, show_payloads=False)
     assert [address for address, page in pages.items() if "visa4111" in page.source] == []
     assert "[parameters: (hidden)" in pages["dead-letters"].text
-    assert "Redrive 1 dead letter?" in pages[pages["dead-letters"].link("Redrive all")].text
+    assert "Retry 1 dead call?" in pages[pages["dead-letters"].link("Retry all")].text
     with browsing(shop.engine) as visit:
         assert "visa4111" in visit("dead-letters").text
 
@@ -164,7 +164,7 @@ def test_rare_errors_of_dead_letters_are_folded(shop):
     with browsing(shop.engine) as visit:
         page = visit("dead-letters")
     assert "2 more errors" in page.text
-    assert [text for _, text in page.links].count("Redrive all") == 12
+    assert [text for _, text in page.links].count("Retry all") == 12
 
 
 @pytest.mark.parametrize("reason", ["", "Timeout\nafter 3 s"])
@@ -172,12 +172,12 @@ def test_redrive_all_of_a_group_changes_only_those_that_the_confirmation_counted
     shop.add_dead_letters(2, reason)
     shop.add_dead_letters(1, f"{reason} again")
     with browsing(shop.engine) as visit:
-        confirmation = visit(visit("dead-letters").link("Redrive all"))
-        assert "Redrive 2 dead letters?" in confirmation.text
+        confirmation = visit(visit("dead-letters").link("Retry all"))
+        assert "Retry 2 dead calls?" in confirmation.text
         assert "refresh.js" not in confirmation.source
         shop.add_dead_letters(1, reason)
         result = visit(confirmation.forms[0], "POST")
-    assert "Redrove 2 dead letters." in result.text
+    assert "Retried 2 calls." in result.text
     assert result.ids == [3, 4]
 
 
@@ -239,7 +239,7 @@ def test_each_problem_is_listed_once_and_leaves_before_doctor_runs_again(shop):
     assert {each.kind for each in findings} >= {"paused", "dead letters", "blocked"}
     page = shop.overview(findings)
     assert "3 things need attention" in page.text
-    assert f"qstore release 'my shop.sqlite' {seq} --queue orders" in page.text
+    assert f"qstore retry 'my shop.sqlite' orders:{seq}" in page.text
     assert page.link("Open the message") == f"message?queue=orders&id={seq}"
     shop.mails.resume()
     shop.mails.redrive()

@@ -18,12 +18,12 @@ def test_errors_that_differ_in_a_value_are_one_group_without_other_errors(shop):
     shop.add_dead_letters(1, "LookupError: order 13 is cancelled")
     with browsing(shop.engine) as visit:
         page = visit("dead-letters")
-        assert [text for _, text in page.links].count("Redrive all") == 3
+        assert [text for _, text in page.links].count("Retry all") == 3
         assert "\\n" not in page.text
         assert visit(page.link("IntegrityError: UNIQUE [parameters: (10,)]")).ids == [2, 4, 6]
         apart = visit(page.link("LookupError: order 10 has no card"))
-        assert [text for _, text in apart.links].count("Redrive all") == 3
-        result = visit(visit(apart.link("Redrive all 3")).forms[0], "POST")
+        assert [text for _, text in apart.links].count("Retry all") == 3
+        result = visit(visit(apart.link("Retry all 3")).forms[0], "POST")
     assert result.ids == [2, 4, 6, 7]
 
 
@@ -62,7 +62,7 @@ def test_a_group_of_similar_errors_counts_also_the_rare_ones(shop, monkeypatch):
         page = visit("dead-letters")
         assert "“KeyError: ” 5 " in page.text
         assert "Not in these groups: 1 dead letter " in page.text
-        assert "Redrove 6 dead letters" in visit(visit(page.link("Redrive all 6")).forms[0], "POST").text
+        assert "Retried 6 calls" in visit(visit(page.link("Retry all 6")).forms[0], "POST").text
 
 
 def test_a_group_that_no_search_separates_from_other_errors_has_no_buttons(shop):

@@ -69,7 +69,7 @@ def test_a_parked_call_says_what_it_waits_for_and_is_no_fault(engine):
         assert reason in get("calls").text
         page = get(f"call?ref={call.ref}")
         assert reason in page.text
-        assert not any("action=release" in form for form in page.forms)
+        assert not any("action=re" in form for form in page.forms)
 
 
 def test_a_dead_letter_shows_its_steps_and_the_call_that_it_holds_back(engine):
@@ -138,7 +138,7 @@ def test_releasing_a_running_call_asks_first(engine):
 
     with browsing(engine) as get:
         page = get(f"call?ref={call.ref}")
-        assert not any("action=release" in form for form in page.forms)
+        assert not any("action=re" in form for form in page.forms)
         question = get(page.link("Release"))
         assert ("the task starts again" in question.text, tasks.status(engine, call).state) == (True, "running")
         with browsing(engine, "read") as read:

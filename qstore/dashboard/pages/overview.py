@@ -49,14 +49,14 @@ def find_concerns(visit: Visit, statuses: list[Status], now: datetime) -> list[C
         if status.counts.error:
             concerns.append(Concern(status.name, "The queue cannot be read:", quote=status.counts.error))
             continue
-        facts = _facts(status, now)
+        facts = _facts(visit, status, now)
         held = [each for each in earlier if each.queue == status.name and _holds(visit, each, facts)]
         concerns += [_in_words(each, status.name) for each in quick_problems(facts) + held]
     names = {str(place): place.name for place in visit.view.places}
     return concerns + [_in_words(each, names.get(each.subject, each.subject)) for each in earlier if not each.queue]
 
 
-def _facts(status: Status, now: datetime) -> Facts:
+def _facts(visit: Visit, status: Status, now: datetime) -> Facts:
     return Facts(
         place=status.place,
         now=now,
@@ -68,6 +68,7 @@ def _facts(status: Status, now: datetime) -> Facts:
         failed=status.hour.failed,
         errors=status.errors,
         failing_minutes=[each.start for each in status.hour.minutes if each.failed],
+        has_dead_calls=visit.has_calls(status.name),
     )
 
 

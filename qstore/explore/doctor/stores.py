@@ -15,6 +15,7 @@ from qstore.discovery import StoreLocation, find_stores
 from qstore.errors import QstoreError
 from qstore.explore.activity.situation import read_situation
 from qstore.explore.rows.aggregates import blockage
+from qstore.explore.rows.calls import is_dead_call
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rules import all_problems
 from qstore.explore.rules.messages import LONG
@@ -100,6 +101,7 @@ def _inquire(view: View, place: StoreLocation) -> Inquiry:
         failed=sum(each["failed"] for each in minutes),
         errors=view.browse.errors(name, most=50),
         failing_minutes=[each["minute"] for each in minutes if each["failed"]],
+        has_dead_calls=bool(counts.dead.value) and is_dead_call(reader),
     )
     return Inquiry(facts, view.browse, reader, situation)
 

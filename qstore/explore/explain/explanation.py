@@ -10,6 +10,7 @@ from typing import Any
 from qstore.backends.sql import Statement
 from qstore.escaping import escape
 from qstore.explore.durations import format_duration, format_time
+from qstore.explore.rows.calls import is_call, is_dead_call
 from qstore.explore.rows.columns import as_text, to_seconds
 from qstore.explore.rows.reading import Reader
 
@@ -38,13 +39,21 @@ def count_messages(count: int) -> str:
     return f"{count:,} message{'' if count == 1 else 's'}"
 
 
-def count_dead_letters(count: int, group: str = "") -> str:
+def count_dead_letters(count: int, group: str = "", *, are_calls: bool) -> str:
     """Say that there are dead letters, and what to do. `group`: words that limit them to a group."""
-    one = count == 1
+    one, them = count == 1, "it" if count == 1 else "them"
+    action = f"retry {them}" if are_calls else f"return {them} to the queue"
     return (
         f"{count_messages(count)}{group} {'is a dead letter' if one else 'are dead letters'}. Look at the"
-        f" reason{'' if one else 's'}, correct the cause, and then return {'it' if one else 'them'} to the queue."
+        f" reason{'' if one else 's'}, correct the cause, and then {action}."
     )
+
+
+def ending_delay(reader: Reader, id: int) -> tuple[str, str]:
+    """Return the sentence that says how to end the delay of a message, and the command."""
+    if is_call(reader, id):
+        return "To run it now, retry it.", f"retry PLACE {reader.place.name}:{id}"
+    return "To deliver it now, release it.", f"release PLACE {id} {reader.place.option}"
 
 
 def time_until(until: object, now: float, per_second: int = 1) -> str:
@@ -69,8 +78,11 @@ def explain_dead_letter(reader: Reader, key: str, id: int, now: float) -> Explan
     sentence = (
         f"Message {id} is a dead letter: it was set aside {format_duration(max(now - dead_at, 0))} ago, after"
         f" {row.attempts!r} attempt{'' if row.attempts == 1 else 's'}{reason}."
-        " Correct the cause, then return it to the queue."
+        " Correct the cause, then"
     )
+    if is_dead_call(reader, id):
+        return Explanation("dead", f"{sentence} retry it.", data, f"retry PLACE {reader.place.name}:{id}")
+    sentence += " return it to the queue."
     return Explanation("dead", sentence, data, f"dead-letters PLACE {id} {reader.place.option} --redrive")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from qstore.backends.sql import Statement
 from qstore.explore.durations import format_duration
-from qstore.explore.explain.explanation import Explanation, explain_dead_letter, fetch_row, time_until
+from qstore.explore.explain.explanation import Explanation, ending_delay, explain_dead_letter, fetch_row, time_until
 from qstore.explore.rows import states
 from qstore.explore.rows.columns import to_seconds
 from qstore.explore.rows.filters import check_id
@@ -37,6 +37,7 @@ def explain_queued(reader: Reader, id: int) -> Explanation:
         "ahead": int(row.ahead) if row.state == "ready" else None,
     }
     command = "" if row.state == "ready" else f"release PLACE {id} {reader.place.option}"
+    advice, command = ending_delay(reader, id) if row.state == "delayed" else ("", command)
     match row.state:
         case "in flight":
             sentence = (
@@ -47,11 +48,10 @@ def explain_queued(reader: Reader, id: int) -> Explanation:
         case "delayed" if row.receipt_handle is not None:
             sentence = (
                 f"cannot be received until {time_until(row.visible_at, now, 1000)}: it waits for its next attempt,"
-                f" because a worker gave it back after attempt {row.attempt!r}. To deliver it now, release it."
+                f" because a worker gave it back after attempt {row.attempt!r}. {advice}"
             )
         case "delayed":
-            sentence = f"is delayed until {time_until(row.visible_at, now, 1000)}. It was never received."
-            sentence += " To deliver it now, release it."
+            sentence = f"is delayed until {time_until(row.visible_at, now, 1000)}. It was never received. {advice}"
         case _:
             older = f"{row.ahead:,} older message{'' if row.ahead == 1 else 's'}"
             turn = f"will be received after {older}" if row.ahead else "will be received next"

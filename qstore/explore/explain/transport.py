@@ -12,11 +12,13 @@ from qstore.explore.explain.explanation import (
     Explanation,
     count_dead_letters,
     count_messages,
+    ending_delay,
     explain_dead_letter,
     fetch_row,
     time_until,
 )
 from qstore.explore.rows import limits, lookups, states
+from qstore.explore.rows.calls import is_dead_call
 from qstore.explore.rows.columns import as_text, to_seconds
 from qstore.explore.rows.filters import check_id
 from qstore.explore.rows.reading import Reader
@@ -104,13 +106,18 @@ def _explain_group(reader: Reader, group_id: str, min_priority: int, *, capped: 
     sentence = f"Group {group_id!r} {_describe_group(state, data, min_priority)}"
     held = data["stuck"] if state == "stuck" else None if states.is_stub(data["holder"]) else data["held"]
     commands = ["repair PLACE"] if state == "orphaned" else [] if held is None else [_release(reader, held)]
+    if state == "delayed" and held is not None:
+        advice, command = ending_delay(reader, held)
+        sentence, commands = f"{sentence} {advice}", [command]
     if dead:
-        sentence += f" {count_dead_letters(dead, ' of this group')}"
+        are_calls = is_dead_call(reader, first_dead[0])
+        sentence += f" {count_dead_letters(dead, ' of this group', are_calls=are_calls)}"
         if dead > MANY_IDS:
             sentence += f" The commands are for the first {MANY_IDS}."
         ids = " ".join(map(str, first_dead))
         show = f"dead-letters PLACE {ids} {reader.place.option}"
-        commands += [show, f"{show} --redrive"]
+        refs = " ".join(f"{reader.place.name}:{id}" for id in first_dead)
+        commands += [show, f"retry PLACE {refs}" if are_calls else f"{show} --redrive"]
     return Explanation(state, sentence, data, "\n".join(commands))
 
 
@@ -170,7 +177,7 @@ def _describe_group(state: str, data: Mapping[str, Any], min_priority: int) -> s
         case "delayed":
             return (
                 f"is delayed: message {data['held']} cannot be claimed until {time_until(data['until'], now)}, and the"
-                f" whole group waits for it.{_describe_waiting(data)} To deliver it now, release it."
+                f" whole group waits for it.{_describe_waiting(data)}"
             )
         case "stuck":
             return (

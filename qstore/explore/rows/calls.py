@@ -9,8 +9,12 @@ from typing import Any
 from qstore.calls.operations import Calls
 from qstore.calls.records import CallStatus
 from qstore.calls.trail import StepStatus
+from qstore.discovery import StoreLocation
 from qstore.explore.rows.columns import Column
+from qstore.explore.rows.message_kinds import kind_in_sql
 from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.statements import fetch
+from qstore.stores import LOCALKV
 
 COLUMNS = (
     Column("ref", "text"),
@@ -48,6 +52,31 @@ def status_of(queue: Reader, id: int) -> CallStatus | None:
         if activity is None or not activity.has("calls"):
             return None
         return Calls([reader.place], reader.clock).status(f"{reader.place.name}:{id}")
+
+
+def is_call(queue: Reader, id: int) -> bool:
+    """Whether a message is a call, for which `qstore retry` works."""
+    return _is_call(queue, "{messages}", f"{id:d}")
+
+
+def is_dead_call(queue: Reader, id: int | None = None) -> bool:
+    """Whether a dead letter is a call, for which `qstore retry` works. By default, this looks at the first one."""
+    first = f"(SELECT min({queue.place.kind.key}) FROM {{dead_letters}})"
+    return _is_call(queue, "{dead_letters}", first if id is None else f"{id:d}")
+
+
+def _is_call(queue: Reader, table: str, id: str) -> bool:
+    """Whether the queue is mounted as `Tasks` does it, and the payload has a `kind` and `data`."""
+    if queue.place.queue is None or queue.place.naming.native:
+        return False
+    with queue.connected() as reader:
+        place = reader.place
+        localkv = Reader(StoreLocation(place.bind, place.mount, LOCALKV.name, columns=place.columns))
+        if not (localkv.has("kv") and reader.unchecked_activity().has("calls")):
+            return False
+        payload = "event" if place.kind.has_groups else "payload_data"
+        condition = f"""{place.kind.key} = {id} AND {payload} LIKE '%"data"%' AND {kind_in_sql(reader)} IS NOT NULL"""
+        return bool(fetch(reader, f"SELECT 1 FROM {table} WHERE {condition}", 0)[1])
 
 
 def state_of_step(call: CallStatus, step: StepStatus) -> str:

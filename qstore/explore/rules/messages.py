@@ -13,6 +13,7 @@ from qstore.explore.activity.waiting import has_calls_revision, parked_ids, wait
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.rows import states
 from qstore.explore.rows.aggregates import blockage
+from qstore.explore.rows.calls import is_call
 from qstore.explore.rows.columns import to_seconds
 from qstore.explore.rows.message_kinds import SAMPLE
 from qstore.explore.rows.reading import Reader
@@ -45,10 +46,13 @@ def dead_letters(facts: Facts) -> Iterator[Problem]:
     """Report that the queue has dead letters."""
     if (dead := facts.counts.dead).value:
         are, them = (" is a dead letter", "it") if dead.value == 1 else ("s are dead letters", "them")
+        noun, action = "message", f"return {them} to the queue with --redrive"
+        if facts.has_dead_calls:
+            noun, action = "call", f"retry {them}"
         yield Problem(
             "dead letters",
-            f"{dead} message{are}: workers could not handle {them}",
-            f"look at the reason, correct the cause, and then return {them} to the queue with --redrive",
+            f"{dead} {noun}{are}: workers could not handle {them}",
+            f"look at the reason, correct the cause, and then {action}",
             command=f"dead-letters PLACE {facts.place.option}",
         )
 
@@ -151,13 +155,15 @@ def blocked_group(inquiry: Inquiry) -> Iterator[Problem]:
         yield Problem("parked", what, is_hint=True, message_id=group["head"], holds=_has_in_flight_or_delayed)
         found = blockage(inquiry.reader, LONG, parked_ids(inquiry.situation))
     if group := found.longest:
-        what = _describe_blocked(group)
+        can_retry = group["state"] == "delayed" and is_call(inquiry.reader, group["head"])
+        what = _describe_blocked(group, can_retry=can_retry)
         if inquiry.situation and (worker := inquiry.situation.holder(group["head"], group["locked_by"])):
             what += f". The worker {inquiry.situation.describe_life(worker)}"
         if others := found.blocked - 1:
             what += f". {others:,} other group{' is' if others == 1 else 's are'} blocked, too"
-        command = f"release PLACE {group['head']} {facts.place.option}"
-        yield Problem("blocked", what, command=command, message_id=group["head"], holds=_has_in_flight_or_delayed)
+        id = group["head"]
+        command = f"retry PLACE {name}:{id}" if can_retry else f"release PLACE {id} {facts.place.option}"
+        yield Problem("blocked", what, command=command, message_id=id, holds=_has_in_flight_or_delayed)
         return
     head = max(inquiry.browse.messages(name, state="delayed").rows, key=lambda row: row["attempt"] or 0, default=None)
     if head and waits_for(inquiry.reader, inquiry.situation, head["id"]):
@@ -171,11 +177,13 @@ def blocked_group(inquiry: Inquiry) -> Iterator[Problem]:
         yield Problem("blocked", what, command=command, message_id=head["id"], holds=_has_in_flight_or_delayed)
 
 
-def _describe_blocked(group: dict[str, Any]) -> str:
+def _describe_blocked(group: dict[str, Any], *, can_retry: bool) -> str:
     head, holder = group["head"], repr(group["locked_by"])
     left = format_duration(max(group["lease_left"].total_seconds(), 0))
     until = f"until {format_time(group['lock_expiry'].timestamp())}, in {left}"
-    if group["state"] == "delayed":
+    if can_retry:
+        reason = f"its first call is delayed {until}. To run it now, retry it"
+    elif group["state"] == "delayed":
         reason = f"message {head} is delayed {until}. To deliver it now, release it"
     else:
         reason = f"{holder} has message {head} {until}. If {holder} no longer runs, release the message"

@@ -31,6 +31,8 @@ class Facts:
     errors: list[dict[str, Any]]
     """The errors of the last hour, the most frequent first."""
     failing_minutes: list[datetime]
+    has_dead_calls: bool = False
+    """Whether the dead letters are calls of tasks."""
 
     @property
     def alive(self) -> list[dict[str, Any]]:
