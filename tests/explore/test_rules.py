@@ -189,3 +189,23 @@ def test_failures_that_a_retry_has_healed_are_a_hint(empty_engine, queue):
     deliver.send(empty_engine, 3)
     worker.drain()
     assert not found(empty_engine)["failures"].is_hint
+
+
+@pytest.mark.parametrize("queue", ["plain", "ordered"])
+def test_the_failures_before_a_wait_of_a_workflow_are_healed(empty_engine, queue):
+    class Base(DeclarativeBase):
+        pass
+
+    tasks = qstore.Tasks(Base, queues=["plain"], ordered_queues=["ordered"])
+
+    @tasks.task(name="order", queue=queue, retry_delay=0, max_attempts=5, atomic=False)
+    def order() -> None:
+        if (message := qstore.current_message()) and message.attempt < 5:
+            raise ConnectionError
+        qstore.steps.wait("packed", "packed", timeout=3000)
+
+    Base.metadata.create_all(empty_engine)
+    order.send(empty_engine)
+    tasks.worker(sessionmaker(empty_engine)).drain()
+    findings = found(empty_engine)
+    assert (findings["failures"].is_hint, "failing" in findings) == (True, False)

@@ -33,6 +33,15 @@ def parked_ids(situation: Situation | None) -> list[int]:
     return [id for id, until in rows if until > situation.now]
 
 
+def gone_on(reader: Reader, situation: Situation, ids: Sequence[int]) -> set[int]:
+    """Return those of the `ids` whose calls sleep or wait in their workflow. They have got past their failures."""
+    if not has_calls_revision(reader):
+        return set()
+    listed = ", ".join(f"{id:d}" for id in set(ids))
+    query = f"SELECT message_id, reason, until FROM {{parked}} WHERE queue = :queue AND message_id IN ({listed})"
+    return {id for id, reason, until in situation.rows(query) if reason != "limit" and until > situation.now}
+
+
 def parked_among(queue: Reader, ids: Sequence[int]) -> dict[int, str]:
     """Return what each of these calls waits for, if it is parked."""
     if not ids:

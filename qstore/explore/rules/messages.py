@@ -9,7 +9,7 @@ from typing import Any
 from qstore.calls.parking import WAITS_FOR_DEAD
 from qstore.errors import short_repr
 from qstore.explore.activity.situation import read_situation
-from qstore.explore.activity.waiting import has_calls_revision, parked_ids, waits_for
+from qstore.explore.activity.waiting import gone_on, has_calls_revision, parked_ids, waits_for
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.rows import states
 from qstore.explore.rows.aggregates import blockage
@@ -107,7 +107,7 @@ def _count_unhealed(facts: Facts, failed: int) -> float:
         key, ids = facts.place.kind.key, ", ".join(map(str, set(sample)))
         tables = ["{messages}", "{dead_letters}"] if facts.counts.dead.value else ["{messages}"]
         query = " UNION ALL ".join(f"SELECT {key} FROM {table} WHERE {key} IN ({ids})" for table in tables)
-        left = {id for (id,) in fetch(reader, query)[1]}
+        left = {id for (id,) in fetch(reader, query)[1]} - gone_on(reader, situation, sample)
     return failed * sum(id in left for id in sample) / len(sample)
 
 
@@ -120,11 +120,13 @@ def failing_message(inquiry: Inquiry) -> Iterator[Problem]:
     key, ids = place.kind.key, ", ".join(map(str, set(failed)))
     where = f"{key} IN ({ids})" + (f" AND {states.IS_NO_STUB}" if place.kind.has_groups else "")
     query = f"SELECT {key}, {state}, {until} FROM {{messages}} AS m WHERE {where} ORDER BY {key}"
-    if not (rows := fetch(reader, reader.adapted(query))[1]):
+    healed = gone_on(reader, situation, failed)
+    if not (rows := [row for row in fetch(reader, reader.adapted(query))[1] if row[0] not in healed]):
         return
     id, state, until = max(rows, key=lambda row: failed.count(row[0]))
     if failure := situation.last_attempt(id):
-        next_attempt = to_seconds(until, 1 if place.kind.in_seconds else 1000) if state == "delayed" else None
+        is_timed = state == "delayed" and not waits_for(reader, situation, id)
+        next_attempt = to_seconds(until, 1 if place.kind.in_seconds else 1000) if is_timed else None
         what = f"message {id} {situation.describe_failure(failure, next_attempt)}"
         if others := len(rows) - 1:
             what += f". At least {others:,} message{'' if others == 1 else 's'} more failed, too"
