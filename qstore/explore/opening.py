@@ -67,7 +67,7 @@ def open_view(
         raise InvalidType(
             "target",
             f"expected a path, a URL or a sync Engine, Connection or Session, found {type(target).__qualname__}: a view"
-            " has no async methods; pass the path or URL, or the engine's sync_engine",
+            " has no async methods; pass the path or URL of the database",
         )
     if naming is not None and not isinstance(naming, Naming):
         raise InvalidType.of("naming", naming, "a Naming")

@@ -211,7 +211,7 @@ def test_a_view_works_in_a_running_event_loop_and_refuses_an_async_engine(
             assert view.summary()[0].rows == 0
             assert view.peek("queue") == []
         engine = create_async_engine(f"sqlite+aiosqlite:///{path}")
-        with pytest.raises(InvalidType, match=r"AsyncEngine.*pass the path or URL"):
+        with pytest.raises(InvalidType, match=r"AsyncEngine.*pass the path or URL of the database$"):
             open_view(engine)  # type: ignore[arg-type]  # wrong on purpose
         await engine.dispose()
 
