@@ -91,6 +91,8 @@ class TaskHandler(Handler):
         self.localkv, self.waker, self.shared_periodic = localkv, waker, periodic
         self._is_async, self._has_around = is_async, has_around
         self._admission = Admission(self._tasks, stores, waker.notify)
+        self._behind: dict[str | None, tuple[int, list[str]]] = {}
+        """For each group, the call that was postponed for the order across a task's names, and the other names."""
 
     @override
     def capabilities(self) -> Capabilities:
@@ -108,7 +110,8 @@ class TaskHandler(Handler):
 
     @override
     def wake_for_drain(self, engine: Engine) -> bool:
-        return self.waker.poll(engine)
+        free = [id for id, others in self._behind.copy().values() if not self._has_earlier_call(id, others)]
+        return bool(free and self._stores.queue(self._queue).make_due(free)) | self.waker.poll(engine)
 
     @override
     def warnings(self) -> list[str]:
@@ -241,9 +244,14 @@ class TaskHandler(Handler):
     def _keep_order_across(self, names: Sequence[str], call: StoredCall) -> None:
         """Raise Retry while an earlier call waits under another name of the task, which is also that call's group."""
         others = [name for name in names if name != call.group] if call.group in names else []
+        self._behind.pop(call.group, None)
         with self._before_task(call):
-            if any(Dependencies(self._stores).has_earlier_call(call.queue, name, call.id) for name in others):
+            if self._has_earlier_call(call.id, others):
+                self._behind[call.group] = call.id, others
                 raise Retry(ORDER_PAUSE, count=False)
+
+    def _has_earlier_call(self, id: int, groups: Sequence[str]) -> bool:
+        return any(Dependencies(self._stores).has_earlier_call(self._queue, group, id) for group in groups)
 
     def _read(self, delivery: Delivery, stored: StoredCall) -> RunningCall:
         """Decode a call for this run. Raises Retry or Reject if this worker cannot run it."""

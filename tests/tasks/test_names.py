@@ -109,7 +109,5 @@ def test_a_task_without_a_group_keeps_its_order_after_a_renaming(each_app: Appli
     old, record = app.recorder(name="old", queue="orders"), new.recorder(queue="orders", former_names=["old"])
     for value, task in enumerate([old, old, old, record, record, old, record]):
         task.send(app.engine, value)
-    for _ in range(4):
-        new.drain(max_attempts=1)
-        app.clock.advance(2)
+    new.drain(max_attempts=1)
     assert new.calls == list(range(7))
