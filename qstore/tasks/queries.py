@@ -321,4 +321,4 @@ class CallQueries(Catalog):
         if not is_async(bind):
             raise InvalidType.of("bind", bind, "a session, connection or engine first")
         inner = sync_bind(bind, write_for(self.stores.naming))
-        return finished_in_sync_task(greenlet_spawn(work, self.calls_on(inner)), inner)
+        return finished_in_sync_task(greenlet_spawn(work, self.calls_on(inner)), bind)

@@ -368,9 +368,7 @@ def in_transaction(bind: Any, naming: Naming, work: Callable[[Any], Any]) -> Any
         return work(bind)
     if isinstance(bind, (Engine, sessionmaker)):
         return in_own_transaction(bind, naming, work)
-    result = _in_async_transaction(bind, naming, work)
-    if run_on_loop.get() is not None:  # otherwise, a scoped session is looked up only when the coroutine runs
-        result = finished_in_sync_task(result, sync_bind(bind, write_for(naming)))
+    result = finished_in_sync_task(_in_async_transaction(bind, naming, work), bind)
     if isinstance(result, Sent):
         return _FinishedSent(result.queue, result.id, result.is_new)
     return _FinishedList(result) if isinstance(result, list) else result
@@ -400,10 +398,12 @@ async def _in_async_transaction(bind: Any, naming: Naming, work: Callable[[Any],
         return await session.run_sync(commit_work, naming, work)
 
 
-def finished_in_sync_task(coroutine: Coroutine[Any, Any, Any], bind: Bind) -> Any:
-    """Return a coroutine that works on the sync `bind` of an async one, or its result if the caller cannot await it."""
+def finished_in_sync_task(coroutine: Coroutine[Any, Any, Any], bind: object) -> Any:
+    """Return a coroutine that works on an async `bind`, or its result if the caller cannot await it."""
+    from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker  # noqa: PLC0415  needs the extra
+
     run = run_on_loop.get()
-    return run(coroutine) if run is not None and isinstance(bind, Engine) else coroutine
+    return run(coroutine) if run is not None and isinstance(bind, (AsyncEngine, async_sessionmaker)) else coroutine
 
 
 class _Finished(Coroutine[Any, Any, Any]):

@@ -88,3 +88,23 @@ def test_drain_runs_the_sends_and_queries_of_a_sync_task_as_a_worker_does(each_d
 
     asyncio.run(run())
     assert app.calls == ["first", "record", *["sent"] * (app.engine.dialect.name != "sqlite")]
+
+
+def test_drain_runs_a_send_with_a_sessionmaker_on_the_connection_of_the_test(each_database: Application) -> None:
+    app = each_database
+    record = app.recorder()
+
+    async def run() -> None:
+        async with app.async_engine() as engine, engine.connect() as connection, connection.begin():
+            sessions = async_sessionmaker(connection)
+
+            @app.tasks.task(atomic=False)
+            def outer() -> None:
+                app.calls.append(app.tasks.status(sessions, record.send(sessions, "sent")).task)  # type: ignore[attr-defined]  # no coroutine here
+
+            async with sessions() as session:
+                await outer.send(session)
+                await app.tasks.drain(session)
+
+    asyncio.run(run())
+    assert app.calls == ["record", "sent"]
