@@ -197,6 +197,22 @@ def test_explain_names_the_deadline_and_the_end_of_a_call(shop: Shop) -> None:
         assert (found.data["call_state"], found.command) == ("succeeded", "calls PLACE default:1")
 
 
+def test_explain_does_not_advise_a_retry_after_a_compensation(shop: Shop) -> None:
+    @shop.tasks.task(atomic=False)
+    def book() -> None:
+        try:
+            steps.run("hotel", lambda: 1 / 0)
+        except ZeroDivisionError as error:
+            steps.run("cancel flight", lambda: None)
+            raise qstore.Reject from error
+
+    sent = book.send(shop.engine)
+    shop.work()
+    said = shop.run("explain", "--id", sent.id).stdout
+    assert ("call the failed step 'hotel' again" in said, "qstore retry" in said) == (True, False)
+    assert "qstore retry" in shop.run("explain", "--id", 2).stdout
+
+
 def test_group_that_waits_for_a_cancelled_task_is_no_fault(shop: Shop) -> None:
     shop.run("cancel", "default:2")
     shop.tasks.stores.transport(shop.engine, name="orders").claim("worker-1", 7200)
