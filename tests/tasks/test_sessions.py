@@ -1,9 +1,11 @@
 """The kind of session is an option of a task, and a task can ask for its session."""
 
+import asyncio
 from contextlib import nullcontext
 
 import pytest
-from sqlalchemy.orm import Session
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
+from sqlalchemy.orm import Session, scoped_session
 
 import qstore
 from tests.tasks.application import BOTH_KINDS, Note
@@ -64,3 +66,39 @@ def test_each_real_commit_sends_the_calls_that_wait_for_it(each_app):
 
     send_twice.send(each_app.engine)
     assert (each_app.drain(queues=["default"]), seen, len(each_app.waiting("reports"))) == (1, [0, 1], 2)
+
+
+@pytest.mark.parametrize("habit", ["none", "scope", "remove", "remove last", "scope, not atomic"])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_an_atomic_task_with_a_second_scoped_session_gets_a_warning(app, caplog, habit, is_async):
+    """With Flask-SQLAlchemy, the scope is the application context."""
+    scope = ["worker"]
+
+    def use(scoped):
+        if habit.startswith("scope"):
+            scope.append("own")
+        if habit == "remove":
+            scoped.registry.clear()
+        scoped()
+        if habit == "remove last" or scope[1:]:
+            scoped.registry.clear()
+        del scope[1:]
+
+    async def drain():
+        async with app.async_engine() as engine:
+            scoped = async_scoped_session(async_sessionmaker(engine), lambda: scope[-1])
+
+            @app.tasks.task(atomic="not atomic" not in habit)
+            async def job() -> None:
+                use(scoped)
+
+            await job.send(engine)
+            return await app.tasks.worker(scoped, queues=["default"], concurrency=1).drain()
+
+    if is_async:
+        assert asyncio.run(drain()) == 1
+    else:
+        scoped = scoped_session(app.sessions, lambda: scope[-1])
+        app.task(name="job", atomic="not atomic" not in habit)(lambda: use(scoped)).send(app.engine)
+        assert app.tasks.worker(scoped, queues=["default"], concurrency=1).drain() == 1
+    assert ("the task job has got a second session" in caplog.text) == (habit in ("scope", "remove"))

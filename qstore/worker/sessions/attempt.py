@@ -5,7 +5,9 @@ from __future__ import annotations
 import logging
 import math
 import time
-from typing import Any
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, cast
 
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.orm import Session
@@ -15,7 +17,7 @@ from qstore.errors import QstoreError
 from qstore.repository import engine_behind
 from qstore.worker.delivery import Delivery, State
 from qstore.worker.events import log
-from qstore.worker.handler import NO_SESSION
+from qstore.worker.handler import NO_SESSION, session_of_attempt
 from qstore.worker.outcomes import Retry, is_conflict
 from qstore.worker.runtime import Runtime
 from qstore.worker.sessions.atomic import AtomicSession
@@ -42,6 +44,23 @@ BLOCKED_BY_ITSELF = (
     " changes: repository.within(session)"
 )
 
+SECOND_SESSION = (
+    "has got a second session from the scoped session, for example in an application context of its own or after"
+    " remove(). The worker does not commit that session with the ack, so its changes can be lost or repeated"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _Watched:
+    """Replaces the factory in the registry of a scoped session, to notice a second session in an attempt."""
+
+    create: Callable[[], Any]
+
+    def __call__(self) -> Any:
+        if isinstance(attempt := getattr(session_of_attempt.get(), "__self__", None), AttemptSession):
+            attempt.note_new_session(self)
+        return self.create()
+
 
 class Sessions:
     """Creates the `HandlerSession` objects for one queue, and logs advice about how handlers use them."""
@@ -55,6 +74,9 @@ class Sessions:
         self._sample = None if self.is_scoped else sync_session(self.factory())
         """An unused session, to check for commit listeners. It also has those that are added to its class later."""
         self._advised_at: dict[str, float] = {}
+        self.registry = cast(Any, getattr(self.factory, "registry", None))
+        if hasattr(self.registry, "createfunc") and not isinstance(self.registry.createfunc, _Watched):
+            self.registry.createfunc = _Watched(self.registry.createfunc)
 
     @property
     def is_always_needed(self) -> bool:
@@ -97,6 +119,12 @@ class AttemptSession:
             if not self._is_closed:
                 self._track(atomic=self._delivery.rules.atomic)
         return self._session
+
+    def note_new_session(self, factory: _Watched) -> None:
+        """Warn if an atomic handler gets another session from the worker's scoped session."""
+        is_own = factory is getattr(self._sessions.registry, "createfunc", None)
+        if is_own and isinstance(self._tracked, AtomicSession):
+            self._sessions.advise(self._delivery, SECOND_SESSION)
 
     def begin(self) -> None:
         """Called before the handler. A scoped session is tracked from now on, because any code can reach it."""
