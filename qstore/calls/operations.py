@@ -173,6 +173,8 @@ class Calls:
     def _chosen(self, filter: CallFilter) -> list[Place]:
         names = self._queues if filter.queue is None else [check_choice("queue", filter.queue, tuple(self._queues))]
         queues = [self._queues[name] for name in names]
+        if any(queue.naming.queue for queue in queues):  # only named queues can be those of a `Tasks`
+            queues = [queue for queue in queues if queue.naming.queue or _has_revision(queue)]
         self._require_revision(queues)
         return queues
 
@@ -183,15 +185,10 @@ class Calls:
         return [(queue, sorted(ids[name])) for name, queue in self._queues.items() if name in ids]
 
     def _require_revision(self, queues: Sequence[Place]) -> None:
-        """Raise FormatError if a queue lacks the revision for calls.
-
-        This inspects a plain connection. On SQLite, a repository would begin the caller's transaction, whose next write
-        could then fail.
-        """
+        """Raise FormatError if a queue lacks the revision for calls."""
         for queue in {(id(queue.bind), queue.mount): queue for queue in queues}.values():
-            with connected(queue) as connection:
-                mount = queue.mount.translated(connection.get_execution_options())
-                if not inspect(connection).has_table(mount.name(ACTIVITY.name, "calls"), mount.schema):
+            if not _has_revision(queue):
+                with connected(queue) as connection:
                     ActivityRepository(connection, naming=queue.mount).require_calls()
 
     def _scan(self, queue: Place, filter: CallFilter, to: str | None) -> Scan:
@@ -284,6 +281,17 @@ class Calls:
                 query = select(kv.key, kv.value).where(kv.key.in_(batch), is_live)
                 values |= {key: bytes(value) for key, value in connection.execute(query)}
         return values
+
+
+def _has_revision(queue: Place) -> bool:
+    """Whether the mount of a queue has the revision for calls.
+
+    This inspects a plain connection. On SQLite, a repository would begin the caller's transaction, whose next write
+    could then fail.
+    """
+    with connected(queue) as connection:
+        mount = queue.mount.translated(connection.get_execution_options())
+        return inspect(connection).has_table(mount.name(ACTIVITY.name, "calls"), mount.schema)
 
 
 def _let_others_write(engine: Engine, held: float) -> None:

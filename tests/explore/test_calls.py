@@ -213,6 +213,15 @@ def test_explain_does_not_advise_a_retry_after_a_compensation(shop: Shop) -> Non
     assert "qstore retry" in shop.run("explain", "--id", 2).stdout
 
 
+def test_plain_queues_with_another_prefix_do_not_prevent_a_search(shop: Shop) -> None:
+    qstore.mount(metadata := MetaData(), prefix="events_")
+    metadata.create_all(shop.engine)
+    shop.run("cancel", "--task", "ship", "--yes")
+    assert list(shop.states("--task", "ship").values()) == ["cancelled"] * 2
+    with open_view(shop.place) as view:
+        assert len(view.calls()) == 5
+
+
 def test_group_that_waits_for_a_cancelled_task_is_no_fault(shop: Shop) -> None:
     shop.run("cancel", "default:2")
     shop.tasks.stores.transport(shop.engine, name="orders").claim("worker-1", 7200)
