@@ -159,8 +159,8 @@ class TaskHandler(Handler):
         with used_for(Use.QSTORE):
             time_left = self._check_ready(delivery, stored) if stored.has_conditions else math.inf
             call = self._read(delivery, stored)
-            if call.task.former_names and call.task.group is None:
-                self._keep_order_across((call.task.name, *call.task.former_names), stored)
+            if call.task.former_names and (others := call.task._other_groups(stored.group)):
+                self._keep_order_with(others, stored)
         try:
             if call.task.limits or stored.has_conditions or stored.started_at is not None:
                 with used_for(Use.QSTORE), self._before_task(stored):
@@ -241,9 +241,8 @@ class TaskHandler(Handler):
                 )
                 raise
 
-    def _keep_order_across(self, names: Sequence[str], call: StoredCall) -> None:
+    def _keep_order_with(self, others: list[str], call: StoredCall) -> None:
         """Raise Retry while an earlier call waits under another name of the task, which is also that call's group."""
-        others = [name for name in names if name != call.group] if call.group in names else []
         self._behind.pop(call.group, None)
         with self._before_task(call):
             if self._has_earlier_call(call.id, others):

@@ -165,7 +165,8 @@ class RunningCall:
         if self._steps is None:
             clock = self.task.tasks.clock
             self._steps = StepLog(
-                Checkpoints(self.stored, self.message, session, self.stores, clock, self.commit_in_test)
+                Checkpoints(self.stored, self.message, session, self.stores, clock, self.commit_in_test),
+                self.task._other_groups(self.stored.group),
             )
             self._time_runs()
         return self._steps

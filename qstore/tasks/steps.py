@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -128,7 +128,9 @@ class StepLog:
     The argument `handled` is the exception that the task is handling where it calls the method, if there is one.
     """
 
-    def __init__(self, checkpoints: Checkpoints) -> None:
+    def __init__(self, checkpoints: Checkpoints, other_groups: Sequence[str]) -> None:
+        self._groups = {checkpoints.call.group, *other_groups}
+        """The groups whose later calls wait for this call."""
         self._checkpoints, self._call, self._stores = checkpoints, checkpoints.call, checkpoints.stores
         self._seen: set[str] = set()
         self._current: str | None = None
@@ -352,7 +354,7 @@ class StepLog:
             raise StepMisuse(f"{short_repr(name)} would never end, because it waits for {found}")
         batches = in_batches(listed, 1000) if call.group is not None else ()
         groups = {each.group for batch in batches for each in self._stores.calls(call.queue, batch)}
-        if call.id in listed or call.group in groups:
+        if call.id in listed or groups & self._groups:
             found = "its own call" if call.id in listed else "a call of its own group, which comes after it"
             raise StepMisuse(f"{short_repr(name)} would never end, because it waits for {found}")
 

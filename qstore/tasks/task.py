@@ -178,6 +178,11 @@ class Task(DefaultSender[P], Generic[P, F]):
             return self.name, message
         return str(arguments.get(self.group, self.parameters.all[self.group].default)), message
 
+    def _other_groups(self, group: str | None) -> list[str]:
+        """Return the groups that keep one order with the group of a call. Without `group=`, each name is a group."""
+        names = self.name, *self.former_names
+        return [name for name in names if name != group] if self.group is None and group in names else []
+
     def session_mismatch(self, *, is_async: bool) -> str | None:
         """Return why a worker with sync or async sessions cannot run the task, or None."""
         if self.is_async and not is_async:

@@ -4,7 +4,9 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
+from sqlalchemy.orm import Session
 
+import qstore
 from qstore import InvalidInput, Tasks
 from tests.tasks.application import Application, new_base
 from tests.tasks.conftest import no_statements
@@ -111,3 +113,16 @@ def test_a_task_without_a_group_keeps_its_order_after_a_renaming(each_app: Appli
         task.send(app.engine, value)
     new.drain(max_attempts=1)
     assert new.calls == list(range(7))
+
+
+def test_a_call_of_a_former_name_cannot_wait_for_a_later_call_of_its_task(each_database: Application) -> None:
+    app, new = each_database, each_database.next_release()
+    app.task(name="old", queue="orders")(lambda left: None).send(app.engine, 1)
+
+    @new.task(queue="orders", former_names=["old"], atomic=False)
+    def count(session: Session, left: int) -> None:
+        if left:
+            qstore.steps.wait_for("done", qstore.steps.run("next", count.send, session, left - 1))
+
+    new.drain()
+    assert (["would never end" in each for each in new.reasons("orders")], new.waiting("orders")) == ([True], [])
