@@ -20,7 +20,7 @@ OPTIONS = "--task, --queue, --state, --group, --arg, --since and --until"
 
 _WHEN = "a duration such as 12h, or a time such as '2030-01-31 22:00' (UTC)"
 
-Task = Annotated[str | None, typer.Option(help="Only calls of this task.", metavar="NAME")]
+Task = Annotated[str | None, typer.Option(help="Only calls that were sent under this name of a task.", metavar="NAME")]
 State = Annotated[
     list[str] | None,
     typer.Option("--state", help=f"Only calls in this state: {', '.join(STATES)}. You can repeat it.", metavar="STATE"),
