@@ -167,7 +167,9 @@ def test_row_and_ack_or_nack_share_a_transaction(app: Shop, has_failed: bool, mo
 
 
 @only_threads
-def test_success_has_no_statement_of_its_own_without_history(app: Shop) -> None:
+def test_success_has_no_statement_of_its_own_without_history(app: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("background.heartbeat.FIRST_ROUND", "store.pauses.PAUSES_INTERVAL"):  # no rounds in a slow run
+        monkeypatch.setattr(f"qstore.worker.{name}", 3600)
     statements: list[str] = []
     event.listen(app.engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
     send(app, *"a" * 50)
