@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -27,7 +28,7 @@ from qstore import (
     StoreBusy,
     TransportRepository,
 )
-from qstore.backends.database.watcher import EndableWait, Watcher
+from qstore.backends.database.watcher import Watcher
 from qstore.backends.postgresql import listener as listening
 from qstore.backends.postgresql import notifier
 from qstore.backends.postgresql.listener import Listener
@@ -254,15 +255,12 @@ def test_a_notification_wakes_a_waiting_call(url, engine, monkeypatch, driver):
     monkeypatch.setattr(Listener, "slow_poll", 3600)
     monkeypatch.setattr(listening, "POLL_INTERVAL", 3600)
     monkeypatch.setattr(listening, "NOTIFY_INTERVAL", 3600)  # it never looks again by itself
+    has_looked = threading.Event()
+    monkeypatch.setattr(Listener, "back_off", lambda *_: has_looked.set())  # follows each look that finds nothing
     other = create_engine(url.set(drivername=f"postgresql+{driver}"))
     with ThreadPoolExecutor() as threads, LocalQueueRepository(other, naming=MOUNTED) as queue:
-        wait = EndableWait(30)
-        waiting = threads.submit(queue.receive, wait=wait)
-        while wait.call is None:
-            time.sleep(0.01)
-        began = wait.call.empty_at
-        while wait.call.empty_at == began and not waiting.done():  # until the listener has looked
-            time.sleep(0.01)
+        waiting = threads.submit(queue.receive, wait=30)
+        assert has_looked.wait(30)
         time.sleep(0.1)
         SENDS["send"](engine)
         assert [each.payload for each in waiting.result()] == ["text"]
