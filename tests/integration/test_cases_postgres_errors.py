@@ -12,6 +12,7 @@ from sqlalchemy import URL, Engine, create_engine, event, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only
 
 from qstore import (
     AsyncLocalKvRepository,
@@ -263,6 +264,33 @@ def test_a_session_that_ends_while_it_begins_is_replaced(url: URL) -> None:
     assert LocalKvRepository(engine).get("k") is None
     assert lost
     engine.dispose()
+
+
+def test_a_session_that_ends_before_asyncpg_is_set_up_is_replaced(url: URL) -> None:
+    engine = create_async_engine(url.set(drivername="postgresql+asyncpg"))
+    lost: list[Any] = []
+
+    def lose(connection: Any, _record: object) -> None:
+        if not lost:
+            lost.append(connection)
+            end_sessions(url)
+            while not connection.driver_connection.is_closed():
+                await_only(asyncio.sleep(0.01))
+
+    async def main() -> None:
+        kv = AsyncLocalKvRepository(engine, naming=MOUNTED)
+        try:
+            await kv.put("k", b"old")
+            await engine.dispose()
+            event.listen(engine.sync_engine, "connect", lose, insert=True)  # before SQLAlchemy's own listener
+            await kv.put("k", b"new")
+        finally:
+            await engine.dispose()
+
+    asyncio.run(main())
+    assert lost
+    with postgres.connect(url) as connection:
+        assert connection.execute("SELECT value FROM qstore_localkv_kv").fetchall() == [(b"new",)]
 
 
 def test_a_connection_lost_in_a_callers_transaction_raises_store_busy_and_undoes_it(url: URL, engine: Engine) -> None:

@@ -174,10 +174,18 @@ def _checked_out(engine: Engine) -> Connection:
             _replace_closed(connection)
         return connection
     except Exception as error:
-        # SQLAlchemy 2.0 does not wrap the errors that asyncpg raises when it connects.
-        if isinstance(error, DBAPIError) or sqlstate(error) is None:
+        # SQLAlchemy does not wrap asyncpg's errors while it sets up a connection, nor in 2.0 while it connects.
+        is_ended = _has_asyncpg_seen_the_end(error)
+        if isinstance(error, DBAPIError) or (sqlstate(error) is None and not is_ended):
             raise
-        raise DBAPIError(None, None, error) from error
+        raise DBAPIError(None, None, error, connection_invalidated=is_ended) from error
+
+
+def _has_asyncpg_seen_the_end(error: Exception) -> bool:
+    """Whether asyncpg refuses to use a connection whose session the server has ended. The error has no SQLSTATE."""
+    kind = type(error)
+    is_refusal = kind.__name__ == "InternalClientError" or str(error) == "connection is closed"
+    return is_refusal and kind.__module__.startswith("asyncpg")
 
 
 def _replace_closed(connection: Connection) -> None:
