@@ -156,7 +156,8 @@ def test_an_ack_in_a_session_and_a_schedule_end_their_silent_connections(on_serv
             app.calls.clear()
             wait_until(has_ticked)
         app.engine.dispose()
-    assert len(attempts) == 2
+    assert len(attempts) >= 2  # an idle connection that was silenced can cost another attempt
+    assert on_server.notes() == ["written"]
 
 
 def test_the_listener_does_not_wait_for_a_silent_server_when_it_closes_its_connection(monkeypatch):
