@@ -307,3 +307,38 @@ def test_handler_changes_nothing_after_its_timeout(tmp_path: Path, database: str
         assert shop.effects() == sent
         assert shop.waiting() == 0
         assert shop.send("a")  # the connection of the late handler does not return to the pool
+
+
+def test_timeout_is_stored_before_the_next_session_gets_the_write_lock(tmp_path: Path, monkeypatch: Any) -> None:
+    """Otherwise the renewal thread waits for that session, and can neither end its handler nor renew a lease."""
+    has_lock, may_end, retry = threading.Event(), threading.Event(), Leases.retry_late_messages
+    leased: list[Any] = []
+
+    def retry_slowly(leases: Leases) -> None:
+        time.sleep(0.2)
+        retry(leases)
+
+    def write(session: Session, message: Any) -> None:
+        if message.group_id == "late":
+            session.connection()
+            has_lock.set()
+            may_end.wait(PATIENCE)
+        else:
+            has_lock.wait(PATIENCE)
+            leased.extend(session.scalars(text("SELECT group_id FROM qstore_transport_messages WHERE locked_by = 'w'")))
+            worker.stop()
+
+    def options_for(message: Any) -> Any:
+        return {"timeout": 0.5, "max_attempts": 1} if message.group_id == "late" else {}
+
+    monkeypatch.setattr(Leases, "retry_late_messages", retry_slowly)
+    monkeypatch.setattr("qstore.worker.store.write_lock.LONGEST_YIELD", PATIENCE)
+    with shop_on("sqlite", tmp_path, "transport") as shop:
+        shop.send("late", "next")
+        worker = shop.worker(write, concurrency=2, options_for=options_for, worker_id="w")
+        try:
+            worker.run()
+        finally:
+            may_end.set()
+        join_handlers(PATIENCE)
+    assert leased == ["next"]

@@ -53,6 +53,8 @@ class Leases:
         # Check the state first: a delivery that waits gets a new `ends_at` when its handler starts.
         running = [each for each in tuple(consumer.held) if each.state is State.RUNNING]
         late = [each for each in running if now >= min(each.ends_at, consumer.stops_at)]
+        if late:  # their messages go back before the next session gets SQLite's write lock. `renew` ends this
+            self._write_lock.urgent_waiters.add(self)
         for delivery in filter(self._take_from_handler, late):
             self._taken.append((delivery, is_timeout := now < consumer.stops_at))
             if is_timeout:
