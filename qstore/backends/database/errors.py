@@ -88,6 +88,14 @@ def is_conflict_error(error: BaseException) -> bool:
     return sqlstate(error) in CONFLICTS
 
 
+def is_refused_by_asyncpg(error: BaseException | None) -> bool:
+    """Whether asyncpg has refused a statement, because it has read that the server ends the session.
+
+    Nothing was sent, and the error has no SQLSTATE. asyncpg notices a little later that the connection is closed.
+    """
+    return type(error).__name__ == "InternalClientError" and type(error).__module__.startswith("asyncpg")
+
+
 def _translate_postgresql(error: BaseException, target: str) -> QstoreError | None:
     match state := sqlstate(error):
         case "40001" | "40P01" | "55P03":

@@ -13,7 +13,7 @@ from sqlalchemy.exc import DBAPIError
 from typing_extensions import override
 
 from qstore.backends.database.database import EngineDatabase
-from qstore.backends.database.errors import ERRORS, is_conflict_error, sqlstate
+from qstore.backends.database.errors import ERRORS, is_conflict_error, is_refused_by_asyncpg, sqlstate
 from qstore.backends.database.transaction import StoreContext, Transaction
 from qstore.backends.database.watcher import Watcher
 from qstore.backends.postgresql.engine import autocommit, connected, sleep
@@ -156,17 +156,9 @@ def _is_write_repeatable(error: Exception) -> bool:
 
     If a connection breaks without an error message, the server may have committed the statement.
     """
-    return is_conflict_error(error) or sqlstate(error) == ADMIN_SHUTDOWN or _was_not_sent(error)
+    was_not_sent = is_refused_by_asyncpg(getattr(error, "orig", error).__cause__)
+    return is_conflict_error(error) or sqlstate(error) == ADMIN_SHUTDOWN or was_not_sent
 
 
 def _is_read_repeatable(error: Exception) -> bool:
     return _is_write_repeatable(error) or (isinstance(error, DBAPIError) and error.connection_invalidated)
-
-
-def _was_not_sent(error: Exception) -> bool:
-    """Whether asyncpg has refused a statement, because it has read that the server ends the session.
-
-    It notices a little later that the connection is closed. Then the next call gets another connection.
-    """
-    cause = getattr(error, "orig", error).__cause__
-    return type(cause).__name__ == "InternalClientError"

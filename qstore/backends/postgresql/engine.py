@@ -16,7 +16,14 @@ from sqlalchemy.engine import URL, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.util import await_only
 
-from qstore.backends.database.errors import display_name, encoding_error, in_one_line, sqlstate, translate
+from qstore.backends.database.errors import (
+    display_name,
+    encoding_error,
+    in_one_line,
+    is_refused_by_asyncpg,
+    sqlstate,
+    translate,
+)
 from qstore.backends.database.fork import Sockets, renew_pool_after_fork, socket_fd
 from qstore.backends.postgresql.connecting import limit_connecting
 from qstore.backends.postgresql.event_loop import renew_in_other_loops, use_running_loop
@@ -183,9 +190,8 @@ def _checked_out(engine: Engine) -> Connection:
 
 def _has_asyncpg_seen_the_end(error: Exception) -> bool:
     """Whether asyncpg refuses to use a connection whose session the server has ended. The error has no SQLSTATE."""
-    kind = type(error)
-    is_refusal = kind.__name__ == "InternalClientError" or str(error) == "connection is closed"
-    return is_refusal and kind.__module__.startswith("asyncpg")
+    is_closed = type(error).__module__.startswith("asyncpg") and str(error) == "connection is closed"
+    return is_closed or is_refused_by_asyncpg(error)
 
 
 def _replace_closed(connection: Connection) -> None:
