@@ -24,8 +24,8 @@ from qstore.calls.trail import StepStatus
 from qstore.errors import InvalidInput, InvalidType
 from qstore.localqueue.repository import LARGEST_PAYLOAD
 from qstore.serialization import dump_json
+from qstore.tasks.binds import check_bind, finished_in_sync_task, in_transaction
 from qstore.tasks.running import current_call
-from qstore.tasks.sending import check_bind, finished_in_sync_task, in_transaction
 from qstore.tasks.sent import AnyCall, ref_of
 from qstore.tasks.task import Catalog, Task
 from qstore.validation import Seconds, Since, check_text, seconds

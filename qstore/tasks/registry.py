@@ -18,9 +18,9 @@ from qstore.clock import Clock
 from qstore.errors import InvalidInput, InvalidType
 from qstore.mounting import MountedStores, mount
 from qstore.tasks import testing
+from qstore.tasks.binds import check_bind
 from qstore.tasks.queries import CallQueries
 from qstore.tasks.schedules import Schedules
-from qstore.tasks.sending import check_bind
 from qstore.tasks.task import OPTIONS, Task, TaskOptions, check_defaults
 from qstore.tasks.testing import Around, SentCall
 from qstore.tasks.worker import create_worker

@@ -14,9 +14,9 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from qstore.backends.aio.binds import is_async, sync_bind
 from qstore.backends.binds import Bind
 from qstore.errors import CallFailed, InvalidInput, NoResult, NotFinished, short_repr
+from qstore.tasks.binds import check_bind
 from qstore.tasks.parameters import Parameters
 from qstore.tasks.queues import TaskQueues
-from qstore.tasks.sending import check_bind
 from qstore.tasks.sent import AnyCall, ref_of
 from qstore.validation import Seconds, seconds
 
