@@ -8,11 +8,20 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.binds import Bind, engine_of, reading
-from qstore.backends.database.errors import translating_errors
+from qstore.backends.database.errors import (
+    display_name,
+    in_one_line,
+    is_missing_table,
+    search_path_advice,
+    translating_errors,
+)
 from qstore.calls.rows import Rows, rows_of
 from qstore.clock import Clock
+from qstore.errors import FormatError
+from qstore.formats import ALL_FORMATS
 from qstore.naming import Naming
 
 
@@ -75,5 +84,17 @@ def rows_in(queue: Tables, clock: Clock | None) -> Rows:
 def connected(place: Place, transaction: Bind | None = None) -> Iterator[Connection]:
     """Yield a connection for reading: a new connection of the store's engine, or the connection of a transaction."""
     bind = place.bind if transaction is None else transaction
-    with translating_errors(engine_of(bind, place.naming)), reading(bind, place.naming) as connection:
-        yield connection
+    engine = engine_of(bind, place.naming)
+    try:
+        with translating_errors(engine), reading(bind, place.naming) as connection:
+            yield connection
+    except DBAPIError as error:
+        if not is_missing_table(error):
+            raise
+        raise FormatError(
+            f"tables of {place.name} are missing.{search_path_advice(error, place.naming.schema)} Run your migrations,"
+            " or qstore.migrate.upgrade() with the same naming",
+            found=in_one_line(error),
+            supported=ALL_FORMATS[place.store].marker,
+            target=display_name(engine),
+        ) from error

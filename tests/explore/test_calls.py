@@ -213,6 +213,22 @@ def test_explain_does_not_advise_a_retry_after_a_compensation(shop: Shop) -> Non
     assert "qstore retry" in shop.run("explain", "--id", 2).stdout
 
 
+@pytest.mark.parametrize("queues", [{"queues": ["mail"]}, {"ordered_queues": ["mail"]}], ids=str)
+def test_a_queue_whose_migration_has_not_run_gives_a_format_error(shop: Shop, queues: Any) -> None:
+    tasks = Tasks(MetaData(), **queues)
+    for ask in (
+        lambda bind: tasks.find(bind, queue="mail"),
+        lambda bind: tasks.status(bind, "mail:1"),
+        lambda bind: tasks.steps(bind, "mail:1"),
+        lambda bind: tasks.retry_all(bind, queue="mail"),
+        lambda bind: tasks.cancel_all(bind, queue="mail"),
+    ):
+        with sessionmaker(shop.engine)() as session:
+            for bind in (shop.engine, session):
+                with pytest.raises(qstore.FormatError, match=r"tables of mail .* Run your migrations"):
+                    ask(bind)
+
+
 def test_plain_queues_with_another_prefix_do_not_prevent_a_search(shop: Shop) -> None:
     qstore.mount(metadata := MetaData(), prefix="events_")
     metadata.create_all(shop.engine)

@@ -19,10 +19,10 @@ from qstore.backends.database.errors import (
     display_name,
     in_one_line,
     is_commit_outcome_unknown,
+    is_missing_table,
     is_read_only,
     opened_path,
     search_path_advice,
-    sqlstate,
     translate,
 )
 from qstore.backends.database.inspection import find_other_names, inspect_store
@@ -30,8 +30,6 @@ from qstore.backends.database.transaction import StoreContext, Transaction
 from qstore.backends.database.watcher import Wait, WaitingCall, Watcher, release
 from qstore.errors import BackendUnsupported, FormatError, InvalidInput, QstoreError, StoreBusy
 from qstore.formats import ALL_FORMATS, REVISIONS
-
-UNDEFINED_TABLE = "42P01"
 
 Ts = TypeVarTuple("Ts")
 R = TypeVar("R")
@@ -270,7 +268,7 @@ def waiting_in_transaction_error(wait: Wait) -> InvalidInput:
 def missing_revision_error(error: Exception, context: StoreContext, engine: Engine) -> FormatError | None:
     """Return an error if a statement has failed because the table of a later revision is missing."""
     names, message = context.names, in_one_line(error)
-    if "no such table" not in message and sqlstate(error) != UNDEFINED_TABLE:
+    if not is_missing_table(error):
         return None
     for revision in REVISIONS[names.store]:
         if any(re.search(rf"\b{names.naming.name(names.store, table.name)}\b", message) for table in revision.tables):

@@ -76,6 +76,11 @@ def sqlstate(error: BaseException) -> str | None:
     return found if isinstance(found, str) else None
 
 
+def is_missing_table(error: BaseException) -> bool:
+    """Whether a statement has failed because one of its tables does not exist."""
+    return sqlstate(error) == "42P01" or "no such table" in in_one_line(error)
+
+
 def search_path_advice(error: BaseException, schema: str | None) -> str:
     """Return advice for an error message if PostgreSQL has not found a table whose name has no schema."""
     if schema is not None or sqlstate(error) != "42P01":
