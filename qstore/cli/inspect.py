@@ -37,6 +37,7 @@ from qstore.cli.pauses import describe_pause, echo_pause
 from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput, QstoreError
 from qstore.escaping import escape
+from qstore.explore.activity.compensated import compensated
 from qstore.explore.doctor import doctor as examine
 from qstore.explore.explain.explanation import count_dead_letters
 from qstore.explore.rows.calls import is_dead_call
@@ -341,6 +342,8 @@ def _explain_dead_letters(
         sentence = f"{name}: {count_dead_letters(count, are_calls=are_calls)}"
         show = f"dead-letters PLACE {queue.option}"
         again = f"retry PLACE --queue {name} --state dead" if are_calls else f"{show} --redrive"
+        if are_calls and (warning := compensated(Reader(queue))):
+            sentence, again = f"{sentence} {warning}", f"calls PLACE {warning.ref}"
         command = shell_commands(f"{show}\n{again}", place, prefix, schema)
         if json:
             about = {"store": queue.store, **queue.label, "dead_letters": count}

@@ -48,7 +48,7 @@ def parked_among(queue: Reader, ids: Sequence[int]) -> dict[int, str]:
         return {}
     listed, now = ", ".join(f"{id:d}" for id in ids), start_of(queue, 0).timestamp()
     query = f"SELECT message_id, waits_for, until FROM {{parked}} WHERE queue = :queue AND message_id IN ({listed})"
-    return {id: str(words) for id, words, until in _rows(queue, query) if until > now}
+    return {id: str(words) for id, words, until in activity_rows(queue, query) if until > now}
 
 
 def steps_of(queue: Reader, id: int) -> list[tuple[str, str, str | None]]:
@@ -56,10 +56,11 @@ def steps_of(queue: Reader, id: int) -> list[tuple[str, str, str | None]]:
     query = (
         f"SELECT name, kind, result FROM {{steps}} WHERE queue = :queue AND message_id = {id:d} ORDER BY kept_at, name"
     )
-    return [(name, kind, result) for name, kind, result in _rows(queue, query) if name != BEGUN.name]
+    return [(name, kind, result) for name, kind, result in activity_rows(queue, query) if name != BEGUN.name]
 
 
-def _rows(queue: Reader, query: str) -> list[Any]:
+def activity_rows(queue: Reader, query: str) -> list[Any]:
+    """Run a query on the tables of calls in a queue's activity store. Returns no rows if it lacks them."""
     with queue.connected() as reader:
         sources = sources_of([reader]) if has_calls_revision(reader) else []
         return [row for source in sources for row in source.fetch(query, 0)]

@@ -8,9 +8,8 @@ from math import isfinite
 from typing import Any
 
 from qstore.backends.sql import Statement
-from qstore.errors import short_repr
 from qstore.escaping import escape
-from qstore.explore.activity.waiting import steps_of
+from qstore.explore.activity.compensated import compensated
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.rows.calls import is_call, is_dead_call
 from qstore.explore.rows.columns import as_text, to_seconds
@@ -83,12 +82,8 @@ def explain_dead_letter(reader: Reader, key: str, id: int, now: float) -> Explan
     )
     if is_dead_call(reader, id):
         ref = f"{reader.place.name}:{id}"
-        if step := next((name for name, kind, _ in steps_of(reader, id) if kind == "forgotten error"), None):
-            sentence += (
-                f" A retry would call the failed step {short_repr(step)} again, while the steps after it stay done. If"
-                " they were a compensation, cancel the call, and send a new one."
-            )
-            return Explanation("dead", sentence, data, f"calls PLACE {ref}")
+        if warning := compensated(reader, [id]):
+            return Explanation("dead", f"{sentence} {warning}", data, f"calls PLACE {ref}")
         return Explanation("dead", f"{sentence} Correct the cause, then retry it.", data, f"retry PLACE {ref}")
     sentence += " Correct the cause, then return it to the queue."
     return Explanation("dead", sentence, data, f"dead-letters PLACE {id} {reader.place.option} --redrive")

@@ -7,6 +7,7 @@ from typing import Any
 
 from qstore.backends.database.dialects import has_one_writer
 from qstore.backends.sql import Statement
+from qstore.explore.activity.compensated import compensated
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.explain.explanation import (
     Explanation,
@@ -117,7 +118,10 @@ def _explain_group(reader: Reader, group_id: str, min_priority: int, *, capped: 
         ids = " ".join(map(str, first_dead))
         show = f"dead-letters PLACE {ids} {reader.place.option}"
         refs = " ".join(f"{reader.place.name}:{id}" for id in first_dead)
-        commands += [show, f"retry PLACE {refs}" if are_calls else f"{show} --redrive"]
+        again = f"retry PLACE {refs}" if are_calls else f"{show} --redrive"
+        if are_calls and (warning := compensated(reader, first_dead)):
+            sentence, again = f"{sentence} {warning}", f"calls PLACE {warning.ref}"
+        commands += [show, again]
     return Explanation(state, sentence, data, "\n".join(commands))
 
 

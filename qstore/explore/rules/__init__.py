@@ -21,6 +21,7 @@ QUICK: tuple[Callable[[Facts], Iterator[Problem]], ...] = (
 """The rules that the dashboard applies for each request. Only `failures` can run a statement, if there are many."""
 
 READING: tuple[Callable[[Inquiry], Iterator[Problem]], ...] = (
+    messages.compensated_call,
     messages.dead_dependency,
     messages.blocked_group,
     workers.waiting_groups,
