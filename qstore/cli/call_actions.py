@@ -23,6 +23,7 @@ from qstore.cli.output import Json, Place, Prefix, Schema, echo, print_json
 from qstore.cli.repositories import writable
 from qstore.discovery import display_target
 from qstore.errors import InvalidInput
+from qstore.explore.activity.compensated import warnings_for_retry
 
 _CHOOSING = f"""
 Pass either refs or at least one filter. A call must match all filters. With a filter, the command counts the calls,
@@ -78,7 +79,7 @@ def _command(action: _Action) -> Callable[..., None]:
         with viewing(place, None, prefix, schema) as view:
             chosen_queues(view, None, filter.queue)
             count = 0
-            if named or _confirm_matches(action, Calls(view.places), filter, place, yes=yes, json=json):
+            if named or _confirm_matches(action, view, filter, place, yes=yes, json=json):
                 with writable(view, place, prefix, schema) as places:
                     calls = Calls(places)
                     by_refs = calls.cancel if action is _CANCELLING else calls.retry
@@ -91,9 +92,11 @@ def _command(action: _Action) -> Callable[..., None]:
     return change
 
 
-def _confirm_matches(action: _Action, calls: Calls, filter: CallFilter, place: str, *, yes: bool, json: bool) -> bool:
+def _confirm_matches(action: _Action, view: View, filter: CallFilter, place: str, *, yes: bool, json: bool) -> bool:
     """Count the calls that would change, and ask for confirmation. Return False if no call matches."""
-    count = calls.count(filter, to=action.verb).number
+    count = Calls(view.places).count(filter, to=action.verb).number
+    for warning in warnings_for_retry(view.places, filter) if action is _RETRYING else ():
+        echo(warning, err=True)
     if count and not yes:
         question = f"{action.verb.capitalize()} {_counted(count)} in {display_target(place)}?"
         confirm(question, f"Nothing was {action.done}.")

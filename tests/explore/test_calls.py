@@ -230,6 +230,9 @@ def test_advice_for_all_dead_calls_warns_of_those_with_a_compensation(shop: Shop
     for each in (*said(), finding):
         assert (warning in each, "1 more dead call" in each, "--state dead" in each) == (True, True, False)
         assert f" {first.ref} {second.ref}" not in each
+    assert warning in shop.run("retry", "--state", "dead", given="no", code=1).stderr
+    assert "hotel" not in shop.run("retry", "--task", "charge", given="no", code=1).stderr
+    assert "hotel" not in shop.run("cancel", "--state", "dead", given="no", code=1).stderr
     shop.run("cancel", first.ref)
     shop.run("retry", second.ref)  # it keeps its steps, but is no dead letter
     assert findings() == []

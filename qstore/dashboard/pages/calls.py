@@ -18,6 +18,7 @@ from qstore.dashboard.pages.timeline import timeline
 from qstore.dashboard.rendering import render, url
 from qstore.dashboard.visit import Visit
 from qstore.errors import InvalidInput, short_repr
+from qstore.explore.activity.compensated import warnings_for_retry
 from qstore.explore.charts.task_figures import records_calls
 
 MOST_CALLS = 50
@@ -119,6 +120,7 @@ def confirm_calls(visit: Visit, action: str) -> str:
         now=now,
         action=action,
         count=count,
+        warnings=warnings_for_retry(call_stores(visit.view), chosen) if action == "retry" else [],
         conditions=conditions,
         fields=conditions | {"up_to": up_to, "counted_at": round(now.timestamp() * 1e6)},
         back=url("calls", conditions),

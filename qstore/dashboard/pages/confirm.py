@@ -12,6 +12,8 @@ from qstore.dashboard.reasons import dead_filters
 from qstore.dashboard.rendering import render, url
 from qstore.dashboard.visit import Visit
 from qstore.errors import InvalidInput, short_repr
+from qstore.explore.activity.compensated import compensated
+from qstore.explore.rows.reading import Reader
 
 _ACTIONS = ("redrive", "delete-dead", "delete", "cancel", "retry", "release")
 
@@ -26,7 +28,10 @@ def confirm(visit: Visit) -> str:
         return _confirm_release(visit)
     queue, filters = chosen_queue(visit).name, given_filters(visit)
     listing = url("queue", name=queue) if action == "delete" else url("dead-letters", filters, queue=queue)
-    values: dict[str, Any] = {"action": action, "queue": queue, "filters": filters, "message": None}
+    values: dict[str, Any] = {"action": action, "queue": queue, "filters": filters, "message": None, "warning": None}
+    if action == "redrive" and visit.has_calls(queue):
+        ids = [integer(visit, "id")] if "id" in visit.args else None
+        values["warning"] = str(compensated(Reader(chosen_queue(visit)), ids) or "")
     counted_at = round(visit.view.browse.now().timestamp() * 1e6)
     if action == "delete" or "id" in visit.args:
         id = integer(visit, "id")

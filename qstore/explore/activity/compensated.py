@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from qstore.calls.filter import CallFilter
+from qstore.calls.operations import BATCH
+from qstore.calls.search import Scan
+from qstore.calls.stores import in_batches
+from qstore.discovery import StoreLocation
 from qstore.errors import short_repr
 from qstore.explore.activity.waiting import activity_rows
 from qstore.explore.rows.reading import Reader
@@ -40,8 +45,10 @@ class Compensated(NamedTuple):
         return f"A {self.risk}. If they were a compensation, {self.advice}."
 
 
-def compensated(queue: Reader, ids: Sequence[int] | None = None) -> Compensated | None:
-    """Find them among these dead letters, or among all of the queue."""
+def compensated(
+    queue: Reader, ids: Sequence[int] | None = None, filter: CallFilter | None = None
+) -> Compensated | None:
+    """Find them among the dead letters of a queue. `ids` and `filter` narrow the search."""
     query = "SELECT message_id, name FROM {steps} WHERE queue = :queue AND kind = 'forgotten error'"
     if ids is not None:
         query += f" AND message_id IN ({', '.join(f'{id:d}' for id in ids)})"
@@ -50,4 +57,13 @@ def compensated(queue: Reader, ids: Sequence[int] | None = None) -> Compensated 
     key, listed = queue.place.kind.key, ", ".join(f"{id:d}" for id in steps)
     query = f"SELECT {key} FROM {{dead_letters}} WHERE {key} IN ({listed}) ORDER BY 1"
     dead = [id for (id,) in fetch(queue, queue.adapted(query))[1]]
+    if filter is not None:
+        scan = Scan(queue.place, queue.clock, filter)
+        dead = sorted(call.id for batch in in_batches(dead, BATCH) for call in scan.among(batch))
     return Compensated(queue.place.name, dead[0], steps[dead[0]], len(dead) - 1) if dead else None
+
+
+def warnings_for_retry(places: Iterable[StoreLocation], filter: CallFilter) -> list[str]:
+    """Return a warning for each queue in which such calls match the filter of a retry."""
+    queues = [each for each in places if each.kind.is_queue and filter.queue in (None, each.name)]
+    return [str(found) for each in queues if (found := compensated(Reader(each), filter=filter))]
