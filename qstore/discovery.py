@@ -34,11 +34,12 @@ from qstore.queue_names import (
 )
 from qstore.stores import ACTIVITY, ALL_STORES, QUEUES, Store
 
-_IN_OTHER_SCHEMAS = text("""
+_BY_SCHEMA = text("""
     SELECT nspname::text, array_agg(relname::text) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-    WHERE relkind = 'r' AND relname ~ :pattern AND coalesce(nspname::text <> :schema, NOT pg_table_is_visible(c.oid))
-    GROUP BY nspname ORDER BY nspname
+    WHERE relkind = 'r' AND relname ~ :pattern AND (CAST(:schema AS text) IS NOT NULL OR NOT pg_table_is_visible(c.oid))
+    GROUP BY nspname ORDER BY nspname::text <> :schema, nspname
 """)
+"""The tables of stores in the given schema and then in all others. Without one, those outside the `search_path`."""
 
 SHOWN_SCHEMAS = 5
 
@@ -232,7 +233,7 @@ def find_stores(bind: Bind, naming: Naming | None = None) -> list[StoreLocation]
 
 
 def advice_on_schemas(target: Target, naming: Naming | None) -> str:
-    """Return a sentence for an error about a missing store that names other schemas with stores, if any."""
+    """Return a sentence for an error about a missing store that names the schemas with other stores, if any."""
     if is_directory(target) or (url := of_file(target)).get_backend_name() == "sqlite":
         return ""
     engine = open_engine(url, read_only=True)
@@ -248,8 +249,11 @@ def _other_schemas(bind: Bind, naming: Naming | None) -> str:
         return ""
     values = {"pattern": f"({'|'.join(FORMATS)})_", "schema": naming.schema if naming else None}
     with translating_errors(engine), reading(bind, naming) as connection:
-        rows = connection.execute(_IN_OTHER_SCHEMAS, values).all()
-    prefixes = {schema: mount.prefix for schema, tables in rows for mount in reversed(mounts_of(tables))}
+        rows = connection.execute(_BY_SCHEMA, values).all()
+    mounts = {schema: [mount.prefix for mount in mounts_of(tables)] for schema, tables in rows}
+    if naming is not None and naming.prefix in mounts.get(naming.schema, ()):  # the search has been there
+        del mounts[naming.schema]
+    prefixes = {schema: found[0] for schema, found in mounts.items() if found}
     if not prefixes:
         return ""
     schema, prefix = next(iter(prefixes.items()))

@@ -36,6 +36,15 @@ def test_a_view_names_the_schemas_and_a_naming_that_works(engine):
         assert view.summary()
 
 
+def test_another_prefix_in_the_given_schema_comes_first(engine):
+    create(engine, "accounting")
+    create(engine, "jobs", prefix="shop_")
+    url = engine.url.render_as_string(hide_password=False)
+    for command in (("doctor", url), ("calls", url), ("kv", "get", url, "key")):
+        done = CliRunner().invoke(app, [*command, "--schema", "jobs"], env={"COLUMNS": "1000"})
+        assert "on the command line --prefix shop_ --schema jobs" in f"{done.output}{done.exception}", command
+
+
 def test_the_commands_name_the_schema(engine, tmp_path):
     create(engine, "jobs")
     url = engine.url.render_as_string(hide_password=False)
