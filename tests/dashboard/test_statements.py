@@ -14,9 +14,9 @@ pytestmark = pytest.mark.usefixtures("without_doctor")
 MOST = 12
 
 NEEDS_MORE = {
-    "queue?name=orders&group=a": 16,
+    "queue?name=orders&group=a": 17,
     "message?queue=mails&id=1": 16,
-    "message?queue=orders&id=2": 17,
+    "message?queue=orders&id=2": 18,
     "calls": 19,
 }
 """A comment in the code of each of these pages says why."""

@@ -30,7 +30,7 @@ def queue(visit: Visit) -> str:
         states=states.OF_TRANSPORT if place.kind.has_groups else states.OF_LOCALQUEUE,
         page=page,
         parked=view.browse.parked(place.name, [row["id"] for row in page.rows if row["state"] == "delayed"]),
-        # With a group, the page exceeds its budget of 12 statements: `explain` reads messages, attempts and workers.
+        # With a group, the page exceeds its 12 statements: `explain` reads messages, attempts, steps and workers.
         explanation=None if group is None else view.explain(group, queue=place.name, capped=True),
     )
 
