@@ -12,8 +12,8 @@ from qstore.calls.stores import in_batches
 from qstore.discovery import StoreLocation
 from qstore.errors import short_repr
 from qstore.explore.activity.waiting import activity_rows
+from qstore.explore.rows.calls import dead_among
 from qstore.explore.rows.reading import Reader
-from qstore.explore.rows.statements import fetch
 
 
 class Compensated(NamedTuple):
@@ -54,9 +54,7 @@ def compensated(
         query += f" AND message_id IN ({', '.join(f'{id:d}' for id in ids)})"
     if not (steps := dict(activity_rows(queue, f"{query} ORDER BY kept_at DESC"))):  # the oldest of a call stays
         return None
-    key, listed = queue.place.kind.key, ", ".join(f"{id:d}" for id in steps)
-    query = f"SELECT {key} FROM {{dead_letters}} WHERE {key} IN ({listed}) ORDER BY 1"
-    dead = [id for (id,) in fetch(queue, queue.adapted(query))[1]]
+    dead = dead_among(queue, steps)
     if filter is not None:
         scan = Scan(queue.place, queue.clock, filter)
         dead = sorted(call.id for batch in in_batches(dead, BATCH) for call in scan.among(batch))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import asdict
 from datetime import timedelta
 from typing import Any
@@ -63,6 +64,13 @@ def is_dead_call(queue: Reader, id: int | None = None) -> bool:
     """Whether a dead letter is a call, for which `qstore retry` works. By default, this looks at the first one."""
     first = f"(SELECT min({queue.place.kind.key}) FROM {{dead_letters}})"
     return _is_call(queue, "{dead_letters}", first if id is None else f"{id:d}")
+
+
+def dead_among(queue: Reader, ids: Iterable[int]) -> list[int]:
+    """Return the `ids` that are dead letters of the queue, in ascending order. Pass at least one id."""
+    key, listed = queue.place.kind.key, ", ".join(f"{id:d}" for id in ids)
+    query = f"SELECT {key} FROM {{dead_letters}} WHERE {key} IN ({listed}) ORDER BY 1"
+    return [id for (id,) in fetch(queue, queue.adapted(query))[1]]
 
 
 def _is_call(queue: Reader, table: str, id: str) -> bool:

@@ -14,7 +14,7 @@ from qstore.explore.activity.waiting import gone_on, has_calls_revision, parked_
 from qstore.explore.durations import format_duration, format_time
 from qstore.explore.rows import states
 from qstore.explore.rows.aggregates import blockage
-from qstore.explore.rows.calls import is_call
+from qstore.explore.rows.calls import dead_among, is_call
 from qstore.explore.rows.columns import to_seconds
 from qstore.explore.rows.message_kinds import SAMPLE
 from qstore.explore.rows.reading import Reader
@@ -78,9 +78,7 @@ def dead_dependency(inquiry: Inquiry) -> Iterator[Problem]:
         return
     if not (waiting := situation.rows(_AFTER)):
         return
-    key, ids = place.kind.key, ", ".join({str(witness) for _, _, witness in waiting})
-    query = f"SELECT {key} FROM {{dead_letters}} WHERE {key} IN ({ids})"
-    dead = {id for (id,) in fetch(reader, reader.adapted(query))[1]}
+    dead = set(dead_among(reader, {witness for _, _, witness in waiting}))
     if held := [row for row in waiting if row[2] in dead]:
         queue, id, witness = held[0]
         more = f" and {len(held) - 1:,} more" if held[1:] else ""
