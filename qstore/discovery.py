@@ -39,7 +39,7 @@ _BY_SCHEMA = text("""
     WHERE relkind = 'r' AND relname ~ :pattern AND (CAST(:schema AS text) IS NOT NULL OR NOT pg_table_is_visible(c.oid))
     GROUP BY nspname ORDER BY nspname::text <> :schema, nspname
 """)
-"""The tables of stores in the given schema and then in all others. Without one, those outside the `search_path`."""
+"""Lists the tables of stores by schema, `:schema` first. If `:schema` is NULL, it skips the `search_path`."""
 
 SHOWN_SCHEMAS = 5
 
@@ -251,7 +251,7 @@ def _other_schemas(bind: Bind, naming: Naming | None) -> str:
     with translating_errors(engine), reading(bind, naming) as connection:
         rows = connection.execute(_BY_SCHEMA, values).all()
     mounts = {schema: [mount.prefix for mount in mounts_of(tables)] for schema, tables in rows}
-    if naming is not None and naming.prefix in mounts.get(naming.schema, ()):  # the search has been there
+    if naming is not None and naming.prefix in mounts.get(naming.schema, ()):  # qstore has searched this mount
         del mounts[naming.schema]
     prefixes = {schema: found[0] for schema, found in mounts.items() if found}
     if not prefixes:

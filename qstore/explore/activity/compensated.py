@@ -1,4 +1,7 @@
-"""Finds dead calls that a retry can harm: they have handled the error of a step, for example with a compensation."""
+"""Finds compensated calls: dead calls whose task has caught the error of a step, and may have undone earlier steps.
+
+A retry of a compensated call runs the failed step again, but does not repeat the steps that were undone.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from qstore.explore.rows.reading import Reader
 
 
 class Compensated(NamedTuple):
-    """The first such call with its failed step, and the number of the others."""
+    """The oldest compensated call of a queue, its failed step, and the number of other compensated calls."""
 
     queue: str
     id: int
@@ -31,13 +34,13 @@ class Compensated(NamedTuple):
 
     @property
     def risk(self) -> str:
-        """What a retry would do, in words."""
+        """The part of the warning that describes the effect of a retry."""
         step = short_repr(self.step)
         return f"retry of {self.ref} would call the failed step {step} again, while the steps after it stay done"
 
     @property
     def advice(self) -> str:
-        """What to do instead, in words."""
+        """The part of the warning that tells the operator to cancel the call, and counts the other calls."""
         more = f". The same goes for {self.others:,} more dead call{'' if self.others == 1 else 's'}"
         return f"cancel the call, and send a new one{more if self.others else ''}"
 
@@ -48,11 +51,12 @@ class Compensated(NamedTuple):
 def compensated(
     queue: Reader, ids: Sequence[int] | None = None, filter: CallFilter | None = None
 ) -> Compensated | None:
-    """Find them among the dead letters of a queue. `ids` and `filter` narrow the search."""
+    """Return the oldest compensated call of a queue, or None. `ids` and `filter` narrow the search."""
     query = "SELECT message_id, name FROM {steps} WHERE queue = :queue AND kind = 'forgotten error'"
     if ids is not None:
         query += f" AND message_id IN ({', '.join(f'{id:d}' for id in ids)})"
-    if not (steps := dict(activity_rows(queue, f"{query} ORDER BY kept_at DESC"))):  # the oldest of a call stays
+    # The dict keeps the last row of each call, which is its oldest failed step.
+    if not (steps := dict(activity_rows(queue, f"{query} ORDER BY kept_at DESC"))):
         return None
     dead = dead_among(queue, steps)
     if filter is not None:
@@ -62,6 +66,6 @@ def compensated(
 
 
 def warnings_for_retry(places: Iterable[StoreLocation], filter: CallFilter) -> list[str]:
-    """Return a warning for each queue in which such calls match the filter of a retry."""
+    """Return a warning for each queue in which compensated calls match the filter of a retry."""
     queues = [each for each in places if each.kind.is_queue and filter.queue in (None, each.name)]
     return [str(found) for each in queues if (found := compensated(Reader(each), filter=filter))]

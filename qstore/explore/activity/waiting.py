@@ -60,7 +60,7 @@ def steps_of(queue: Reader, id: int) -> list[tuple[str, str, str | None]]:
 
 
 def activity_rows(queue: Reader, query: str) -> list[Any]:
-    """Run a query on the tables of calls in a queue's activity store. Returns no rows if it lacks them."""
+    """Run a query on the tables of calls in a queue's activity store. Returns no rows if these tables are missing."""
     with queue.connected() as reader:
         sources = sources_of([reader]) if has_calls_revision(reader) else []
         return [row for source in sources for row in source.fetch(query, 0)]
