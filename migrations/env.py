@@ -1,6 +1,7 @@
-"""Alembic's environment for the stores: `alembic -x data_dir=DIR upgrade heads`.
+"""Alembic's environment for the stores: `alembic upgrade head`, which upgrades the branch of each store.
 
 `-x data_dir=DIR` runs a command on the three files of a directory, `-x url=URL` on one file or on a server's database.
+Without them, the command uses `sqlalchemy.url` of the configuration, or else its `data_dir`.
 `-x prefix=` and `-x schema=` name the tables of mounted stores. `-x drop_data=yes` lets a downgrade delete rows. This
 module does not configure logging. `alembic check` runs `qstore.migrate.check`.
 
@@ -40,6 +41,12 @@ from qstore.naming import SERVER, Naming
 ARGUMENTS = {"data_dir", "url", "prefix", "schema", "drop_data"}
 
 
+def upgrade_all_branches(current: tuple[str, ...], _migration_context: object) -> list[MigrationStep]:
+    """Return the steps of `upgrade heads`. Alembic refuses `head` if there are several branches."""
+    missing = list(context.script.iterate_revisions("heads", current, implicit_base=True))
+    return [MigrationStep.upgrade_from_script(context.script.revision_map, each) for each in reversed(missing)]
+
+
 class Command:
     """One call of the `alembic` command."""
 
@@ -62,6 +69,8 @@ class Command:
             raise CommandError("the mapped classes do not describe the whole schema: omit --autogenerate")
         destinations = options.get("destination_rev", ())  # localkv@head or localkv.v1, for example
         destinations = (destinations,) if isinstance(destinations, str) else destinations
+        if destinations == ("head",) and self.plan.__qualname__.startswith("upgrade."):
+            self.plan = upgrade_all_branches
         self.named = [store for store in FORMATS if any(re.match(rf"{store}[.@]", each) for each in destinations)]
         self.names_activity = any(re.match(rf"{ACTIVITY.store}[.@]", each) for each in destinations)
         if LOCALKV_V2.marker in (*destinations, options.get("starting_rev")):
@@ -70,11 +79,12 @@ class Command:
 
     def run(self) -> None:
         """Run the command on each database, or print its SQL."""
-        if data_dir := self.given.get("data_dir"):
+        place = self.given if self.given.keys() & {"data_dir", "url"} else self.configured_place()
+        if data_dir := place.get("data_dir"):
             data_dir = read_file_name(data_dir, "data_dir")
             for store in FORMATS:
                 self.run_on(of_file(os.path.join(data_dir, f"{store}.sqlite")), [store])
-        elif target := self.given.get("url"):
+        elif target := place.get("url"):
             url = of_file(target)
             if url.get_backend_name() == "postgresql" and self.naming.native:
                 self.naming = SERVER
@@ -86,6 +96,19 @@ class Command:
                 "name the database before the command: -x data_dir=DIR (three files) or -x url=URL (one)"
             )
 
+    def configured_place(self) -> dict[str, str]:
+        """Return the `url` or the `data_dir` of the configuration. A command that changes the database names it."""
+        config, is_online = context.config, not context.is_offline_mode()
+        if url := config.get_main_option("sqlalchemy.url"):
+            place, description = {"url": url}, f"the database {hide_passwords(url)}"
+        elif (data_dir := config.get_main_option("data_dir")) and is_online and self.naming.native:
+            place, description = {"data_dir": data_dir}, f"the directory {data_dir}"
+        else:
+            return {}
+        if self.writes and is_online:
+            config.print_stdout("Using %s", description)
+        return place
+
     def store_of(self, url: URL) -> str:
         """Return the kind of store for a native file: from the command's revision, or else from the file."""
         if len(self.named) == 1:
@@ -93,7 +116,8 @@ class Command:
         path = url.database or ""
         if (store := store_in_file(path, turso=on_turso(url))) is None:
             raise CommandError(
-                f"{path} is new, and a native file contains one store: upgrade localkv@head, for example"
+                f"{path} is new, and a native file contains one store: upgrade localkv@head, for example."
+                " For all stores in one file, pass -x prefix=qstore_"
             )
         return store
 

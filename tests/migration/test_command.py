@@ -171,8 +171,7 @@ def test_printed_sql_of_mounted_stores_creates_the_same_schema_as_upgrade(tmp_pa
 @pytest.mark.parametrize(
     ("arguments", "named"),
     [
-        (["upgrade", "heads"], "data_dir"),
-        (["current"], "data_dir"),
+        (["-x", "prefix=app_", "upgrade", "heads"], "url"),
         (["-x", "dir=data", "upgrade", "heads"], "data_dir"),
         (["-x", "url=", "upgrade", "heads"], "data_dir"),
         (["-x", "url=sqlite://", "upgrade", "heads"], "memory"),
