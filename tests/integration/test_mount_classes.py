@@ -203,7 +203,7 @@ def test_a_mounted_class_has_the_columns_of_the_native_class_and_does_not_change
     assert {index.name for index in native.local_table.indexes} <= {
         f"idx_messages_{name}" for name in ("visible", "fresh", "again", "group")
     }
-    for column in native.columns:
+    for column in native.local_table.columns:
         copied = mounted.columns[column.key]
         assert (copied.nullable, copied.primary_key, str(copied.type)) == (
             column.nullable,
