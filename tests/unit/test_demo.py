@@ -147,6 +147,15 @@ def test_demo_exits_non_zero_if_a_promise_is_broken(monkeypatch, charged, sent):
     assert (outcome.exit_code, outcome.output.count("BROKEN")) == (1, 1)
 
 
+def test_demo_begins_with_the_three_stores(monkeypatch):
+    report = killing.Report([], [])
+    workers = SimpleNamespace(charge_orders=lambda: report, ship_order=lambda: report)
+    monkeypatch.setattr(killing, "running_workers", lambda _: nullcontext(workers))
+    first_part = CliRunner().invoke(app, ["demo"], catch_exceptions=False).output.partition("2. A task")[0]
+    results = ("['ada', 'bob']", "['now']", "[True, False]", "{'now': 'in flight', 'later': 'delayed'}", "localkv.v1")
+    assert [result for result in results if result not in first_part] == []
+
+
 def test_demo_without_the_extra_says_what_to_install() -> None:
     without = "import sys; sys.modules['typer'] = None; from qstore.__main__ import main; main()"
     run = subprocess.run([sys.executable, "-c", without], capture_output=True, text=True, timeout=60, check=False)
