@@ -31,6 +31,7 @@ def test_the_example_notebook_runs_from_top_to_bottom(tmp_path: Path) -> None:
     assert "Still dead: {'ValueError: the card has expired'}" in texts
     assert any("ada" in table and "alan" in table and "grace" not in table for table in tables)
     assert re.search(r"7 +acme +queued +1 .*\n.*8 +acme +queued +0 ", texts)
+    assert re.search(r"1 +ada +delayed\n1 +3 +grace +delayed", texts), "the models join with the orders"
     assert "KeyError: 'CH'" in texts
     assert re.search(r"\n1 +(\d+\.\d+ +){3}\d+\.\d+\n", texts), "order 1 has a duration for each of its four steps"
     assert re.search(r"\n4 +(\d+\.\d+ +){2}NaN +NaN\n", texts), "order 4 still waits for its signal"
