@@ -1,6 +1,6 @@
 # `mkdocs serve` shows the site on this machine, and `mkdocs build` writes it to `build/site`. Both need the extra `docs`.
 site_name: qstore
-site_description: Durable tasks, queues and keys on SQLAlchemy
+site_description: A SQLAlchemy data layer for durable queues, keys and tasks
 site_dir: build/site
 strict: true
 
@@ -44,6 +44,12 @@ nav:
       - getting-started.md
       - concepts.md
       - coming-from.md
+  - The data layer:
+      - models.md
+      - stores.md
+      - migrations.md
+      - handlers.md
+      - file-formats.md
   - Write tasks:
       - tasks.md
       - slow-tasks.md
@@ -56,7 +62,6 @@ nav:
   - Integrate:
       - application.md
       - middleware.md
-      - migrations.md
   - Operate:
       - workers.md
       - postgresql.md
@@ -67,10 +72,6 @@ nav:
       - troubleshooting.md
       - command-line.md
       - upgrading.md
-  - Below tasks:
-      - stores.md
-      - handlers.md
-      - file-formats.md
   - Look up:
       - guarantees.md
       - benchmarks.md

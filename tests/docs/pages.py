@@ -46,7 +46,8 @@ TUTORIAL = DOCS / "getting-started.md"
 
 CONTINUES = {
     *("application", "calls", "coming-from", "dashboard", "handlers", "limits", "middleware", "migrations"),
-    *("postgresql", "retries", "schedules", "slow-tasks", "sqlite", "tasks", "testing", "workers", "workflows"),
+    *("models", "postgresql", "retries", "schedules", "slow-tasks", "sqlite", "tasks", "testing", "workers"),
+    "workflows",
 }
 """Pages that use the names of the tutorial's `shop.py`, with an empty database."""
 

@@ -65,7 +65,7 @@ def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleTy
             del sys.modules[name]
 
 
-QUICK = ("getting-started", "slow-tasks", "stores", "tasks")
+QUICK = ("getting-started", "models", "slow-tasks", "stores", "tasks")
 """Pages that the default tests run. CI runs all."""
 
 LIBRARIES = {
@@ -127,6 +127,10 @@ def test_code_blocks_run_in_the_order_of_their_page(
         check_mounts(vars(reader))
     elif page.stem == "application":
         _check_requests()
+    elif page.stem == "README":
+        assert _run_command("alembic check") == 0
+        with reader.SessionLocal() as session:
+            assert session.get_one(reader.Order, 17).confirmed
 
 
 def _check_requests() -> None:
