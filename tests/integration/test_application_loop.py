@@ -1,0 +1,113 @@
+"""An async engine that can connect only in the application's event loop, as with the connector of Google Cloud SQL."""
+
+import asyncio
+import threading
+
+import pytest
+from sqlalchemy import AsyncAdaptedQueuePool, MetaData, event, text
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from qstore import dashboard, mount
+from qstore.backends.postgresql.notifier import IS_HELD
+from tests.dashboard.calling import SAME_ORIGIN, add, call_asgi, contents
+from tests.databases import empty_database
+
+metadata = MetaData()
+stores = mount(metadata, queues=["mail"])
+
+SERVERS = ["postgresql+asyncpg", "postgresql+psycopg"]
+
+
+class Application:
+    def __init__(self, sync, driver):
+        self.sync, self.engine = (
+            sync,
+            create_async_engine(sync.url.set(drivername=driver), poolclass=AsyncAdaptedQueuePool),
+        )
+        self.refusals, self.connections = 0, set()
+        self.queue = stores.localqueue(self.engine, name="mail")
+        event.listen(self.engine.sync_engine, "do_connect", self._refuse_other_loops)
+        event.listen(self.engine.pool, "connect", lambda connection, _: self.connections.add(connection))
+        event.listen(self.engine.pool, "close", lambda connection, _: self.connections.discard(connection))
+
+    def _refuse_other_loops(self, *_):
+        if asyncio.get_running_loop() is not self.loop:
+            self.refusals += 1
+            raise RuntimeError("this connector belongs to another event loop")
+
+    def run(self, function):
+        async def main():
+            self.loop = asyncio.get_running_loop()
+            try:
+                await asyncio.wait_for(function(), 30)
+            finally:
+                await self.engine.dispose()
+
+        asyncio.run(main(), debug=True)  # refuses calls from other threads that are not thread-safe
+        assert self.refusals == 1
+        assert not self.connections
+
+    def scalar(self, sql):
+        with self.sync.connect() as connection:
+            return connection.scalar(text(sql))
+
+
+@pytest.fixture(params=["sqlite+aiosqlite", *SERVERS])
+def application(request, tmp_path):
+    with empty_database(request.param.partition("+")[0], tmp_path / "shop.sqlite") as sync:
+        metadata.create_all(sync)
+        yield Application(sync, request.param)
+
+
+async def until(condition):
+    while not condition():  # noqa: ASYNC110  another thread or process makes the change
+        await asyncio.sleep(0.01)
+
+
+def test_the_dashboard_reads_and_writes_in_its_own_threads(application):
+    dead = add(stores.localqueue(application.sync, name="mail"), dead="timeout")
+    app, threads = dashboard.asgi(application.engine, authorize=lambda _: "write"), set()
+    event.listen(application.engine.sync_engine, "before_execute", lambda *_: threads.add(threading.current_thread()))
+
+    async def browse():
+        for address in ("/", "/dead-letters", "/workers"):
+            assert (await call_asgi(app, address)).status_code == 200
+            app.close()  # must not wait for `doctor` in the loop that `doctor` needs
+        await asyncio.to_thread(app.close)
+        answer = await call_asgi(app, "/act?queue=mail&action=redrive&up_to=9", SAME_ORIGIN, method="POST")
+        assert answer.status_code == 303
+
+    application.run(browse)
+    assert contents(application.sync, "mail")["messages"] == {dead: "ready"}
+    kinds = {each.kind for each in app._site.checkups.latest().findings}
+    assert "dead letters" in kinds
+    assert "cannot be read" not in kinds
+    assert threads
+    assert threading.current_thread() not in threads
+
+
+def test_a_waiting_receive_is_woken_and_the_end_of_the_loop_closes_the_watchers_connection(application):
+    async def receive():
+        waiting = asyncio.ensure_future(application.queue.receive(wait=60))
+        await until(lambda: application.refusals and len(application.connections) > 1)
+        await application.queue.send("text")
+        assert [each.payload for each in await waiting] == ["text"]
+
+    application.run(receive)
+
+
+@pytest.mark.parametrize("application", SERVERS, indirect=True)
+def test_the_watcher_listens_again_after_its_session_has_ended(application):
+    listener = """SELECT max(pid) FROM pg_locks JOIN pg_database AS d ON d.oid = database
+        WHERE locktype = 'advisory' AND mode = 'ShareLock' AND datname = current_database()"""
+
+    async def receive():
+        waiting = asyncio.ensure_future(application.queue.receive(wait=60))
+        await until(lambda: application.scalar(IS_HELD))
+        first = application.scalar(listener)
+        application.scalar(f"SELECT pg_terminate_backend({first})")
+        await until(lambda: application.scalar(listener) not in (None, first))
+        await application.queue.send("text")
+        assert await waiting
+
+    application.run(receive)
