@@ -1,0 +1,191 @@
+"""A `schema_translate_map` that is an option of the sessionmaker, and the stores in the unmapped schema."""
+
+import asyncio
+import subprocess
+import sys
+from functools import wraps
+from typing import Any
+from wsgiref.util import setup_testing_defaults
+
+import pytest
+import sqlalchemy
+from sqlalchemy import MetaData, NullPool, create_engine, text
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.util import greenlet_spawn
+
+import qstore
+from qstore import dashboard, migrate
+from tests import postgres
+from tests.setups.application import done, entered
+
+pytestmark = pytest.mark.skipif(sqlalchemy.__version__.startswith("2.0"), reason="sessions have no execution options")
+
+
+class Shop:
+    def __init__(self, url, is_async):
+        self.metadata, self.is_async = MetaData(), is_async
+        self.tasks = qstore.Tasks(self.metadata)
+        self.stores = self.tasks.stores
+        self.public = create_engine(url, poolclass=NullPool)
+        self.north = self.public.execution_options(schema_translate_map={None: "north"})
+        self.engine: Any = create_async_engine(url, poolclass=NullPool) if is_async else self.public
+        self.execute("CREATE SCHEMA north")
+
+        def confirm(session: Session) -> str:
+            return str(session.scalar(text("SELECT 'confirmed'")))
+
+        async def confirm_async(session: AsyncSession) -> str:
+            return await session.run_sync(confirm)
+
+        self.confirm = self.tasks.task(name="confirm", keep_result=60)(confirm_async if is_async else confirm)
+
+    def execute(self, statement):
+        with self.public.begin() as connection:
+            connection.execute(text(statement))
+
+    def sessions(self, schema="north"):
+        kind = async_sessionmaker if self.is_async else sessionmaker
+        return kind(self.engine, execution_options={"schema_translate_map": {None: schema}})
+
+    def create(self, *schemas):
+        for schema in schemas:
+            self.metadata.create_all(getattr(self, schema))
+
+
+@pytest.fixture(params=["sync", "async"])
+def shop(request):
+    url = postgres.empty_database()
+    yield Shop(url.set(drivername="postgresql+psycopg"), request.param == "async")
+    postgres.drop(url)
+
+
+def awaiting(test):
+    @wraps(test)
+    def run(shop, **others):
+        asyncio.run(greenlet_spawn(test, shop, **others)) if shop.is_async else test(shop, **others)
+
+    return run
+
+
+LAYOUTS = pytest.mark.parametrize("schemas", [["north"], ["north", "public"], ["public"]], ids="+".join)
+"""The schemas that have the stores. The first is the one to use."""
+
+
+@LAYOUTS
+@awaiting
+def test_tasks_and_their_worker_use_one_schema(shop, schemas, caplog):
+    shop.create(*schemas)
+    tasks, sessions = shop.tasks, shop.sessions
+    first, second, _ = (done(shop.confirm.send(sessions())) for _ in range(3))
+    assert len(tasks.find(getattr(shop, schemas[0]))) == len(done(tasks.find(sessions()))) == 3
+    assert done(tasks.cancel(sessions(), second))
+    assert len(done(tasks.sent(sessions()))) == 2
+    assert done(tasks.worker(sessions(), handle_signals=False).drain()) == 2
+    assert done(shop.confirm.result(sessions(), first)) == "confirmed"
+    done(shop.confirm.send(sessions()))
+    assert done(tasks.cancel_all(sessions(), state="queued")) == 1
+    assert {"only the schema 'public'" in each for each in caplog.messages} == (
+        {True} if schemas == ["public"] else set()
+    )
+
+
+@LAYOUTS
+@awaiting
+def test_a_repository_chooses_its_schema_at_its_first_use(shop, schemas):
+    keys, joining = (shop.stores.localkv(shop.sessions()) for _ in range(2))
+    activity = shop.tasks.repository(shop.sessions(), "default").activity
+    shop.create(*schemas)
+    done(keys.put("plan", b"gold"))
+    assert shop.stores.localkv(getattr(shop, schemas[0])).get("plan") == b"gold"
+    assert done(activity.exists())
+    with entered(shop.engine.connect()) as connection:
+        assert done(joining.within(connection).get("plan")) == b"gold"
+
+
+@LAYOUTS
+def test_the_tools_use_the_same_schema(shop, schemas):
+    shop.create(*schemas)
+    shop.confirm.send(getattr(shop, schemas[0]))
+    request = {"PATH_INFO": "/calls"}
+    setup_testing_defaults(request)
+    assert b"confirm" in b"".join(dashboard.wsgi(shop.sessions(), authorize=lambda _: "write")(request, lambda *_: len))
+    if shop.is_async:
+        asyncio.run(migrate.upgrade_async(shop.sessions(), naming=shop.stores.naming))
+    else:
+        migrate.upgrade(shop.sessions(), naming=shop.stores.naming)
+        with qstore.open_view(shop.sessions()) as view:
+            assert {place.naming.schema or "public" for place in view.places} == {schemas[0]}
+    inspector = sqlalchemy.inspect(shop.public)
+    assert [each for each in ("north", "public") if inspector.get_table_names(each)] == schemas
+
+
+@awaiting
+def test_rows_in_the_unmapped_schema_get_one_warning(shop, caplog):
+    shop.create("north", "public")
+    shop.stores.localkv(shop.public).put("plan", b"gold")
+    assert done(shop.stores.localkv(shop.sessions("public")).get("plan")) == b"gold"
+    for _ in range(2):
+        assert done(shop.stores.localkv(shop.sessions()).get("plan")) is None
+    [warning] = caplog.messages
+    assert "ignores the rows that the schema 'public' has in the table qstore_localkv_kv" in warning
+
+
+@pytest.mark.parametrize("schema", ["north", "not-a-name"])
+@awaiting
+def test_a_single_store_can_stay_in_the_unmapped_schema(shop, schema):
+    shop.create("north", "public")
+    shop.execute("DROP TABLE north.qstore_localkv_kv, north.qstore_localkv_meta")
+    shop.stores.localkv(shop.public).put("plan", b"gold")
+    assert done(shop.stores.localkv(shop.sessions(schema)).get("plan")) == b"gold"
+
+
+@pytest.mark.parametrize("shop", ["sync"], indirect=True)
+def test_a_sessionmaker_that_zope_manages_keeps_its_map(shop):
+    pytest.importorskip("zope.sqlalchemy").register(sessions := shop.sessions())
+    shop.create("north", "public")
+    shop.confirm.send(sessions)
+    assert len(shop.tasks.find(shop.north)) == 1
+
+
+@pytest.mark.parametrize(("declared", "mapped"), [("shop", None), (None, "main")])
+def test_on_sqlite_the_stores_stay_in_the_main_file(tmp_path, declared, mapped):
+    stores = qstore.mount(MetaData(schema=declared))
+    engine = create_engine(f"sqlite:///{tmp_path / 'shop.sqlite'}", poolclass=NullPool)
+    sessions = sessionmaker(engine, execution_options={"schema_translate_map": {declared: mapped}})
+    migrate.upgrade(sessions, naming=stores.naming)
+    stores.localkv(sessions).put("plan", b"gold")
+    assert qstore.mount(MetaData()).localkv(engine).get("plan") == b"gold"
+
+
+@pytest.mark.parametrize("shop", ["sync"], indirect=True)
+def test_export_and_import_move_the_stores_to_the_mapped_schema(shop, tmp_path):
+    shop.create("public")
+    shop.stores.localkv(shop.sessions()).put("plan", b"gold")
+    shop.confirm.send(shop.sessions())
+    url, file = shop.public.url.render_as_string(hide_password=False), tmp_path / "stores.jsonl"
+    for command in (["export", url, file, "--schema", "public"], ["import", file, url, "--schema", "north"]):
+        subprocess.run([sys.executable, "-m", "qstore", *command], check=True)
+    migrate.downgrade(shop.public, naming=shop.stores.naming, drop_data=True)
+    assert shop.stores.localkv(shop.sessions()).get("plan") == b"gold"
+    assert shop.tasks.worker(shop.sessions(), handle_signals=False).drain() == 1
+
+
+@pytest.mark.parametrize("shop", ["sync"], indirect=True)
+def test_sql_moves_keys_and_messages_to_stores_that_have_rows(shop, caplog):
+    shop.create("north", "public")
+    for engine, value in ((shop.public, b"old"), (shop.north, b"new")):
+        shop.stores.localkv(engine).put("both", value)
+        shop.stores.localkv(engine).put(value.decode(), value)
+        shop.tasks.repository(engine, "default").send(value.decode())
+    shop.execute("""
+        WITH moved AS (DELETE FROM public.qstore_localkv_kv RETURNING *)
+        INSERT INTO north.qstore_localkv_kv SELECT * FROM moved ON CONFLICT (key) DO NOTHING;
+        WITH moved AS (DELETE FROM public.qstore_default_localqueue_messages RETURNING *)
+        INSERT INTO north.qstore_default_localqueue_messages (payload_type, payload_data, enqueued_at, visible_at)
+        SELECT payload_type, payload_data, enqueued_at, visible_at FROM moved ORDER BY id;
+    """)
+    keys, queue = shop.stores.localkv(shop.sessions()), shop.tasks.repository(shop.sessions(), "default")
+    assert [keys.get(key) for key in ("old", "new", "both")] == [b"old", b"new", b"new"]
+    assert {message.payload for message in queue.receive(10)} == {"old", "new"}
+    assert caplog.messages == []
