@@ -1,6 +1,7 @@
 """A listener of `before_commit` sees the changes of a task, as it sees those of a request."""
 
 import asyncio
+from typing import Any
 
 import pytest
 from sqlalchemy import event, select
@@ -63,7 +64,7 @@ def publish_and_index(new_engine, kind, runner, is_async):
     task = tasks.task(atomic=kind not in ("not atomic", "step"), keep_result=60)(publish_async if is_async else publish)
     Base.metadata.create_all(new_engine)
     task.send(new_engine)
-    sessions = sessionmaker(new_engine, class_=Indexing)
+    sessions: Any = sessionmaker(new_engine, class_=Indexing)
     if is_async:
         driver = "sqlite+aiosqlite" if new_engine.name == "sqlite" else "postgresql+psycopg"
         engine = create_async_engine(new_engine.url.set(drivername=driver), poolclass=NullPool)
