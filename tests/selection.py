@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.releases.versions import RELEASES
+
 TESTS = Path(__file__).parent
 
 SLOW = {"applications", "benchmarks", "concurrency", "explore", "fuzz", "plans", "releases", "transfer"}
@@ -32,7 +34,8 @@ THINNED = ("concurrency/", "contract/", "dashboard/", "explore/", "integration/"
 
 WHOLE = re.compile(
     r"(applications|benchmarks|fuzz|life_cycle|plans|setups|unit)/|docs/test_(?!types)"
-    r"|releases/test_(programs\.py.*\[392be8a]|stored_data\.py.*\[392be8a-\w+ calls]|running_worker)"
+    rf"|releases/test_(programs\.py.*\[{RELEASES[-1]}]|running_worker)"
+    rf"|releases/test_stored_data\.py.*\[{RELEASES[-1]}-(postgresql calls|sqlite workflows)]"
 )
 """Slow cases that `--ci` always runs. Of each other test, it runs a sample."""
 

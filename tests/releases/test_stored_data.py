@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests import postgres
-from tests.releases.stored.ways import WAYS
+from tests.releases.stored.ways import FIRST_STORED_BY, WAYS
 from tests.releases.versions import RELEASES, run_with
 
 pytestmark = pytest.mark.timeout(900)
@@ -28,8 +28,9 @@ def server(tmp_path: Path) -> Iterator[str]:
 def test_stores_of_a_release_keep_their_rows_and_work(
     release: str, release_site: Path, checkout_site: Path, part: str, server: str, tmp_path: Path
 ) -> None:
-    if part.endswith("calls") and RELEASES.index(release) < RELEASES.index("392be8a"):
-        pytest.skip("this release stores nothing about a call but its message")
+    first = FIRST_STORED_BY.get(part.partition(" ")[2], RELEASES[0])
+    if RELEASES.index(release) < RELEASES.index(first):
+        pytest.skip(f"the releases before {first} do not store this")
     if part == "turso":
         pytest.importorskip("turso", reason="the extra test-all contains it")
     run_with(release_site, "tests.releases.stored", "write", part, server, cwd=tmp_path)

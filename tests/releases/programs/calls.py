@@ -16,6 +16,7 @@ from qstore import migrate
 from tests.releases.in_process import error_of, new_directory
 from tests.releases.programs.names import resolve
 from tests.releases.programs.tasks import call_tasks
+from tests.releases.programs.workflows import call_workflows
 
 DAY = 86_400
 
@@ -127,6 +128,9 @@ def calls(release: dict[str, Any]) -> dict[str, str | None]:
     }
     if "qstore.Limit" in release:
         parts |= {f"the {twin}tasks": partial(call_tasks, caller, is_async=bool(twin)) for twin in ("", "async ")}
+    if "qstore.Middleware" in release:
+        for twin in ("", "async "):
+            parts[f"the {twin}workflows"] = partial(call_workflows, caller, is_async=bool(twin))
     for name, function in parts.items():
         with new_directory():
             caller.errors[name] = error_of(function)

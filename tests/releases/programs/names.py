@@ -24,6 +24,7 @@ PUBLIC: dict[str, tuple[str, ...] | None] = {
     "qstore.testing": None,
     "qstore.activity": None,
     "qstore.dashboard": None,
+    "qstore.sentry": None,
     "qstore.steps": None,
     "qstore.tasks": None,
     "qstore.tracing": None,

@@ -46,7 +46,7 @@ def as_text(*values: Any) -> str:
     return json.dumps([*cut], sort_keys=True, default=str)
 
 
-class Workflows(WithActivity):
+class WithCalls(WithActivity):
     """The release stops in the middle of each kind of workflow, and the checkout brings it to its end."""
 
     engine: Engine
@@ -119,7 +119,7 @@ class Workflows(WithActivity):
     def rows(self) -> dict[str, list[str]]:
         calls = self.tasks.find(self.engine, limit=1000)
         with qstore.open_view(self.place()) as view:
-            steps = {call.ref: view.browse.steps(call.queue, call.id) for call in calls if call.task == "flow"}
+            steps = {it.ref: view.browse.steps(it.queue, it.id) for it in calls if it.task.endswith("flow")}
         activity = super().rows()
         return {
             "attempts": activity["attempts"],
@@ -131,6 +131,13 @@ class Workflows(WithActivity):
 
     def send(self, task: str, *arguments: Any, **options: Any) -> Any:
         return self.tasks[task].options(**options).send(self.engine, *arguments)
+
+    def queue(self, name: str) -> Any:
+        return (self.mounted.transport if name == "orders" else self.mounted.localqueue)(self.engine, name=name)
+
+    def release(self, *refs: str) -> None:
+        for queue, _, id in (ref.partition(":") for ref in refs):
+            expect(f"release of {queue}:{id}", self.queue(queue).release(int(id)), True)
 
     def drain(self) -> list[str]:
         self.done.clear()
@@ -191,9 +198,7 @@ class Workflows(WithActivity):
             return tasks.status(engine, stored[name])
 
         def release(*names: str) -> None:
-            for queue, _, id in (stored[name].partition(":") for name in names):
-                store = self.mounted.transport if queue == "orders" else self.mounted.localqueue
-                expect(f"release of {queue}:{id}", store(engine, name=queue).release(int(id)), True)
+            self.release(*(stored[name] for name in names))
 
         def runs(when: str, *wanted: str) -> None:
             expect(f"what runs {when}", sorted(self.drain()), sorted(wanted))

@@ -25,14 +25,16 @@ from typing import Any
 
 from tests.releases.in_process import succeed
 from tests.releases.stored.application import Application
-from tests.releases.stored.calls import Workflows
+from tests.releases.stored.calls import WithCalls
 from tests.releases.stored.contents import expect
 from tests.releases.stored.features import NamedQueues, Shop
 from tests.releases.stored.ways import Way
+from tests.releases.stored.workflows import WithWorkflows
 
 
 def application_class(way: Way) -> type[Application]:
-    return {None: Application, "named queues": NamedQueues, "tasks": Shop, "calls": Workflows}[way.feature]
+    classes = {"named queues": NamedQueues, "tasks": Shop, "calls": WithCalls, "workflows": WithWorkflows}
+    return classes[way.feature] if way.feature else Application
 
 
 class Cases:
@@ -129,7 +131,7 @@ class Cases:
 
 
 class FeatureCases(Cases):
-    """The cases for the applications in `features.py` and `calls.py`. Their exports have the layouts 2 to 4."""
+    """The cases for the applications with a `feature`. Their exports have the layouts 2 to 4."""
 
     def all(self) -> dict[str, Callable[[], None]]:
         return {"as before": self.as_before, "upgrade": self.upgrade, "import": self.imported}

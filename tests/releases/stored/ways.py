@@ -6,6 +6,9 @@ from dataclasses import dataclass
 
 STORES = ("transport", "localkv", "localqueue")
 
+FIRST_STORED_BY = {"calls": "392be8a", "workflows": "6306b6ba"}
+"""The features that have cases of their own, each with the release that has added it."""
+
 
 @dataclass(frozen=True)
 class Way:
@@ -17,7 +20,7 @@ class Way:
     schema: str | None = None
     stores: tuple[str, ...] = STORES
     feature: str | None = None
-    """What it uses of the features in `features.py` and `calls.py`."""
+    """What it uses of the features in `features.py`, `calls.py` and `workflows.py`."""
     kv_format: str = "localkv.v1"
 
     @property
@@ -29,7 +32,7 @@ class Way:
     @property
     def part(self) -> str:
         """The case of the test that includes this way."""
-        return f"{self.database} calls" if self.feature == "calls" else self.database
+        return f"{self.database} {self.feature}" if self.feature in FIRST_STORED_BY else self.database
 
     @property
     def is_mounted(self) -> bool:
@@ -54,4 +57,6 @@ WAYS = [
     Way("postgresql", "create_all", feature="tasks", kv_format="localkv.v2"),
     Way("sqlite", "autogenerate", feature="calls"),
     Way("postgresql", "create_all", feature="calls", kv_format="localkv.v2"),
+    Way("sqlite", "autogenerate", feature="workflows", kv_format="localkv.v2"),
+    Way("postgresql", "create_all", feature="workflows"),
 ]
