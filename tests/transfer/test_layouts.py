@@ -76,3 +76,11 @@ def test_later_layout_is_refused_with_the_advice_to_upgrade(tmp_path: Path) -> N
     with pytest.raises(InvalidInput, match=r"layout 4, found the layout 5 .* upgrade qstore"):
         import_(written(tmp_path, ['{"qstore_export": 5, "contents": "unknown"}']), tmp_path / "target")
     assert not (tmp_path / "target").exists()
+
+
+@pytest.mark.parametrize("store", ["transport", "localkv", "localqueue"])
+def test_empty_name_of_a_store_is_refused(store: str, tmp_path: Path) -> None:
+    header = {"qstore_export": 2, "stores": [{"name": "", "store": store, "rows": 0, "last_id": 0}]}
+    with pytest.raises(InvalidInput, match=f"line 1 of .* found a {store} with an empty name"):
+        import_(written(tmp_path, [json.dumps(header)]), tmp_path / "target")
+    assert not (tmp_path / "target").exists()
