@@ -18,7 +18,7 @@ from sqlalchemy import Engine, MetaData, create_engine, insert, text
 from qstore import InvalidInput, LocalQueueRepository, View, mount, open_view
 from qstore.explore import activity
 from qstore.explore.frames import LIBRARIES
-from qstore.models import ActivityAttempt, ActivityWorker
+from qstore.models import ActivityAttempt, ActivityTotal, ActivityWorker
 from tests import postgres
 from tests.backends import parameters
 
@@ -263,3 +263,16 @@ def test_filters_choose_messages(view: View) -> None:
     assert view.queue(since=9).empty
     with pytest.raises(InvalidInput, match="ready or in flight or delayed"):
         view.queue(state="dead")
+
+
+def test_backlog_chart_shows_the_present_backlog_of_a_queue_without_records(tmp_path: Path) -> None:
+    LocalQueueRepository.open(tmp_path).close()
+    write(tmp_path / "localqueue.sqlite", ActivityTotal, [total("localqueue", 1, "", 0, 0, 0, 0, 2)])
+    with LocalQueueRepository.open(tmp_path, name="mails") as queue:
+        queue.send_many(list(range(200)))
+    with open_view(tmp_path) as view:
+        ax = chart(view, "plot_backlog")
+        assert legend(ax) == ["localqueue", "mails (200 now, no history)"]
+        assert ax.collections[0].get_offsets()[0][1] == 200 < ax.get_ylim()[1]
+        assert legend(chart(view, "plot_backlog", queue="localqueue")) == ["localqueue"]
+        assert "mails: 200 now" in chart(view, "plot_backlog", queue="mails").texts[0].get_text()
