@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
-from qstore.dashboard.call_search import task_queues
 from qstore.explore import View
+from qstore.explore.rows.task_queues import task_queues
 from qstore.explore.rules.records import Problem
 from qstore.naming import Naming
 
@@ -49,7 +49,7 @@ class Visit:
     @cached_property
     def task_queues(self) -> set[str]:
         """The names of the queues whose messages are calls."""
-        return {queue.name for queue in task_queues(self.view)}
+        return {queue.name for queue in task_queues(self.view.places)}
 
     def has_calls(self, queue: str | None = None) -> bool:
         """Whether the messages of a queue are calls. By default, whether those of all queues are."""
