@@ -261,3 +261,18 @@ def test_unsupported_binds_are_refused(host: HostDatabase, mode: str) -> None:
             with pytest.raises(InvalidType) as caught:
                 write_session(given).__enter__()
             assert caught.value.field == "bind"
+
+
+@each_mode
+@pytest.mark.parametrize("lazy", [False, True])
+def test_a_listener_of_before_commit_sees_the_new_objects(host, mode, lazy):
+    sessions = sessionmaker(host.engine)
+
+    @event.listens_for(sessions, "before_commit")
+    def audit(session):
+        session.add_all([Order(name=f"saw {each.name}") for each in session.new])
+
+    with write_session(sessions, lazy=lazy) as session:
+        session.add(Order(name="order"))
+    with sessions() as session:
+        assert sorted(_orders(session)) == ["order", "saw order"]
