@@ -189,3 +189,26 @@ def test_sql_moves_keys_and_messages_to_stores_that_have_rows(shop, caplog):
     assert [keys.get(key) for key in ("old", "new", "both")] == [b"old", b"new", b"new"]
     assert {message.payload for message in queue.receive(10)} == {"old", "new"}
     assert caplog.messages == []
+
+
+@LAYOUTS
+@pytest.mark.parametrize("shop", ["async"], indirect=True)
+def test_the_dashboard_chooses_the_schema_in_the_loop_that_the_engine_needs(shop, schemas):
+    shop.create(*schemas)
+    shop.confirm.send(getattr(shop, schemas[0]))
+
+    async def get_calls():
+        loop, received, sent = asyncio.get_running_loop(), asyncio.Queue(), asyncio.Queue()
+
+        @sqlalchemy.event.listens_for(shop.engine.sync_engine, "do_connect")
+        def refuse_other_loops(*_):
+            if asyncio.get_running_loop() is not loop:
+                raise RuntimeError("the connector belongs to another event loop")
+
+        received.put_nowait({"type": "http.request"})
+        scope = {"type": "http", "method": "GET", "path": "/calls", "query_string": b"", "headers": []}
+        await dashboard.asgi(shop.sessions(), authorize=lambda _: "write")(scope, received.get, sent.put)
+        assert sent.get_nowait()["status"] == 200
+        assert b"confirm" in sent.get_nowait()["body"]
+
+    asyncio.run(get_calls())
