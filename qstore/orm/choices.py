@@ -1,0 +1,30 @@
+"""A type for a text that has only a few possible values."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from sqlalchemy import Text
+from sqlalchemy.sql import operators
+from typing_extensions import override
+
+from qstore.errors import InvalidInput, short_repr
+
+
+def one_of(name: str, *values: str) -> Text:
+    """Return a type that refuses a comparison with any other text, which would silently find nothing."""
+
+    class Choice(Text):
+        class Comparator(Text.Comparator[str]):
+            @override
+            def operate(self, op: operators.OperatorType, *other: Any, **kwargs: Any) -> Any:
+                if op in (operators.eq, operators.ne, operators.in_op, operators.not_in_op):
+                    for each in other[0] if isinstance(other[0], (list, tuple, set)) else other:
+                        if isinstance(each, str) and each not in values:
+                            expected = ", ".join(map(repr, values))
+                            raise InvalidInput(name, f"expected one of {expected}, found {short_repr(each)}")
+                return super().operate(op, *other, **kwargs)
+
+        comparator_factory = Comparator
+
+    return Choice()
