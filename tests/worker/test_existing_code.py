@@ -26,7 +26,7 @@ from qstore import (
     Worker,
     WorkerEvent,
 )
-from qstore.worker.events import logger
+from qstore.worker.logs import logger
 from tests.worker.shop import Shop, id_of
 
 CUSTOMER: ContextVar[int | None] = ContextVar("customer", default=None)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from qstore import Event, Lease, Reject, TransportRepository, Worker
-from qstore.worker.events import log
+from qstore.worker.logs import log
 
 TEXT = "Ada\nERROR another line \x1b[31m"
 
