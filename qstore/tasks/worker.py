@@ -63,12 +63,12 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
     except RuntimeError as error:  # as Flask-SQLAlchemy raises
         raise InvalidInput("sessions", NO_ENGINE) from error
     stores, workers = CallStores(tasks.all_queues, repositories.__getitem__, lambda: localkv), []
+    history = None if shared["history"] is None else seconds("history", shared["history"])
     for name in names:
         own = {"concurrency": concurrency[name], "periodic": schedules.periodic(name)}
         handler = TaskHandler(
-            schedules, name, stores, localkv, waker, periodic, is_async=awaited, has_around=has_around
+            schedules, name, stores, localkv, waker, periodic, history=history, is_async=awaited, has_around=has_around
         )
-        handler.history = None if shared["history"] is None else seconds("history", shared["history"])
         workers.append(worker := kind(repositories[name], handler, session=sessions, **shared | own))
         worker.settings.total, worker.settings.priority = total, priorities.get(name, 0)
     return kind.combine(workers)
