@@ -79,7 +79,8 @@ def test_the_dashboard_reads_and_writes_in_its_own_threads(application):
 
     application.run(browse)
     assert contents(application.sync, "mail")["messages"] == {dead: "ready"}
-    assert (checkup := app._site.checkups.latest()) is not None
+    checkup = app._site.checkups.latest()
+    assert checkup is not None
     kinds = {each.kind for each in checkup.findings}
     assert "dead letters" in kinds
     assert "cannot be read" not in kinds
