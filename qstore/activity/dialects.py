@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from qstore.backends.database.transaction import Transaction
-from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_NOW, Statement
+from qstore.backends.sql import LIMIT_LOCK_WAIT, NO_LIMIT, SERVER_NOW, Statement
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NAIVE_EPOCH = _EPOCH.replace(tzinfo=None)
@@ -25,6 +25,8 @@ class Dialect(dict[str, Statement]):
     - `<bounded>`: a condition that is always true, and that limits the wait for locks on PostgreSQL.
     - `<among :ids>`: `IN` a list of ids. `<each :ids>`: a table with these ids in the column `value`.
     - `<in> (query)`: `IN` the rows of a query. `<skip locked>`: skips rows that other transactions have locked.
+    - `<locks>condition</locks>`: a condition that tries to lock rows. It is true on SQLite, which has no row locks.
+    - `<lazily>`: ends a sorted subquery, so that the outer query tests only as many of its rows as it needs.
     - `<row id>`: the database's own address of a row (`rowid` or `ctid`).
     - `<successes up to :id>`: the succeeded attempts up to an id, written so that their index is used.
     """
@@ -69,6 +71,8 @@ class _SQLite(Dialect):
         "<row id>": "rowid",
         r"<successes up to (:\w+)>": r"outcome = 'succeeded' AND id <= \1",
         "<skip locked>": "",
+        "<locks>.*?</locks>": "1 = 1",
+        "<lazily>": "",
     }
 
 
@@ -87,6 +91,8 @@ class _PostgreSQL(Dialect):
         # With an array, the planner looks up each row, and does not join the whole table.
         r"<in> \((.*<skip locked>)\)": r"= ANY (ARRAY(\1))",
         "<skip locked>": "FOR UPDATE SKIP LOCKED",
+        "</?locks>": "",
+        "<lazily>": NO_LIMIT,
         "<row id>": "ctid",
         r"<successes up to (:\w+)>": r"(outcome, id) <= ('succeeded', CAST(\1 AS bigint))",
     }
