@@ -1,6 +1,6 @@
 """Deduplication with `unique=`: the sender writes a key to the localkv, in the transaction of the message.
 
-The key stays locked until the commit. The worker deletes it before the task starts, and so waits for the sender.
+The key stays locked until the commit. The worker must delete it before the task starts: see `unique_keys`.
 """
 
 from __future__ import annotations

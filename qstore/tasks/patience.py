@@ -1,0 +1,56 @@
+"""Decides how long a worker waits for a lock at which senders queue, and logs the locks that last long.
+
+Without any wait, the worker would never get a lock that short transactions hand on to each other. With a wait each
+time, one long transaction would occupy the worker's threads.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections import OrderedDict
+from time import monotonic
+
+from qstore.worker.logs import log
+
+WAIT, NO_WAIT_FOR = 1.0, 10.0
+"""Seconds that a thread waits for a lock, and for which no thread waits after that was in vain."""
+
+WARN_AFTER = 30.0
+
+FORGET_AFTER = 600.0
+"""Seconds without another try, after which a call is taken to have been cancelled, or run by another worker."""
+
+
+class Patience:
+    """The waits for one kind of lock. For the log, `subject` formats a name, and `lock` says what is locked."""
+
+    def __init__(self, subject: str, lock: str) -> None:
+        self._warning = f"{subject} has waited for %.0f seconds, because an open transaction has locked {lock}"
+        self._waits_from = -math.inf
+        self._mutex = threading.Lock()
+        self._held_back: OrderedDict[str, tuple[float, float]] = OrderedDict()
+        """The times of the first and the latest try by name, in the order of the latest."""
+
+    def seconds(self) -> float:
+        """Return how long the next try may wait."""
+        return WAIT if monotonic() >= self._waits_from else 0
+
+    def note_free(self, name: str) -> None:
+        """Note that a try has got its lock."""
+        with self._mutex:
+            self._held_back.pop(name, None)
+
+    def note_locked(self, name: str, *, waited: float) -> None:
+        """Note that a try has not got its lock. Logs one warning when that has gone on for long."""
+        with self._mutex:
+            now = monotonic()
+            if waited:
+                self._waits_from = now + NO_WAIT_FOR
+            first, latest = self._held_back.pop(name, (now, now))
+            self._held_back[name] = first, now
+            while next(iter(self._held_back.values()))[1] < now - FORGET_AFTER:
+                self._held_back.popitem(last=False)
+        if latest < first + WARN_AFTER <= now:
+            log(logging.WARNING, self._warning, name, now - first)
