@@ -109,6 +109,7 @@ class Model(Rules):
             call.uncounted, call.has_lost_lease, call.has_extra_attempt = 0, False, False
             for each in self.others_of_group(call):
                 each.was_overtaken |= each.id > call.id
+                each.may_replay_early |= each.id > call.id
         elif call.state == "queued" and call.listed:  # its list can have ended without a worker having seen it
             call.due, call.latest = min(call.due, self.now), max(call.due, call.latest)
         elif call.state == "queued" and not self._is_asleep(call):
@@ -177,6 +178,9 @@ class Model(Rules):
         self._infer_drops(each for each in self.others_of_group(call) if each.id < call.id)
         if self.in_test and call.wait_for_calls:  # each `tasks.drain` can run it up to its wait again
             call.awaited = set()
+        if call.may_replay_early and call.resumes:
+            call.awaited, call.due = set(), min(call.due, self.now)
+        call.may_replay_early = False
         self._infer_drops(call.awaited)
         assert not (reason := self.obstacle(call)), f"{call} has started, but {reason}"
         assert arguments == {"number": 0, "owner": "ada"} | call.arguments, f"{call} has got {arguments}"

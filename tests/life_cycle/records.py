@@ -77,6 +77,8 @@ class Call:
     has_lost_lease: bool = False
     has_extra_attempt: bool = False
     """Old code has postponed the call after a lost lease, so the next worker does not see that it was lost."""
+    may_replay_early: bool = False
+    """Whether a redrive can have ended its delay, so that it runs up to its sleep or wait once more."""
     was_overtaken: bool = False
     """A redrive has put an older call in front of it. A group counts the attempts of only one call."""
     unread_since: float = math.inf

@@ -75,8 +75,8 @@ class Rules:
         """Whether a worker may leave a call alone although it has no obstacle, or is overdue."""
         if call.latest > self.now or self._stubs_in_group(call):
             return True
-        if any(each.was_overtaken and each.id > call.id for each in self.others_of_group(call)):
-            return True  # the later call can be delayed, and with it the group
+        if any(each.id > call.id and self._may_delay_group(each) for each in self.others_of_group(call)):
+            return True
         if self.is_overdue(call):
             is_in_first_delay = call.due == call.first_due > self.now and not call.listed and not self.in_test
             return is_in_first_delay or call.task.name not in code.tasks
@@ -92,10 +92,15 @@ class Rules:
         """Whether a call may never end by itself. `tasks.drain` makes no dead letters, and waits can form a circle."""
         blockers, found = [call], set[Call]()
         for each in blockers:
-            in_group = (it for it in self.others_of_group(each) if it.id < each.id or it.was_overtaken)
+            in_group = (it for it in self.others_of_group(each) if it.id < each.id)
             blockers += (new := {*in_group, *(it for it in each.listed if it.is_live)} - found)
             found |= new
         return call.state == "dead" or (self.in_test and call.was_rejected) or (bool(call.listed) and call in found)
+
+    def _may_delay_group(self, call: Call) -> bool:
+        """A redriven call waits for the retry delay or the limit of a later call, but not for its sleep or wait."""
+        is_delayed = call.latest >= self.now or (call.due > self.now and not call.resumes)
+        return call.was_overtaken and (is_delayed or bool(call.limits))
 
     def _may_stay_in_line(self, call: Call, code: Code) -> bool:
         if call.task.name not in code.tasks:
