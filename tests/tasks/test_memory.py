@@ -107,7 +107,7 @@ def test_a_run_that_times_out_frees_its_variables(each_app, videos):
             message().raise_if_stopped()
             time.sleep(0.01)
 
-    @workflow(app, max_attempts=1, timeout=0.2)
+    @workflow(app, max_attempts=1, timeout=1)
     async def publish(flow):
         video = Video()
         videos.append(weakref.ref(video))
