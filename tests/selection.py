@@ -42,6 +42,7 @@ WHOLE = re.compile(
 SAMPLE_SIZES = {
     "concurrency/test_harness.py::test_stores_lose_and_repeat_nothing_during_random_faults": 1,
     "docs/test_types.py::test_code_blocks_pass_mypy_strict": 10,
+    "open_transactions/test_writes.py::test_an_open_transaction_holds_back_only_the_calls_that_it_has_touched": 5,
 }
 """Tests whose cases are too long to run them all, and how many of them `--ci` runs."""
 

@@ -1,0 +1,109 @@
+"""The states in which a transaction can find a call. A new state is one entry of `STATES`."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import qstore
+from tests.open_transactions.application import QUEUES
+
+
+async def succeed(run):
+    pass
+
+
+async def die(run):
+    if run.number == 1:
+        raise qstore.Reject("the first run")
+
+
+async def retry_later(run):
+    if run.number == 1:
+        raise qstore.Retry(delay=3600)
+
+
+async def sleep(run):
+    if run.number == 1 or not run.app.has_written.is_set():
+        await run.step("sleep", f"sleep {run.number}", 1)
+
+
+async def wait_for_signal(run):
+    await run.step("wait", "signal", run.name, timeout=3600)
+
+
+async def outlast_transaction(run):
+    await run.wait(run.app.has_ended)
+
+
+async def succeed_meanwhile(run):
+    await run.wait(run.app.has_written)
+
+
+async def fail_meanwhile(run):
+    await run.wait(run.app.has_written)
+    if run.number == 1:
+        raise ConnectionError("the first run")
+
+
+async def step_meanwhile(run):
+    await run.wait(run.app.has_written)
+    await run.take_effect_in_step()
+
+
+async def park_meanwhile(run):
+    await run.wait(run.app.has_written)
+    await run.step("sleep", "sleep", 0.5)
+
+
+def has_started(app, call):
+    return app.runs[call.name] > 0
+
+
+def has_failed(app, call):
+    return app.status(call).error is not None
+
+
+def is_parked(app, call):
+    return app.status(call).waits_for is not None
+
+
+def retry(app, call):
+    assert app.tasks.retry_all(app.engine, arguments={"name": call.name, "version": "old"}) == 1, call.name
+
+
+def signal(app, call):
+    app.tasks.signal(app.engine, call.name)
+
+
+@dataclass
+class State:
+    script: Callable
+    is_reached: Callable = lambda app, call: True
+    task: str = "atomic"
+    runs: int | None = 1
+    """How often an undisturbed call starts, if that is certain."""
+    free: Callable | None = None
+    """Lets a call go on that would stay in this state."""
+    behind: Callable | None = None
+    """Takes a running call that ends during the transaction, and returns the options with which to wait for it."""
+    queues: tuple = QUEUES
+
+
+STATES = {
+    "ready": State(succeed),
+    "dead": State(die, has_failed, runs=2, free=retry),
+    "delayed": State(retry_later, has_failed, runs=2, free=retry),
+    "sleeping": State(sleep, has_started, "workflow", runs=None),
+    "waiting": State(wait_for_signal, is_parked, "workflow", runs=None, free=signal),
+    "running": State(outlast_transaction, has_started),
+    "succeeding": State(succeed_meanwhile, has_started),
+    "succeeding without a session": State(succeed_meanwhile, has_started, "bare"),
+    "failing": State(fail_meanwhile, has_started, runs=2),
+    "ending a step": State(step_meanwhile, has_started, "workflow"),
+    "parking": State(park_meanwhile, has_started, "workflow", runs=None),
+    "limited": State(succeed, is_parked, "limited", behind=lambda first: {}),
+    "later in its group": State(succeed, task="grouped", behind=lambda first: {}, queues=("ordered",)),
+    "dependent": State(succeed, is_parked, behind=lambda first: {"after": first.ref}, queues=("plain",)),
+}
+
+RESTING = ("dead", "delayed", "sleeping", "waiting", "ready")
+"""States that need no running worker. The transaction touches these calls before the worker starts."""

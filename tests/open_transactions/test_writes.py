@@ -1,0 +1,153 @@
+"""On PostgreSQL, each write stays open for longer than a lease, on calls in all states and both kinds of queue."""
+
+import time
+from collections import Counter
+from contextlib import ExitStack
+from itertools import product
+
+import pytest
+from sqlalchemy.orm import Session
+
+from tests.databases import empty_database
+from tests.open_transactions.application import LEASE, QUEUES, Application, until
+from tests.open_transactions.states import RESTING, STATES, is_parked, signal, succeed_meanwhile
+from tests.open_transactions.writes import WRITES, Write
+
+CALLS_IN_EACH_STATE = 2
+QUICK = ("cancel", "sync", "rollback")
+CASES = [
+    pytest.param(*case, marks=() if case == QUICK else pytest.mark.slow)
+    for case in product(WRITES, ["sync", "async"], ["commit", "rollback"])
+]
+
+
+@pytest.fixture
+def app(kind, tmp_path):
+    scripts = {name: state.script for name, state in STATES.items()} | {"first": succeed_meanwhile}
+    with empty_database("postgresql", tmp_path) as engine:
+        yield Application(engine, scripts, is_async=kind == "async")
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(("name", "kind", "ending"), CASES)
+def test_an_open_transaction_holds_back_only_the_calls_that_it_has_touched(app, name, ending):
+    write = WRITES[name]
+    touched, firsts = [], []
+    if states := (set(RESTING) - {"ready"}).intersection(write.states):
+        with app.working():
+            touched += prepare(app, write, states, firsts)
+        for queue in QUEUES:  # a write to a whole queue would hold back the schedule of a remaining tick
+            app.tasks.cancel_all(app.engine, task=f"{queue}_tick")
+    touched += prepare(app, write, {"ready"}, firsts)
+
+    with Session(app.engine) as session, ExitStack() as stack:
+        apply(app, session, write, touched)
+        worker = stack.enter_context(app.working())
+        for let_go in (app.has_written.set, app.has_ended.set, session.rollback):
+            stack.callback(let_go)
+        live = prepare(app, write, set(write.states) - set(RESTING), firsts)
+        apply(app, session, write, live)
+        app.has_written.set()
+
+        running = check_that_other_calls_go_on(app)
+        assert worker.is_healthy
+
+        getattr(session, ending)()
+        app.has_ended.set()
+        for queue in write.queues:
+            write.afterwards(app, queue)
+        unchanged = Write(write.apply)
+        check_ends(app, touched + live, write if ending == "commit" else unchanged)
+        expect(app, firsts + running, "succeeded")
+    assert [call.name for call in firsts + running if app.runs[call.name] != 1] == []
+    check_effects(app, touched + live, write if ending == "commit" else unchanged)
+
+
+def prepare(app, write, states, firsts):
+    """Return calls that have reached these states. The calls for which they wait are added to `firsts`."""
+    calls = []
+    for (name, state), queue in product(STATES.items(), write.queues):
+        if name not in states or queue not in state.queues:
+            continue
+        options = {}
+        if state.behind:
+            firsts.append(app.send(queue, state.task, "first", f"before {name}", key=name))
+            until("the first call starts", lambda: [call.name for call in firsts if not app.runs[call.name]])
+            options = state.behind(firsts[-1])
+        for number in range(CALLS_IN_EACH_STATE):
+            calls.append(app.send(queue, state.task, name, f"{name} {number}", key=name, **options))
+    until("calls reach their states", lambda: [c.name for c in calls if not STATES[c.state].is_reached(app, c)])
+    return calls
+
+
+def apply(app, session, write, calls):
+    for queue in QUEUES:
+        if of_queue := [call for call in calls if call.queue == queue]:
+            write.apply(app, session, queue, of_queue)
+
+
+def expect(app, calls, state):
+    def others():
+        states = app.states()
+        return {call.name: states.get(call.ref) for call in calls if states.get(call.ref) != state}
+
+    until(f"the state is {state}", others)
+
+
+def check_that_other_calls_go_on(app):
+    """Unrelated calls start, time out, wake and keep their leases, and schedules tick. Returns those that still run."""
+
+    def send(task, state, **options):
+        return [app.send(queue, task, state, f"other {task} {state}", **options) for queue in QUEUES]
+
+    running = send("atomic", "running")
+    until("other calls start", lambda: [call.name for call in running if not app.runs[call.name]])
+    leases_end = time.monotonic() + LEASE
+
+    late, waiting = send("hasty", "running"), send("workflow", "waiting")
+    others = send("workflow", "sleeping") + send("atomic", "failing") + send("limited", "ready", key="limited")
+    others.append(app.send("plain", "atomic", "ready", "other dependent", after=[call.ref for call in waiting]))
+    until("other calls park", lambda: [call.name for call in waiting if not is_parked(app, call)])
+    for call in waiting:
+        signal(app, call)
+    expect(app, late, "dead")
+    expect(app, waiting + others, "succeeded")
+
+    time.sleep(max(0, leases_end - time.monotonic()))
+    ticks = app.ticks.copy()
+    # The claims of these calls would also take each call whose lease has expired.
+    expect(app, send("bare", "ready"), "succeeded")
+    until("schedules tick", lambda: [queue for queue in QUEUES if app.ticks[queue] == ticks[queue]])
+    assert [app.runs[call.name] for call in running] == [1, 1], "an unrelated call has lost its lease"
+    return running
+
+
+def end_of(call, write):
+    ends = {"cancelled": write.cancels, None: write.deletes, "dead": write.kills}
+    return next((end for end, states in ends.items() if call.state in states), "succeeded")
+
+
+def check_ends(app, calls, write):
+    for call in calls:
+        if (free := STATES[call.state].free) and end_of(call, write) == "succeeded" and call.state not in write.frees:
+            free(app, call)
+    for end in {end_of(call, write) for call in calls}:
+        expect(app, [call for call in calls if end_of(call, write) == end], end)
+    until("new calls take effect", lambda: expected_effects(calls, write) - app.committed_effects())
+
+
+def expected_effects(calls, write):
+    effects = Counter()
+    for call in calls:
+        if STATES[call.state].task != "bare":
+            effects[call.name, "new" if call.state in write.replaces else "old"] += end_of(call, write) == "succeeded"
+            effects[call.name, "new"] += call.state in write.adds
+    return +effects
+
+
+def check_effects(app, calls, write):
+    names = {call.name for call in calls}
+    effects = {effect: count for effect, count in app.committed_effects().items() if effect[0] in names}
+    assert effects == dict(expected_effects(calls, write))
+    most = {call.name: STATES[call.state].runs for call in calls if call.state not in write.repeats}
+    assert [name for name, runs in most.items() if runs and app.runs[name] > runs] == [], "calls have run again"

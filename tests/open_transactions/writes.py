@@ -1,0 +1,140 @@
+"""The public writes that an application can leave uncommitted. A new write is one entry of `WRITES`."""
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+
+import qstore
+from tests.open_transactions.states import RESTING, STATES
+
+ALL = frozenset(STATES)
+WITH_KEY = frozenset({"ready", "limited", "later in its group"})
+"""States in which a call still has its `unique` key."""
+
+
+@dataclass
+class Write:
+    """A write, and the states of the calls that its commit changes. All other calls must succeed once."""
+
+    apply: Callable
+    """Takes the application, the session, a queue's name and calls of this queue."""
+    states: Collection = ALL
+    queues: Collection = ("plain", "ordered")
+    cancels: Collection = ()
+    deletes: Collection = ()
+    kills: Collection = ()
+    frees: Collection = ()
+    repeats: Collection = ()
+    replaces: Collection = ()
+    adds: Collection = ()
+    afterwards: Callable = lambda app, queue: None
+
+
+def each(write):
+    return lambda app, session, queue, calls: [write(app, session, call) for call in calls]
+
+
+def on_queue(write):
+    return lambda app, session, queue, calls: write(app.repository(session, queue), [call.id for call in calls])
+
+
+def claimed(write):
+    """Claim the ready calls in the transaction, and pass the repository and the leases to `write`."""
+
+    def apply(app, session, queue, calls):
+        store = app.repository(session, queue)
+        leases = store.claim_many("request", 10, 1) if queue == "ordered" else store.receive(10, visibility_timeout=1)
+        assert len(leases) == len(calls)
+        write(store, leases)
+
+    return apply
+
+
+def each_claimed(method, *args):
+    return claimed(lambda store, leases: [getattr(store, method)(lease, *args) for lease in leases])
+
+
+def new(call):
+    return call.arguments | {"version": "new"}
+
+
+def send_unique(**options):
+    return each(lambda app, session, call: call.task.options(unique=call.name, **options).send(session, **new(call)))
+
+
+def message(call):
+    fields = {"kind": call.task.name, "data": new(call)}
+    return qstore.Event(**fields) if call.queue == "ordered" else fields
+
+
+def publish(app, session, queue, calls):
+    store, (first, *others) = app.repository(session, queue), calls
+    if queue == "ordered":
+        store.publish(first.name, message(first))
+        store.publish_many((call.name, message(call)) for call in others)
+    else:
+        store.send(message(first))
+        store.send_many(map(message, others))
+
+
+def write_keys(app, session, call):
+    kv = app.tasks.stores.localkv(session)
+    kv.put(call.name, b"1", ttl=0.1)
+    kv.increment("requests")
+    kv.compare_and_set(f"cart {call.name}", None, b"1")
+    kv.delete(f"cart {call.name}")
+    kv.purge_expired()
+
+
+def all_in_state(method):
+    def apply(app, session, queue, calls):
+        for state in dict.fromkeys(call.state for call in calls):
+            getattr(app.tasks, method)(session, queue=queue, arguments={"state": state})
+
+    return apply
+
+
+READY = {"ready"}
+
+WRITES = {
+    "cancel": Write(each(lambda app, session, call: app.tasks.cancel(session, call.ref)), cancels=ALL),
+    "cancel_all": Write(all_in_state("cancel_all"), cancels=ALL),
+    "retry_all": Write(all_in_state("retry_all"), frees={"dead", "delayed"}),
+    "signal": Write(each(lambda app, session, call: app.tasks.signal(session, call.name)), frees={"waiting"}),
+    "send": Write(each(lambda app, session, call: call.task.send(session, **new(call))), adds=ALL),
+    "send_many": Write(each(lambda app, session, call: call.task.send_many(session, [new(call)])), adds=ALL),
+    "send_on_commit": Write(each(lambda app, session, call: call.task.send_on_commit(session, **new(call))), adds=ALL),
+    "after": Write(
+        each(lambda app, session, call: call.task.options(after=call.ref).send(session, **new(call))),
+        queues=["plain"],
+        adds=ALL,
+    ),
+    "unique": Write(send_unique(), adds=ALL - WITH_KEY),
+    "replace": Write(send_unique(replace=True), replaces=WITH_KEY, adds=ALL - WITH_KEY),
+    "debounce": Write(
+        send_unique(replace=True, delay=0.1, max_delay=1), queues=["plain"], replaces=WITH_KEY, adds=ALL - WITH_KEY
+    ),
+    "publish": Write(publish, adds=ALL),
+    "rewrite": Write(
+        each(lambda app, session, call: app.repository(session, call.queue).rewrite(call.id, message(call))),
+        states={"ready", "later in its group", "running", "succeeding", "failing", "delayed", "dead"},
+        replaces=WITH_KEY,
+    ),
+    "delete": Write(on_queue(lambda store, ids: list(map(store.delete, ids))), deletes=ALL - {"dead"}),
+    "release": Write(on_queue(lambda store, ids: list(map(store.release, ids))), frees={"delayed"}, repeats=ALL),
+    "make_due": Write(on_queue(lambda store, ids: store.make_due(ids)), frees={"delayed"}),
+    "redrive": Write(on_queue(lambda store, ids: store.redrive(ids)), frees={"dead"}),
+    "delete_dead_letters": Write(on_queue(lambda store, ids: store.delete_dead_letters(ids)), deletes={"dead"}),
+    # With a running worker, `purge` and the claims would also touch the ticks.
+    "purge": Write(on_queue(lambda store, ids: store.purge()), RESTING, ["plain"], deletes=ALL - {"dead"}),
+    "ack": Write(each_claimed("ack"), READY, deletes=ALL),
+    "ack_many": Write(claimed(lambda store, leases: store.ack_many(leases)), READY, deletes=ALL),
+    "nack": Write(each_claimed("nack"), READY),
+    "give_back": Write(each_claimed("give_back"), READY),
+    "extend": Write(each_claimed("extend", 2), READY),
+    "dead_letter": Write(each_claimed("dead_letter"), READY, kills=ALL),
+    "pause": Write(
+        on_queue(lambda store, ids: (store.resume(), store.pause())),
+        afterwards=lambda app, queue: app.repository(app.engine, queue).resume(),
+    ),
+    "localkv": Write(each(write_keys)),
+}
