@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from tests.databases import empty_database
 from tests.open_transactions.application import LEASE, QUEUES, Application, until
-from tests.open_transactions.states import RESTING, STATES, is_parked, signal, succeed_meanwhile
+from tests.open_transactions.states import RESTING, STATES, has_started, is_parked, signal, succeed_meanwhile
 from tests.open_transactions.writes import WRITES, Write
 
 CALLS_IN_EACH_STATE = 2
@@ -50,6 +50,8 @@ def test_an_open_transaction_holds_back_only_the_calls_that_it_has_touched(app, 
         app.has_written.set()
 
         running = check_that_other_calls_go_on(app)
+        untouched = [call for call in firsts if not (write.locks_groups and call.task.name == "ordered_grouped")]
+        expect(app, untouched, "succeeded")
         assert worker.is_healthy
 
         getattr(session, ending)()
@@ -59,7 +61,7 @@ def test_an_open_transaction_holds_back_only_the_calls_that_it_has_touched(app, 
         unchanged = Write(write.apply)
         check_ends(app, touched + live, write if ending == "commit" else unchanged)
         expect(app, firsts + running, "succeeded")
-    assert [call.name for call in firsts + running if app.runs[call.name] != 1] == []
+    assert [call.name for call in untouched + running if app.runs[call.name] != 1] == []
     check_effects(app, touched + live, write if ending == "commit" else unchanged)
 
 
@@ -149,5 +151,7 @@ def check_effects(app, calls, write):
     names = {call.name for call in calls}
     effects = {effect: count for effect, count in app.committed_effects().items() if effect[0] in names}
     assert effects == dict(expected_effects(calls, write))
-    most = {call.name: STATES[call.state].runs for call in calls if call.state not in write.repeats}
+    # When a long lock ends, a claim can beat the renewal of the expired lease. Only the effects are then certain.
+    certain = [c for c in calls if STATES[c.state].is_reached is not has_started or end_of(c, write) != "succeeded"]
+    most = {call.name: STATES[call.state].runs for call in certain}
     assert [name for name, runs in most.items() if runs and app.runs[name] > runs] == [], "calls have run again"

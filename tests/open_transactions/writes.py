@@ -23,9 +23,10 @@ class Write:
     deletes: Collection = ()
     kills: Collection = ()
     frees: Collection = ()
-    repeats: Collection = ()
     replaces: Collection = ()
     adds: Collection = ()
+    locks_groups: bool = True
+    """Whether a write to a later call of a group may hold back its running call."""
     afterwards: Callable = lambda app, queue: None
 
 
@@ -96,8 +97,10 @@ def all_in_state(method):
 READY = {"ready"}
 
 WRITES = {
-    "cancel": Write(each(lambda app, session, call: app.tasks.cancel(session, call.ref)), cancels=ALL),
-    "cancel_all": Write(all_in_state("cancel_all"), cancels=ALL),
+    "cancel": Write(
+        each(lambda app, session, call: app.tasks.cancel(session, call.ref)), cancels=ALL, locks_groups=False
+    ),
+    "cancel_all": Write(all_in_state("cancel_all"), cancels=ALL, locks_groups=False),
     "retry_all": Write(all_in_state("retry_all"), frees={"dead", "delayed"}),
     "signal": Write(each(lambda app, session, call: app.tasks.signal(session, call.name)), frees={"waiting"}),
     "send": Write(each(lambda app, session, call: call.task.send(session, **new(call))), adds=ALL),
@@ -120,7 +123,7 @@ WRITES = {
         replaces=WITH_KEY,
     ),
     "delete": Write(on_queue(lambda store, ids: list(map(store.delete, ids))), deletes=ALL - {"dead"}),
-    "release": Write(on_queue(lambda store, ids: list(map(store.release, ids))), frees={"delayed"}, repeats=ALL),
+    "release": Write(on_queue(lambda store, ids: list(map(store.release, ids))), frees={"delayed"}),
     "make_due": Write(on_queue(lambda store, ids: store.make_due(ids)), frees={"delayed"}),
     "redrive": Write(on_queue(lambda store, ids: store.redrive(ids)), frees={"dead"}),
     "delete_dead_letters": Write(on_queue(lambda store, ids: store.delete_dead_letters(ids)), deletes={"dead"}),
