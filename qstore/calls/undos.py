@@ -1,0 +1,44 @@
+"""The stored form of undos: which steps have one, whether they have begun, and whether the call was cancelled."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from qstore.calls.steps import Checkpoint
+
+UNDOS = Checkpoint("qstore:undos", "undoable")
+"""A marker row of a call that has begun a step with an undo.
+
+`cancel` changes its kind to `cancelling`. Once the undos have begun, its `result` is the call's error as a JSON string,
+which is empty after a cancellation. Only a transaction that has locked the call's message changes this row.
+"""
+
+HAS_UNDO = '{"undo": true, '
+"""The beginning of the stored result of a step with an undo."""
+
+
+def undo_name(step: str) -> str:
+    """Return the name of the step that undoes this step."""
+    return f"undo:{step}"
+
+
+def has_undo(checkpoint: Checkpoint) -> bool:
+    """Whether this is a finished step with an undo."""
+    return checkpoint.kind == "step" and (checkpoint.result or "").startswith(HAS_UNDO)
+
+
+def pending_undos(checkpoints: Iterable[Checkpoint]) -> list[str]:
+    """Return the names of the finished steps whose undos have not finished, newest first."""
+    finished = {each.name: each for each in checkpoints if each.kind == "step"}
+    pending = (name for name, each in finished.items() if has_undo(each) and undo_name(name) not in finished)
+    return sorted(pending, key=lambda name: finished[name].started_at, reverse=True)
+
+
+def is_cancelling(checkpoints: Iterable[Checkpoint]) -> bool:
+    """Whether the call was cancelled, and ends as `cancelled` after its undos."""
+    return any(each.kind == "cancelling" for each in checkpoints)
+
+
+def is_undoing(checkpoints: Iterable[Checkpoint]) -> bool:
+    """Whether the call runs no ordinary step any more, because it was cancelled or its undos have begun."""
+    return any(each.kind == "cancelling" or (each.kind == "undoable" and each.result) for each in checkpoints)
