@@ -13,7 +13,10 @@ from qstore.errors import short_repr
 _USE_UNDO = "use steps.options(undo=...)"
 
 HANDLED_ERRORS = """
-    SELECT message_id, name FROM {steps} AS failed WHERE queue = :queue AND kind = 'forgotten error'"""
+    SELECT message_id, name FROM {steps} AS failed WHERE queue = :queue AND kind = 'forgotten error'
+       AND replace(result, '"is_handled": false', '') = result
+       AND NOT EXISTS (SELECT 1 FROM {steps} WHERE queue = failed.queue AND message_id = failed.message_id
+                                               AND kind IN ('undoable', 'cancelling'))"""
 """Selects the failed steps of a queue that a retry would call again, although a compensation may have run."""
 
 

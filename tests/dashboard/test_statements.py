@@ -15,8 +15,10 @@ MOST = 12
 
 NEEDS_MORE = {
     "queue?name=orders&group=a": 17,
-    "message?queue=mails&id=1": 16,
-    "message?queue=orders&id=2": 18,
+    "message?queue=mails&id=1": 17,
+    "message?queue=mails&id=2": 13,
+    "call?ref=mails:2": 13,
+    "message?queue=orders&id=2": 19,
     "calls": 19,
 }
 """A comment in the code of each of these pages says why."""

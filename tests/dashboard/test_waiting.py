@@ -11,6 +11,7 @@ from sqlalchemy.orm import sessionmaker
 
 import qstore
 from qstore import steps
+from qstore.calls.recovery import Recovery
 from qstore.dashboard.pages.timeline import timeline
 from qstore.explore import doctor
 from tests.dashboard.reading import browsing
@@ -218,6 +219,6 @@ def test_the_bars_of_a_timeline_have_the_proportions_of_the_times(engine):
         qstore.StepStatus("slow", "step", start, start + 33 * second),
         qstore.StepStatus("open", "sleep", start + 33 * second, None),
     ]
-    bars = timeline(tasks.status(engine, refund.send(engine)), taken, start + 99 * second)
+    bars = timeline(tasks.status(engine, refund.send(engine)), taken, Recovery([], is_dead=False), start + 99 * second)
     found = [(bar.state, bar.seconds, bar.x, bar.width) for bar in bars]
     assert found == [("done", 0, 0, 1), ("done", 33, 0, 34), ("sleeping", 66, 33, 67)]

@@ -120,6 +120,7 @@ def test_a_result_has_the_return_type_of_its_task(engine: Engine) -> None:
         assert assert_type(await receipt.result(awaited, of_sync), str) == "receipt 1"
         assert assert_type(await notify.result(awaited, of_async.ref, timeout=1), int) == 2
         assert_type(await tasks.status(awaited, of_sync), CallStatus | None)
+        assert_type(await tasks.retry(awaited, of_sync, from_step="first"), bool)
         assert_type(await tasks.cancel(awaited, of_sync), bool)
         await awaited.dispose()
 
@@ -127,6 +128,7 @@ def test_a_result_has_the_return_type_of_its_task(engine: Engine) -> None:
     assert assert_type(receipt.result(engine, of_sync.ref, timeout=1), str) == "receipt 1"
     assert assert_type(notify.result(engine, of_async), int) == 2
     assert_type(tasks.status(engine, of_sync), CallStatus | None)
+    assert_type(tasks.retry(engine, of_sync, failed_steps=True), bool)
     assert_type(tasks.cancel(engine, of_sync), bool)
 
 

@@ -1,0 +1,101 @@
+"""What the checkpoints of an unfinished call mean for an operator: its failed steps, its undos, and how to retry it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from qstore.calls import undos
+from qstore.calls.steps import Checkpoint, failed_steps
+from qstore.errors import InvalidInput, short_repr
+
+MOST_NAMED = 10
+"""The most steps that a sentence names."""
+
+
+class Recovery:
+    """The state of a call's steps, and the rules for `from_step` and `failed_steps`."""
+
+    def __init__(self, checkpoints: Iterable[Checkpoint], *, is_dead: bool) -> None:
+        rows = sorted(checkpoints, key=lambda each: (each.started_at, each.name))
+        self.steps = {each.name: each for each in rows if not each.is_marker}
+        self.is_dead = is_dead
+        self.is_cancelling, self.is_undoing = undos.is_cancelling(rows), undos.is_undoing(rows)
+        self.pending_undos = undos.pending_undos(rows)
+        self.failed_steps = [each.name for each in failed_steps(rows)] if is_dead and not self.is_undoing else []
+        """The steps that a retry with `failed_steps` would call again."""
+        can_run = set(map(undos.undo_name, self.pending_undos) if self.is_undoing else self.steps)
+        self.retrying = [each.name for each in rows if each.waits_for_retry and each.name in can_run and not is_dead]
+        """The steps that have failed, and get another attempt."""
+        undone = (each for each in rows if undos.has_undo(each) and undos.undo_name(each.name) in self.steps)
+        self._first_undone = next(undone, None)
+
+    def refusal(self, from_step: str) -> str | None:
+        """Return why the dead call cannot be retried from this step, or None if it can."""
+        if self.is_cancelling:
+            return "the call was cancelled, so its steps cannot run again. A plain retry continues its undos"
+        if from_step not in self.steps:
+            expected = f"one of the stored steps {_listed(list(self.steps))}" if self.steps else "a stored step"
+            return f"expected {expected}, found {short_repr(from_step)}. A plain retry runs the steps that are missing"
+        start, undone = self.steps[from_step].started_at, self._first_undone
+        if undone is not None and undone.started_at < start:
+            name = short_repr(undone.name)
+            if undone.name in self.pending_undos:
+                return f"the earlier step {name} may be partly undone. A plain retry continues the undos"
+            return f"the earlier step {name} was undone, and would not run again. Retry from {name}"
+        if self.pending_undos and self.steps[self.pending_undos[0]].started_at >= start:
+            advice = "A plain retry continues the undos" if self.is_undoing else "Name a later step, or cancel the call"
+            return f"the step {short_repr(self.pending_undos[0])} would lose its pending undo. {advice}"
+        return None
+
+    def steps_from(self, from_step: str) -> list[str]:
+        """Return the steps that a retry from this step deletes. Raises InvalidInput if that retry is refused."""
+        if (refusal := self.refusal(from_step)) is not None:
+            raise InvalidInput("from_step", refusal)
+        return [name for name, each in self.steps.items() if each.started_at >= self.steps[from_step].started_at]
+
+    def errors_to_forget(self) -> list[str]:
+        """Return `failed_steps`. Raises InvalidInput once undoing has begun."""
+        if self.is_undoing:
+            advice = "A plain retry continues the undos" if self.restart is None else "Retry it with from_step"
+            raise InvalidInput("failed_steps", f"the call has begun to undo its steps. {advice}")
+        return self.failed_steps
+
+    @property
+    def restart(self) -> str | None:
+        """The step from which to retry a dead call whose undos have all finished."""
+        first = self._first_undone
+        return first.name if self.is_dead and first is not None and self.refusal(first.name) is None else None
+
+    def notes(self) -> list[str]:
+        """Return the sentences that tell an operator what happens next, or what to do."""
+        notes = []
+        if self.is_cancelling:
+            notes.append("A cancellation is pending: the call ends as cancelled after its undos.")
+        for name in self.retrying:
+            failures = self.steps[name].field("failures")
+            times = "once" if failures == 1 else f"{failures:,} times"
+            notes.append(f"The step {short_repr(name)} has failed {times}, and gets another attempt.")
+        if self.pending_undos:
+            notes.append(f"Pending undos: {_listed(self.pending_undos)}. {self._about_undos()}")
+        if self.restart is not None:
+            advice = f"To run them again, retry it from the step {short_repr(self.restart)}"
+            notes.append(f"The call has undone its steps, so a plain retry runs no step. {advice}.")
+        if self.failed_steps:
+            notes.append(
+                f"Failed steps: {_listed(self.failed_steps)}. The task has caught their errors, so a plain retry does"
+                " not call them again. Unless a later step was their fallback, retry the call with --failed-steps, or"
+                " with failed_steps=True."
+            )
+        return notes
+
+    def _about_undos(self) -> str:
+        if not self.is_undoing:
+            return "They run if the call is cancelled, or if an error of the task makes it dead."
+        if self.is_dead:
+            return "Retry the call to continue them, or cancel it to skip them."
+        return "They run in this order, and no other step begins."
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = f" and {len(names) - MOST_NAMED:,} more" if len(names) > MOST_NAMED else ""
+    return ", ".join(map(short_repr, names[:MOST_NAMED])) + more
