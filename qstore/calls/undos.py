@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from qstore.calls.steps import Checkpoint
+from qstore.calls.steps import Checkpoint, Steps
+from qstore.calls.stored import StoredCall
+from qstore.calls.stores import CallStores
 
 UNDOS = Checkpoint("qstore:undos", "undoable")
 """A marker row of a call that has begun a step with an undo.
@@ -25,6 +27,16 @@ def undo_name(step: str) -> str:
 def has_undo(checkpoint: Checkpoint) -> bool:
     """Whether this is a finished step with an undo."""
     return checkpoint.kind == "step" and (checkpoint.result or "").startswith(HAS_UNDO)
+
+
+def with_undo(step: Checkpoint) -> Checkpoint:
+    """Return the checkpoint of a finished step, marked as having an undo."""
+    return step._replace(result=HAS_UNDO + (step.result or "").removeprefix("{"))
+
+
+def marker_of(stores: CallStores, call: StoredCall) -> Checkpoint | None:
+    """Read the row `UNDOS` of a call. A call without `started_at` has none, unless it is in its first run."""
+    return Steps(stores).named(call.queue, [call.id], UNDOS.name).get(call.id)
 
 
 def pending_undos(checkpoints: Iterable[Checkpoint]) -> list[str]:

@@ -20,7 +20,7 @@ from pydantic import BaseModel, ValidationError
 from sqlalchemy import create_engine
 
 import qstore
-from qstore.tasks import kept_errors
+from qstore.tasks.steps import kept_errors
 from tests.tasks.workflows import failing, pass_sleeps, state_of, workflow
 
 

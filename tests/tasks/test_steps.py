@@ -209,7 +209,7 @@ def changed(session, *, flushes):
     ],
 )
 def test_a_mistake_is_named(each_database, body, reason, monkeypatch):
-    monkeypatch.setattr("qstore.tasks.steps.MOST_STEPS", 3)
+    monkeypatch.setattr("qstore.tasks.steps.log.MOST_STEPS", 3)
 
     @each_database.task(atomic=False, max_attempts=1)
     def work(session: Session) -> None:

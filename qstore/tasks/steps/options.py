@@ -1,0 +1,115 @@
+"""`StepOptions`, and the way from the public functions to the `StepLog` of the running task."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Awaitable, Callable
+from typing import Any, ParamSpec, TypedDict, TypeVar, overload
+
+from sqlalchemy.util import await_only, greenlet_spawn
+
+from qstore.errors import InvalidType
+from qstore.tasks.running import current_call
+from qstore.tasks.steps import StepMisuse
+from qstore.tasks.steps.log import StepLog
+from qstore.tasks.steps.undos import Undo
+from qstore.validation import Seconds
+from qstore.worker.handler import current_session
+from qstore.worker.rules import Errors, MessageOptions
+from qstore.worker.sessions.base import sync_session
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class RetryOptions(TypedDict, total=False):
+    """The options of a task that a step can replace."""
+
+    max_attempts: int | None
+    retry_delay: Seconds | Callable[[int], Seconds]
+    retry_on: Errors
+
+
+class StepOptions:
+    """Runs steps with retries and an undo. `steps.options` returns it, and any number of steps can share it."""
+
+    def __init__(self, retries: MessageOptions | None, undo: Undo | None) -> None:
+        self._retries, self._undo = retries, undo
+
+    def run(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a function as a step with these options, and with the rules of `steps.run`.
+
+        Args:
+            name: Identifies the step in later runs, in at most 500 bytes. It can occur only once in a run.
+            function: A sync function.
+            *args: The positional arguments of the function.
+            **kwargs: The keyword arguments of the function.
+
+        Returns:
+            The result of the function, decoded from its stored form also in the first run.
+
+        Raises:
+            Exception: The exception of the step's last attempt. Unless the task catches it, the call is dead at once.
+        """
+        if inspect.iscoroutinefunction(self._undo):
+            raise InvalidType.of("undo", self._undo, "a sync function. Or await run_async")
+        if not callable(function) or inspect.iscoroutinefunction(function):
+            raise InvalidType.of(
+                "function", function, "a sync function, and then its arguments. Or await steps.run_async"
+            )
+        if (log := step_log(is_async=False)) is None:
+            return function(*args, **kwargs)
+        result: R = log.run(name, function, lambda: function(*args, **kwargs), self._retries, self._undo)
+        return result
+
+    @overload
+    async def run_async(
+        self, name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
+    @overload
+    async def run_async(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    async def run_async(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Run a function as a step of an async task with these options, and with the rules of `steps.run_async`.
+
+        Args:
+            name: Identifies the step in later runs, in at most 500 bytes. It can occur only once in a run.
+            function: An async function, or a sync one, which runs in the event loop.
+            *args: The positional arguments of the function.
+            **kwargs: The keyword arguments of the function.
+
+        Returns:
+            The result of the function, decoded from its stored form also in the first run.
+
+        Raises:
+            Exception: The exception of the step's last attempt. Unless the task catches it, the call is dead at once.
+        """
+        if not callable(function):
+            raise InvalidType.of("function", function, "a function, and then its arguments")
+
+        def call() -> Any:
+            return await_only(value) if inspect.isawaitable(value := function(*args, **kwargs)) else value
+
+        if (log := step_log(is_async=True)) is None:
+            return await greenlet_spawn(call)
+        return await greenlet_spawn(log.run, name, function, call, self._retries, self._undo)
+
+
+def step_log(*, is_async: bool) -> StepLog | None:
+    """Return the `StepLog` of the running task, or None if the task was called directly."""
+    if (call := current_call.get(None)) is None:
+        return None
+    task = f"the task {call.task.name}"
+    if call.is_atomic:
+        raise StepMisuse(f"steps commit on their way, but {task} is atomic. Give it atomic=False")
+    if not call.has_session:
+        raise StepMisuse(
+            f"steps need a session, but {task} is sync and its worker is async. Make the task async and await its"
+            " steps, or give its queue a worker with a sessionmaker"
+        )
+    if ((sync := sync_session(session := current_session())) is not session) != is_async:
+        advice = "Use steps.run, sleep and wait" if is_async else "Await steps.run_async, sleep_async and wait_async"
+        raise StepMisuse(f"{task} is {'not ' if is_async else ''}async. {advice}")
+    log = call.steps(sync)
+    log.handled = sys.exception()
+    return log
