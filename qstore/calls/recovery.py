@@ -81,11 +81,7 @@ class Recovery:
             advice = f"To run them again, retry it from the step {short_repr(self.restart)}"
             notes.append(f"The call has undone its steps, so a plain retry runs no step. {advice}.")
         if self.failed_steps:
-            notes.append(
-                f"Failed steps: {_listed(self.failed_steps)}. The task has caught their errors, so a plain retry does"
-                " not call them again. Unless a later step was their fallback, retry the call with --failed-steps, or"
-                " with failed_steps=True."
-            )
+            notes.append(about_failed_steps(self.failed_steps))
         return notes
 
     def _about_undos(self) -> str:
@@ -94,6 +90,15 @@ class Recovery:
         if self.is_dead:
             return "Retry the call to continue them, or cancel it to skip them."
         return "They run in this order, and no other step begins."
+
+
+def about_failed_steps(names: Sequence[str]) -> str:
+    """Return the advice for a dead call that has kept the errors of these steps."""
+    return (
+        f"Failed steps: {_listed(names)}. The task has caught their errors, so a plain retry does"
+        " not call them again. Unless a later step was their fallback, retry the call with --failed-steps, or"
+        " with failed_steps=True."
+    )
 
 
 def _listed(names: Sequence[str]) -> str:
