@@ -11,7 +11,7 @@ import pytest
 
 import qstore
 from tests.tasks.application import message
-from tests.tasks.workflows import pass_sleeps, workflow
+from tests.tasks.workflows import pass_sleeps, step_with, workflow
 
 
 class Video:
@@ -78,7 +78,33 @@ async def swallows_a_sleep(flow):
         await sleeps(flow)
 
 
-ENDINGS = fails, sleeps, waits_in_vain, fails_in_a_step, catches, replays_an_error, cleans_up, swallows_a_sleep
+async def retries_a_step(flow):
+    await step_with(flow, max_attempts=2)("upload", upload)
+
+
+async def is_undone(flow):
+    await step_with(flow, undo=str)("reserve", int)
+    await fails_in_a_step(flow)
+
+
+async def fails_in_an_undo(flow):
+    await step_with(flow, undo=lambda _: upload())("reserve", int)
+    upload()
+
+
+ENDINGS = (
+    fails,
+    sleeps,
+    waits_in_vain,
+    fails_in_a_step,
+    catches,
+    replays_an_error,
+    cleans_up,
+    swallows_a_sleep,
+    retries_a_step,
+    is_undone,
+    fails_in_an_undo,
+)
 
 
 @pytest.mark.parametrize("middleware", [(), (Surrounding(),)], ids=["plain", "middleware"])

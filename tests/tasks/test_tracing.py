@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 import qstore
 from qstore.tracing import instrument
 from tests.tasks.application import BOTH_KINDS, Application, Note
-from tests.tasks.workflows import pass_sleeps, workflow
+from tests.tasks.workflows import pass_sleeps, step_with, workflow
 
 
 class Spans:
@@ -131,3 +131,17 @@ def test_tasks_run_without_propagators(each_app: Application, monkeypatch: pytes
     each_app.recorder().send(each_app.engine, "ran")
     assert (each_app.drain(), each_app.calls) == (1, ["ran"])
     assert [span.parent for span in spans.named("process default")] == [None]
+
+
+def test_the_undos_of_a_cancelled_call_are_no_error(app):
+    spans = Spans(app)
+
+    @workflow(app)
+    async def travel(flow):
+        await step_with(flow, undo=app.calls.append)("flight", app.tasks.cancel, app.engine, call)
+
+    call = travel.send(app.engine)
+    app.drain()
+
+    assert app.calls == [True]
+    assert [span.status.status_code for span in spans.named("process default")] == [StatusCode.UNSET]

@@ -52,6 +52,12 @@ def workflow(app, **options):
     return register
 
 
+def step_with(flow, **options):
+    """Return a function like `flow.run` for steps with these options."""
+    step = steps.options(**options)
+    return step.run_async if isinstance(flow.session, AsyncSession) else _awaitable(step.run)
+
+
 def failing(calls, name, error, times=1):
     """Return a function for a step. It adds its name to `calls`, and raises an error the first `times` times."""
 

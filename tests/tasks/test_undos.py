@@ -1,0 +1,292 @@
+"""The finished steps of a call are undone before the call is dead or cancelled."""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+
+import qstore
+from qstore import steps
+from qstore.tasks.steps.log import StepLog
+from tests.tasks.application import BOTH_KINDS, Note, message, notes_in
+from tests.tasks.workflows import failing, pass_sleeps, state_of, step_with, workflow
+
+UNDONE = ["flight", "car", "no car", "no flight"]
+
+
+def trip(app, then, *, first=int, before_undo=str, queue="default", **options):
+    """Send a call that books a flight and a car, and awaits `then(flow)`. Each step and each undo adds a note."""
+
+    def book(name: str) -> str:
+        qstore.current_session().add(Note(text=name))
+        return name
+
+    def undo(name):
+        qstore.current_session().add(Note(text=f"no {name}"))
+        before_undo(name)
+
+    async def undo_async(name):
+        await asyncio.sleep(0)
+        undo(name)
+
+    @workflow(app, queue=queue, **{"max_attempts": 2} | options)
+    async def travel(flow):
+        if first():
+            return
+        for name in ("flight", "car"):
+            await step_with(flow, undo=undo_async if app.is_async else undo)(name, book, name)
+        await then(flow)
+
+    return (travel.options(group="a") if queue == "orders" else travel).send(app.engine)
+
+
+def no_rooms():
+    raise LookupError("no rooms")
+
+
+async def fails(flow):
+    await flow.run("hotel", no_rooms)
+
+
+async def sleeps(flow):
+    await flow.sleep("pause", 60)
+
+
+async def waits(flow):
+    await flow.wait("approval", "approved", 60)
+
+
+async def retries(flow):
+    await step_with(flow, retry_delay=60, undo=flow.note)("hotel", no_rooms)
+
+
+async def asks_for_retries(flow):
+    await flow.run("hotel", failing([], "hotel", qstore.Retry(60)))
+
+
+async def makes_a_mistake(flow):
+    await flow.run("car", int)
+
+
+async def cannot_commit(flow):
+    flow.note("car")
+
+
+async def writes(flow):
+    flow.note("confirmed")
+
+
+async def returns(flow):
+    pass
+
+
+def test_steps_are_undone_newest_first_after_the_last_attempt(each_app):
+    app = each_app
+
+    async def then(flow):
+        try:
+            await fails(flow)
+        finally:
+            app.calls.append("left")
+            flow.note("uncommitted")
+
+    call = trip(app, then, before_undo=app.calls.append)
+    for _ in range(2):  # the retry runs no step
+        app.drain()
+        assert (app.notes(), app.reasons()) == (UNDONE, ["LookupError: no rooms"])
+        app.tasks.retry(app.engine, call)
+
+    assert app.calls == ["left", "left", "car", "flight", "left"]
+
+
+@pytest.mark.parametrize("then", [waits, retries, asks_for_retries])
+def test_each_final_error_runs_the_undos(app, then):
+    call = trip(app, then)
+    pass_sleeps(app)
+
+    assert (app.notes(), state_of(app, call)) == (UNDONE, "dead")
+
+
+@pytest.mark.parametrize("is_continued", [True, False])
+def test_an_undo_that_fails_for_good_is_continued_or_skipped(each_app, is_continued):
+    app = each_app
+    refuse = failing(app.calls, "undo", OSError("down"), 3)
+    call = trip(app, fails, before_undo=lambda name: name == "flight" and refuse(), retry_on=())
+    app.drain()
+    assert (app.notes(), len(app.calls)) == (UNDONE[:3], 2)
+    assert app.reasons() == ["'undo:flight' has failed: OSError: down"]
+
+    assert (app.tasks.retry if is_continued else app.tasks.cancel)(app.engine, call)
+    app.drain()
+    assert (app.notes(), app.reasons()) == ((UNDONE, ["LookupError: no rooms"]) if is_continued else (UNDONE[:3], []))
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+@pytest.mark.parametrize("then", [sleeps, waits, retries, makes_a_mistake, cannot_commit])
+def test_cancel_undoes_a_waiting_or_dead_call(app, then, queue):
+    call = trip(app, then, queue=queue)
+    app.drain()
+    assert app.notes() == UNDONE[:2]
+
+    assert [app.tasks.cancel(app.engine, call) for _ in range(2)] == [True, False]
+    assert state_of(app, call) == "queued"
+    app.drain()
+    assert (app.notes(), state_of(app, call), app.rows_of_waiting()) == (UNDONE, "cancelled", {})
+
+
+@pytest.mark.parametrize("is_cancelled_first", [False, True])
+def test_after_a_crash_of_the_last_attempt_only_cancel_runs_the_undos(app, is_cancelled_first):
+    call = trip(app, sleeps, max_attempts=1)
+    app.drain()
+    app.clock.advance(61)
+    assert app.queue("default").receive(1)  # by a worker that crashes
+    if not is_cancelled_first:
+        app.clock.advance(3600)
+        app.drain()
+        assert (app.notes(), state_of(app, call)) == (UNDONE[:2], "dead")
+
+    assert app.tasks.cancel(app.engine, call)
+    app.clock.advance(3600)
+    app.drain()
+    assert (app.notes(), state_of(app, call)) == (UNDONE, "cancelled")
+
+
+def test_a_replay_that_misses_an_undo_names_its_step(each_app):
+    app = each_app
+    call = trip(app, sleeps, first=iter([False, True, False]).__next__)
+    app.drain()
+    app.tasks.cancel(app.engine, call)
+    app.drain()
+    assert "the step 'car' cannot be undone" in app.reasons()[0]
+
+    app.tasks.retry(app.engine, call)
+    app.drain()
+    assert (app.notes(), state_of(app, call)) == (UNDONE, "cancelled")
+
+
+def test_a_call_that_dies_before_its_stored_steps_can_go_on(app):
+    call = trip(app, sleeps, first=lambda: app.calls and no_rooms())
+    app.drain()
+    app.calls.append("broken")
+    pass_sleeps(app)
+    assert all(part in app.reasons()[0] for part in ("'car' cannot be undone", "no rooms"))
+
+    app.calls.clear()
+    app.tasks.retry(app.engine, call)
+    app.drain()
+    assert (app.notes(), state_of(app, call)) == (UNDONE[:2], "succeeded")
+
+
+def test_a_step_in_the_handler_of_a_forgotten_error_is_undone(app):
+    async def then(flow):
+        try:
+            await fails(flow)
+        except LookupError:
+            await step_with(flow, undo=app.calls.append)("tent", str, "tent")
+            raise
+
+    call = trip(app, then, retry_delay=60)
+    app.drain()
+    app.tasks.cancel(app.engine, call)
+    app.drain()
+
+    assert (app.calls, app.notes(), state_of(app, call)) == (["tent"], UNDONE, "cancelled")
+
+
+def test_a_running_step_finishes_and_is_undone_too(each_app):
+    app = each_app
+
+    def book() -> str:
+        app.calls += [app.tasks.cancel(app.engine, call), state_of(app, call), message().should_stop]
+        return "no hotel"
+
+    async def then(flow):
+        await step_with(flow, undo=app.calls.append)("hotel", book)
+        with suppress(BaseException):
+            await flow.run("mail", app.calls.append, "mail")
+
+    call = trip(app, then)
+    app.drain()
+
+    assert app.calls == [True, "running", False, "no hotel"]
+    assert (app.notes(), state_of(app, call)) == (UNDONE, "cancelled")
+
+
+@pytest.mark.parametrize("then", [returns, writes, sleeps, fails])
+def test_a_cancellation_just_before_the_outcome_is_stored_wins(each_app, monkeypatch, then):
+    app, finish = each_app, StepLog.finish
+
+    def finish_and_cancel(log):
+        try:
+            finish(log)
+        finally:
+            app.calls.append(app.tasks.cancel(app.engine, call))
+
+    monkeypatch.setattr(StepLog, "finish", finish_and_cancel)
+    call = trip(app, then, max_attempts=1)
+    app.drain()
+
+    assert (app.calls, app.notes(), state_of(app, call)) == ([True, False], UNDONE, "cancelled")
+
+
+def test_undos_obey_pauses_and_hold_back_other_calls_but_ignore_rates_and_deadlines(app):
+    refuse, limit = failing([], "undo", OSError), qstore.Limit(rate=1, period=3600)
+    call = trip(app, sleeps, before_undo=lambda _: refuse(), limit=limit, expires=10)
+    app.writer(queue="reports").options(after=[call]).send(app.engine, "next")
+    app.drain()
+    app.clock.advance(20)
+    app.queue("default").pause()
+    app.tasks.cancel(app.engine, call)
+    app.drain()
+    assert app.notes() == UNDONE[:2]
+
+    app.queue("default").resume()
+    app.drain()
+    assert app.notes() == [*UNDONE, "next"]
+
+
+def test_cancel_calls_cancels_only_the_new_calls(each_app):
+    app = each_app
+    later = app.recorder().options(delay=3600)
+    first, second, foreign = (later.send(app.engine) for _ in range(3))
+    results = {"one": first, "many": [second, replace(foreign, is_new=False)], "none": []}
+
+    @workflow(app)
+    async def parent(flow):
+        for name in results:
+            await step_with(flow, undo=steps.cancel_calls)(name, results.get, name)
+        await flow.wait_for("children", [first, second])
+
+    call = parent.send(app.engine)
+    app.drain()
+    app.tasks.cancel(app.engine, call)
+    app.drain()
+
+    assert [state_of(app, each) for each in (call, first, second, foreign)] == ["cancelled"] * 3 + ["queued"]
+
+
+def test_a_step_cannot_take_the_name_of_an_undo(app):
+    trip(app, lambda flow: flow.run("undo:car", int))
+    app.drain()
+
+    assert "Rename the step" in app.reasons()[0]
+
+
+@pytest.mark.parametrize(("then", "expected"), [(fails, UNDONE[:2]), (retries, UNDONE)])
+def test_drain_undoes_before_an_error_that_a_worker_would_not_retry(app, then, expected):
+    trip(app, then)
+    with app.sessions() as session:
+        with pytest.raises(LookupError):
+            app.tasks.drain(session)
+        assert notes_in(session) == expected
+
+
+def test_drain_undoes_a_cancelled_call(app):
+    call = trip(app, waits)
+    with app.sessions() as session:
+        app.tasks.drain(session)
+        app.tasks.cancel(session, call)
+
+        assert app.tasks.drain(session) == 0
+        assert (notes_in(session), app.tasks.status(session, call).state) == (UNDONE, "cancelled")
