@@ -5,6 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 import pytest
+from sqlalchemy.util import await_only
 
 import qstore
 from qstore import steps
@@ -39,6 +40,13 @@ def trip(app, then, *, first=int, before_undo=str, queue="default", **options):
         await then(flow)
 
     return (travel.options(group="a") if queue == "orders" else travel).send(app.engine)
+
+
+def cancel_from_task(app, call):
+    """Cancel a call without blocking the event loop, in which the worker can hold SQLite's write lock."""
+    if app.is_async:
+        return await_only(asyncio.to_thread(app.tasks.cancel, app.engine, call))
+    return app.tasks.cancel(app.engine, call)
 
 
 def no_rooms():
@@ -198,7 +206,7 @@ def test_a_running_step_finishes_and_is_undone_too(each_app):
     app = each_app
 
     def book() -> str:
-        app.calls += [app.tasks.cancel(app.engine, call), state_of(app, call), message().should_stop]
+        app.calls += [cancel_from_task(app, call), state_of(app, call), message().should_stop]
         return "no hotel"
 
     async def then(flow):
@@ -221,7 +229,7 @@ def test_a_cancellation_just_before_the_outcome_is_stored_wins(each_app, monkeyp
         try:
             finish(log)
         finally:
-            app.calls.append(app.tasks.cancel(app.engine, call))
+            app.calls.append(cancel_from_task(app, call))
 
     monkeypatch.setattr(StepLog, "finish", finish_and_cancel)
     call = trip(app, then, max_attempts=1)
