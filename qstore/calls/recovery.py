@@ -85,6 +85,8 @@ class Recovery:
         return notes
 
     def _about_undos(self) -> str:
+        if self.is_dead and not self.is_undoing:
+            return "Cancel the call to run them."
         if not self.is_undoing:
             return "They run if the call is cancelled, or if an error of the task makes it dead."
         if self.is_dead:
