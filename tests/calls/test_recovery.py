@@ -1,0 +1,162 @@
+"""Retries of steps, undos and failed steps in `tasks.steps`, the commands and the dashboard."""
+
+import json
+import re
+import time
+from typing import Any, cast
+
+import pytest
+from typer.testing import CliRunner
+
+import qstore
+from qstore import cli, steps
+from tests.calls.trips import Trips
+from tests.dashboard.reading import browsing
+from tests.tasks.application import BOTH_KINDS, Application
+
+
+@pytest.fixture
+def app(empty_engine, monkeypatch):
+    monkeypatch.setattr("qstore.dashboard.checkup.examine", lambda *_, **__: [])
+    app = Application(empty_engine, cast("Any", time.time))  # the commands use the real time
+    app.base.metadata.create_all(empty_engine)
+    return app
+
+
+@pytest.fixture(params=BOTH_KINDS)
+def trips(app, request):
+    return Trips(app, request.param)
+
+
+def run(app, command, *arguments, code=0):
+    line = [command, app.engine.url.render_as_string(hide_password=False), *map(str, arguments)]
+    done = CliRunner().invoke(cli.app, line, env={"COLUMNS": "250"})
+    assert done.exit_code == code, (done.output, done.exception)
+    return " ".join(f"{done.output} {done.exception or ''}".split())
+
+
+def displays(app, sent):
+    """Return the texts of the call's page, of `qstore calls` and of `qstore explain`."""
+    with browsing(app.engine) as visit:
+        page = visit(f"call?ref={sent.ref}").text
+    explained = run(app, "explain", "--queue", sent.queue, "--seq" if sent.queue == "orders" else "--id", sent.id)
+    return page, run(app, "calls", sent.ref), explained
+
+
+def listed(app, sent):
+    return [(each.name, each.waits_for_retry, each.undo) for each in app.tasks.steps(app.engine, sent)][1:]
+
+
+def test_a_retry_of_a_step_and_then_a_cancellation_are_shown(app, trips):
+    sent = trips.start(trips.trip, "card")
+    assert listed(app, sent) == [("<flight>", False, "pending"), ("card", True, None)]
+    page, printed, _ = texts = displays(app, sent)
+    assert "<flight> undo pending done" in page
+    assert "card waits for retry" in page
+    assert "card step waits for retry" in printed
+    for text in texts:
+        assert (text.count("'card' has failed once"), text.count("Pending undos: '<flight>'")) == (1, 1)
+    with qstore.open_view(app.engine) as view:
+        assert [name for name, *_ in view.browse.steps(sent.queue, sent.id)] == ["quote", "<flight>", "card"]
+
+    run(app, "cancel", sent.ref)
+    for text in displays(app, sent):
+        assert ("A cancellation is pending" in text, "another attempt" in text) == (True, False)
+    assert "queued, with a pending cancellation" in run(app, "cancel", sent.ref, code=1)
+    record = json.loads(run(app, "calls", sent.ref, "--json"))
+    assert (record["is_cancelling"], record["pending_undos"]) == (True, ["<flight>"])
+    trips.work()
+    assert listed(app, sent) == [("<flight>", False, "done"), ("card", False, None), ("undo:<flight>", False, None)]
+
+
+def test_an_undone_call_gets_advice_and_no_warning(app, trips):
+    sent = trips.start(trips.trip, "hotel", "unbook")
+    for text in displays(app, sent):
+        assert "Pending undos: '<flight>'. Retry the call to continue them" in text
+    assert "would lose its pending undo" in run(app, "retry", sent.ref, "--from-step", "quote", code=1)
+    run(app, "retry", sent.ref)
+    trips.work()
+    page, printed, explained = texts = displays(app, sent)
+    for text in texts:
+        assert ("retry it from the step '<flight>'" in text, "compensation" in text) == (True, False)
+    assert (page.count("Retry from here"), "card step undone" in printed) == (2, True)
+    assert f"{sent.ref} --from-step '<flight>'" in explained
+    assert run(app, "retry", sent.ref, "--from-step", "<flight>") == "1 call retried"
+    assert trips.work() == ["flight", "card", "hotel"]
+
+
+def test_failed_steps_are_named_with_the_way_out(app, trips):
+    sent = trips.start(trips.mails, "sms", "ada", "bob")
+    for text in displays(app, sent):
+        assert ("Failed steps: 'ada', 'bob'." in text, "--failed-steps" in text) == (True, True)
+    assert "expected one ref" in run(app, "retry", "--state", "dead", "--failed-steps", code=1)
+    assert "found both" in run(app, "retry", sent.ref, "--failed-steps", "--from-step", "ada", code=1)
+    run(app, "retry", sent.ref, "--failed-steps")
+    assert "Only a dead call" in run(app, "retry", sent.ref, "--failed-steps", code=1)
+    assert trips.work() == ["ada", "bob"]
+
+
+@pytest.mark.parametrize(
+    ("button", "again"), [("Retry failed steps", ["bob"]), ("Retry from here", ["sms", "ada", "bob", "eve"])]
+)
+def test_a_button_lists_the_steps_and_retries_what_it_showed(app, trips, button, again):
+    sent = trips.start(trips.mails, "bob")
+    with browsing(app.engine, "read") as visit:
+        assert button not in visit(f"call?ref={sent.ref}").text
+    with browsing(app.engine) as visit:
+        address = visit(f"call?ref={sent.ref}").link(button)
+        outdated = visit(address)
+        assert re.findall("<li>(.*?)</li>", outdated.source) == again
+        app.tasks.retry(app.engine, sent)
+        visit(address, status=404)
+        trips.work()
+        visit(outdated.forms[0], "POST", status=409)
+        assert "Retried 1 call." in visit(visit(address).forms[0], "POST").text
+    assert trips.work() == again
+
+
+@pytest.mark.parametrize("kind", ["sleep", "wait"])
+def test_a_wait_that_a_cancellation_has_ended_is_not_shown_as_done(app, kind):
+    @app.tasks.task(atomic=False)
+    def order() -> None:
+        steps.options(undo=app.calls.append).run("reserve", lambda: 1)
+        steps.sleep("short", 0)
+        steps.sleep("long", 600) if kind == "sleep" else steps.wait("long", "approved", 600)
+
+    sent = order.send(app.engine)
+    app.drain()
+    with browsing(app.engine) as visit:
+        assert "Deleting it runs none" in visit(visit(f"call?ref={sent.ref}").link("Delete")).text
+    app.tasks.cancel(app.engine, sent)
+    app.drain()
+    printed = run(app, "calls", sent.ref)
+    assert ("short sleep done" in printed, f"long {kind} cancelled" in printed) == (True, True)
+
+
+def test_only_a_step_in_a_handler_without_undos_counts_as_a_compensation(app):
+    @app.tasks.task(atomic=False, max_attempts=1)
+    def book(way: str) -> None:
+        try:
+            steps.options(undo=print if way == "undo" else None).run("hotel", lambda: 1 / 0)
+        except ZeroDivisionError as error:
+            errors = [error]
+            if way != "loop":
+                steps.run("notify", lambda: None)
+                raise
+        steps.run("next", lambda: None)
+        raise ExceptionGroup("failed", errors)
+
+    calls = [book.send(app.engine, way) for way in ("handler", "undo", "loop")]
+    app.drain()
+    assert ["compensation" in displays(app, each)[2] for each in calls] == [True, False, False]
+
+
+def test_an_export_takes_pending_undos_and_the_cancellation_along(app, trips, tmp_path):
+    sent = trips.start(trips.trip, "card")
+    app.tasks.cancel(app.engine, sent)
+    run(app, "export", tmp_path / "calls.jsonl")
+    app.base.metadata.drop_all(app.engine)
+    app.base.metadata.create_all(app.engine)
+    line = ["import", str(tmp_path / "calls.jsonl"), app.engine.url.render_as_string(hide_password=False)]
+    assert CliRunner().invoke(cli.app, line).exit_code == 0
+    assert (trips.work(), app.tasks.status(app.engine, sent).state) == (["unbook"], "cancelled")

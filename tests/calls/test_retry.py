@@ -1,0 +1,94 @@
+"""`tasks.retry`, also from a step and with the failed steps."""
+
+import asyncio
+
+import pytest
+
+from qstore import InvalidInput
+from tests.calls.trips import Trips
+from tests.tasks.application import BOTH_KINDS
+from tests.tasks.workflows import state_of
+
+
+@pytest.fixture(params=BOTH_KINDS)
+def trips(app, request):
+    return Trips(app, request.param)
+
+
+def assert_refused(app, call, words, **options):
+    before = app.tasks.steps(app.engine, call)
+    with app.sessions.begin() as session, pytest.raises(InvalidInput, match=words):
+        app.tasks.retry(session, call, **options)
+    assert (state_of(app, call), app.tasks.steps(app.engine, call)) == ("dead", before)
+
+
+def test_only_a_plain_retry_changes_a_delayed_call(app):
+    trips = Trips(app)
+    sent = trips.mails.options(delay=600).send(app.engine)
+    each = {"from_step": "ada"}, {"failed_steps": True}, {}
+    assert [app.tasks.retry(app.engine, sent, **options) for options in each] == [False, False, True]
+    assert trips.work() == ["sms", "ada", "bob", "eve"]
+    for call in (sent, "default:99", "other:1"):
+        assert [app.tasks.retry(app.engine, call, **options) for options in each] == [False] * 3
+
+
+def test_from_step_runs_this_step_and_the_later_steps_again(app, trips):
+    sent, other = trips.start(trips.mails, "bob"), trips.start(trips.mails, "bob")
+    with app.sessions() as session:
+        assert app.tasks.retry(session, other, from_step="sms")
+        session.rollback()
+
+    async def retry():
+        async with app.async_engine() as engine:
+            return await app.tasks.retry(engine, sent, from_step="ada")
+
+    assert asyncio.run(retry()) is True
+    assert (trips.work(), state_of(app, sent)) == (["ada", "bob", "eve"], "succeeded")
+    assert (state_of(app, other), len(app.tasks.steps(app.engine, other))) == ("dead", 4)
+
+
+def test_wrong_options_change_nothing(app, trips):
+    sent = trips.start(trips.mails, "bob")
+    assert_refused(app, sent, "'sms', 'ada', 'bob', 'eve', found 'tom'", from_step="tom")
+    assert_refused(app, sent, "found ''", from_step="")
+    assert_refused(app, sent, "the name of a step", from_step=1)
+    assert_refused(app, sent, "True or False", failed_steps=["bob"])
+    assert_refused(app, sent, "found both", from_step="bob", failed_steps=True)
+
+
+def test_failed_steps_keeps_results_and_handled_errors(app, trips):
+    sent = trips.start(trips.mails, "sms", "ada", "bob")
+    assert app.tasks.retry(app.engine, sent)
+    assert (trips.work(), state_of(app, sent)) == ([], "dead")
+    assert app.tasks.retry(app.engine, sent, failed_steps=True)
+    assert trips.work("bob") == ["ada"]
+    assert app.tasks.retry(app.engine, sent, failed_steps=True)
+    assert (trips.work(), state_of(app, sent)) == (["bob"], "succeeded")
+
+
+def test_an_undone_call_runs_again_from_its_first_undone_step(app, trips):
+    sent = trips.start(trips.trip, "hotel")
+    assert_refused(app, sent, "'<flight>' was undone", from_step="card")
+    assert_refused(app, sent, "begun to undo", failed_steps=True)
+    assert app.tasks.retry(app.engine, sent, from_step="<flight>")
+    assert trips.work("hotel") == ["flight", "card", "notify", "refund", "unbook"]
+    assert app.tasks.retry(app.engine, sent, from_step="quote")
+    assert (trips.work(), state_of(app, sent)) == (["quote", "flight", "card", "hotel"], "succeeded")
+
+
+def test_from_step_loses_no_pending_undo(app, trips):
+    sent = trips.start(trips.trip, "mistake")
+    assert_refused(app, sent, "'card' would lose its pending undo", from_step="card")
+    assert app.tasks.retry(app.engine, sent, from_step="ticket")
+    assert trips.work("hotel", "refund") == ["notify"]
+    assert_refused(app, sent, "'card' may be partly undone", from_step="hotel")
+    assert app.tasks.retry(app.engine, sent)
+    assert trips.work() == ["refund", "unbook"]
+
+
+def test_a_cancelled_call_runs_no_step_again(app, trips):
+    sent = trips.start(trips.trip, "card")
+    app.tasks.cancel(app.engine, sent)
+    trips.work("unbook")
+    assert_refused(app, sent, "was cancelled", from_step="card")
+    assert_refused(app, sent, "begun to undo", failed_steps=True)
