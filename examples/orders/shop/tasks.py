@@ -9,7 +9,7 @@ from datetime import timedelta
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from qstore import Reject, current_message, steps
+from qstore import current_message, steps
 from shop.answers import OrderShown
 from shop.models import Balance, Charge, Order, tasks
 
@@ -55,13 +55,13 @@ def add_charge(session: Session, order_id: str, cents: int) -> None:
 
 @tasks.task(queue="reports", atomic=False)
 def ship_express(session: Session, order_id: str, city: str) -> None:
-    """Charge the express fee and book a courier. Without a courier, a compensation refunds the fee."""
-    steps.run("charge the fee", add_charge, session, order_id, EXPRESS_CENTS)
-    try:
-        tracking = steps.run("book a courier", book_courier, order_id, city)
-    except NoCourierError as error:
-        steps.run("refund the fee", add_charge, session, order_id, -EXPRESS_CENTS)
-        raise Reject from error  # a retry could ship the order although its fee is refunded
+    """Charge the express fee and book a courier. Without a courier, an undo refunds the fee."""
+
+    def refund(_: None) -> None:
+        add_charge(session, order_id, -EXPRESS_CENTS)
+
+    steps.options(undo=refund).run("charge the fee", add_charge, session, order_id, EXPRESS_CENTS)
+    tracking = steps.options(retry_on=ConnectionError).run("book a courier", book_courier, order_id, city)
     steps.run("tell the customer", logger.info, "the order %s has the tracking number %s", order_id, tracking)
 
 
