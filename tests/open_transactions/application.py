@@ -166,6 +166,22 @@ class Run:
     async def step(self, function, *args, **kwargs):
         await _result(getattr(steps, f"{function}_async" if self.app.is_async else function)(*args, **kwargs))
 
+    async def step_with(self, name, function, **options):
+        step = steps.options(**options)
+        await _result((step.run_async if self.app.is_async else step.run)(name, function))
+
+    async def book(self):
+        """Take a step whose undo has the effect `undone`."""
+
+        def undo(_):
+            qstore.current_session().execute(undone)
+
+        async def undo_async(_):
+            await qstore.current_session().execute(undone)
+
+        undone = insert(self.app.effects).values(name=self.name, version="undone")
+        await self.step_with("book", lambda: None, undo=undo_async if self.app.is_async else undo)
+
     async def take_effect(self):
         await _result(self._insert())
 

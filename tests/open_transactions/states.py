@@ -2,9 +2,10 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 import qstore
-from tests.open_transactions.application import QUEUES
+from tests.open_transactions.application import QUEUES, until
 
 
 async def succeed(run):
@@ -40,8 +41,7 @@ async def succeed_meanwhile(run):
 
 async def fail_meanwhile(run):
     await run.wait(run.app.has_written)
-    if run.number == 1:
-        raise ConnectionError("the first run")
+    fail_once(run)
 
 
 async def step_meanwhile(run):
@@ -52,6 +52,41 @@ async def step_meanwhile(run):
 async def park_meanwhile(run):
     await run.wait(run.app.has_written)
     await run.step("sleep", "sleep", 0.5)
+
+
+async def retry_step_later(run):
+    await run.step_with("flaky", partial(fail_once, run), retry_delay=3600)
+
+
+async def retry_step_meanwhile(run):
+    await run.wait(run.app.has_written)
+    await run.step_with("flaky", partial(fail_once, run))
+
+
+def fail_once(run):
+    if run.number == 1:
+        raise ConnectionError("the first run")
+
+
+def with_undo(script):
+    async def book_first(run):
+        await run.book()
+        await script(run)
+
+    return book_first
+
+
+def has_booked(app, call):
+    return any(step.finished_at for step in app.tasks.steps(app.engine, call.ref))
+
+
+def is_dead(app, call):
+    return app.status(call).state == "dead"
+
+
+def start_again(app, call):
+    until("the call is dead", lambda: not is_dead(app, call))
+    assert app.tasks.retry(app.engine, call.ref, from_step="book"), call.name
 
 
 def has_started(app, call):
@@ -100,10 +135,20 @@ STATES = {
     "failing": State(fail_meanwhile, has_started, runs=2),
     "ending a step": State(step_meanwhile, has_started, "workflow"),
     "parking": State(park_meanwhile, has_started, "workflow", runs=None),
+    "delayed in a step": State(retry_step_later, has_failed, "workflow", runs=2, free=retry),
+    "failing in a step": State(retry_step_meanwhile, has_started, "workflow", runs=2),
+    "waiting with an undo": State(with_undo(wait_for_signal), is_parked, "workflow", runs=None, free=signal),
+    "succeeding with an undo": State(with_undo(succeed_meanwhile), has_booked, "workflow", runs=None),
+    "undone": State(with_undo(die), is_dead, "workflow", runs=None, free=start_again),
     "limited": State(succeed, is_parked, "limited", behind=lambda first: {}),
     "later in its group": State(succeed, task="grouped", behind=lambda first: {}, queues=("ordered",)),
     "dependent": State(succeed, is_parked, behind=lambda first: {"after": first.ref}, queues=("plain",)),
 }
 
-RESTING = ("dead", "delayed", "sleeping", "waiting", "ready")
+DEAD = frozenset({"dead", "undone"})
+DELAYED = frozenset({"delayed", "delayed in a step"})
+WAITING = frozenset({"waiting", "waiting with an undo"})
+WITH_UNDO = frozenset({"waiting with an undo", "succeeding with an undo"})
+
+RESTING = (*DEAD, *DELAYED, *WAITING, "sleeping", "ready")
 """States that need no running worker. The transaction touches these calls before the worker starts."""

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from tests.databases import empty_database
 from tests.open_transactions.application import LEASE, QUEUES, Application, until
-from tests.open_transactions.states import RESTING, STATES, has_started, is_parked, signal, succeed_meanwhile
+from tests.open_transactions.states import RESTING, STATES, WITH_UNDO, has_started, is_parked, signal, succeed_meanwhile
 from tests.open_transactions.writes import WRITES, Write
 
 CALLS_IN_EACH_STATE = 2
@@ -144,6 +144,8 @@ def expected_effects(calls, write):
         if STATES[call.state].task != "bare":
             effects[call.name, "new" if call.state in write.replaces else "old"] += end_of(call, write) == "succeeded"
             effects[call.name, "new"] += call.state in write.adds
+        is_undone = call.state == "undone" or (call.state in WITH_UNDO and call.state in write.cancels)
+        effects[call.name, "undone"] += is_undone
     return +effects
 
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 import qstore
-from tests.open_transactions.states import RESTING, STATES
+from tests.open_transactions.states import DEAD, DELAYED, RESTING, STATES, WAITING, WITH_UNDO
 
 ALL = frozenset(STATES)
 WITH_KEY = frozenset({"ready", "limited", "later in its group"})
@@ -101,8 +101,19 @@ WRITES = {
         each(lambda app, session, call: app.tasks.cancel(session, call.ref)), cancels=ALL, locks_groups=False
     ),
     "cancel_all": Write(all_in_state("cancel_all"), cancels=ALL, locks_groups=False),
-    "retry_all": Write(all_in_state("retry_all"), frees={"dead", "delayed"}),
-    "signal": Write(each(lambda app, session, call: app.tasks.signal(session, call.name)), frees={"waiting"}),
+    "retry_all": Write(all_in_state("retry_all"), frees={"dead", *DELAYED}),
+    "retry": Write(each(lambda app, session, call: app.tasks.retry(session, call.ref)), frees={"dead", *DELAYED}),
+    "from_step": Write(
+        each(lambda app, session, call: app.tasks.retry(session, call.ref, from_step="book")),
+        states={"undone", *WITH_UNDO},
+        frees={"undone"},
+    ),
+    "failed_steps": Write(
+        each(lambda app, session, call: app.tasks.retry(session, call.ref, failed_steps=True)),
+        states=ALL - {"undone"},
+        frees={"dead"},
+    ),
+    "signal": Write(each(lambda app, session, call: app.tasks.signal(session, call.name)), frees=WAITING),
     "send": Write(each(lambda app, session, call: call.task.send(session, **new(call))), adds=ALL),
     "send_many": Write(each(lambda app, session, call: call.task.send_many(session, [new(call)])), adds=ALL),
     "send_on_commit": Write(each(lambda app, session, call: call.task.send_on_commit(session, **new(call))), adds=ALL),
@@ -122,13 +133,13 @@ WRITES = {
         states={"ready", "later in its group", "running", "succeeding", "failing", "delayed", "dead"},
         replaces=WITH_KEY,
     ),
-    "delete": Write(on_queue(lambda store, ids: list(map(store.delete, ids))), deletes=ALL - {"dead"}),
-    "release": Write(on_queue(lambda store, ids: list(map(store.release, ids))), frees={"delayed"}),
-    "make_due": Write(on_queue(lambda store, ids: store.make_due(ids)), frees={"delayed"}),
+    "delete": Write(on_queue(lambda store, ids: list(map(store.delete, ids))), deletes=ALL - DEAD),
+    "release": Write(on_queue(lambda store, ids: list(map(store.release, ids))), frees=DELAYED),
+    "make_due": Write(on_queue(lambda store, ids: store.make_due(ids)), frees=DELAYED),
     "redrive": Write(on_queue(lambda store, ids: store.redrive(ids)), frees={"dead"}),
-    "delete_dead_letters": Write(on_queue(lambda store, ids: store.delete_dead_letters(ids)), deletes={"dead"}),
+    "delete_dead_letters": Write(on_queue(lambda store, ids: store.delete_dead_letters(ids)), deletes=DEAD),
     # With a running worker, `purge` and the claims would also touch the ticks.
-    "purge": Write(on_queue(lambda store, ids: store.purge()), RESTING, ["plain"], deletes=ALL - {"dead"}),
+    "purge": Write(on_queue(lambda store, ids: store.purge()), RESTING, ["plain"], deletes=ALL - DEAD),
     "ack": Write(each_claimed("ack"), READY, deletes=ALL),
     "ack_many": Write(claimed(lambda store, leases: store.ack_many(leases)), READY, deletes=ALL),
     "nack": Write(each_claimed("nack"), READY),

@@ -146,10 +146,13 @@ class Application:
         """Register a function, or in an async application its async twin."""
         return lambda function: self.tasks.task(**options)(_async_twin(function) if self.is_async else function)
 
-    def step(self, name, function, *arguments):
+    def step(self, name, function, *arguments, **options):
+        if self.is_async and options.get("undo") not in (None, steps.cancel_calls):
+            options["undo"] = _async_twin(options["undo"])
+        runner = steps.options(**options) if options else steps
         if self.is_async:
-            return done(steps.run_async(name, _async_twin(function), *arguments))
-        return steps.run(name, function, *arguments)
+            return done(runner.run_async(name, _async_twin(function), *arguments))
+        return runner.run(name, function, *arguments)
 
     def sleep_step(self, name, seconds):
         done((steps.sleep_async if self.is_async else steps.sleep)(name, seconds))

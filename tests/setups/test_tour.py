@@ -11,6 +11,7 @@ import pytest
 from sqlalchemy import func, select, table
 from sqlalchemy.util import greenlet_spawn
 
+import qstore
 from tests.setups import databases, sessions
 from tests.setups.application import BOTH, Planned
 from tests.setups.tour import FEATURES
@@ -39,6 +40,11 @@ KEPT_KEYS = re.compile(r"qstore:(result|schedule|schedule-message):.*")
 TRAIL = re.compile(r"qstore:trail:.*")
 
 
+def behind_retry(error):
+    """The retry of a step is reported as `Retry` from the step's error."""
+    return error.__cause__ if isinstance(error, qstore.Retry) else error
+
+
 def surprises(app, caplog):
     """Return the failures and warnings that the tour has not planned."""
     failures = [each for each in app.events if each.name in ("failed", "dead-lettered", "lost")]
@@ -46,10 +52,10 @@ def surprises(app, caplog):
         record.getMessage()
         for record in caplog.records
         if record.levelno >= logging.WARNING
-        and not (record.exc_info and isinstance(record.exc_info[1], app.logged_errors))
+        and not (record.exc_info and isinstance(behind_retry(record.exc_info[1]), app.logged_errors))
     ]
     return [
-        *(f"{each.name}: {each.error!r}" for each in failures if not isinstance(each.error, Planned)),
+        *(f"{each.name}: {each.error!r}" for each in failures if not isinstance(behind_retry(each.error), Planned)),
         *(each for each in warnings if not SLOW_MACHINE.search(each)),
     ]
 
@@ -76,7 +82,7 @@ def take_tour(setup, database, folder, caplog):
         app.expect()
         assert surprises(app, caplog) == []
         other = setup is databases.TwoTasks  # its second Tasks also runs a workflow
-        until_they_expire = {"starts": 6, "signals": 2 + other, "trails": 3 + other}
+        until_they_expire = {"starts": 6, "signals": 2 + other, "trails": 4 + other}
         assert leftovers(app) == until_they_expire
 
 
