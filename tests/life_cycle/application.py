@@ -92,7 +92,15 @@ class Release:
             return plan.token
 
         async def take(step: Step) -> Any:
-            function = getattr(steps, f"{step.kind}_async" if is_async else step.kind)
+            async def undo(result: int) -> None:
+                assert result == seen[step.name]
+                await work(f"undo:{step.name}")
+
+            options: dict[str, Any] = {"max_attempts": step.max_attempts} if step.max_attempts else {}
+            if step.has_undo:
+                options["undo"] = undo if is_async else lambda result: complete(undo(result))
+            runner = steps.options(**options) if options else steps
+            function = getattr(runner, f"{step.kind}_async" if is_async else step.kind)
             if step.kind == "wait_for":
                 return await _result(function(step.name, plan.lists[step.name], despite_dead=step.despite_dead))
             run = (work, step.name) if is_async else (lambda: complete(work(step.name)),)

@@ -15,7 +15,7 @@ from tests.life_cycle.workflow import ERRORS, Definition, Plan, Step
 
 FEATURES = (
     *("limit", "steps", "expires", "unique", "after", "delay", "queues", "schedule", "failures", "slow tasks"),
-    *("cancel", "delete", "pause", "old worker", "workflows", "debounce"),
+    *("cancel", "delete", "pause", "old worker", "workflows", "debounce", "undos"),
 )
 
 OWNERS, SIGNALS = ("ada", "ada", "bob"), ("paid", "packed")
@@ -43,8 +43,10 @@ class Choices(Random):
         return [self._definition(name, shared) for name in ("first", "second", "third")[: self.randint(2, 3)]]
 
     def _definition(self, name: str, shared: qstore.Limit) -> Definition:
-        has_steps = self.chance(0.7, "steps") or self.chance(0.8, "workflows")
-        steps = [self._step(f"step {each}") for each in range(self.randint(1, 3) * has_steps)]
+        has_steps = self.chance(0.7, "steps") or self.chance(0.8, "workflows") or self.chance(0.8, "undos")
+        steps = [
+            self._step(f"step {each}") for each in range(self.randint(1, 3 + ("undos" in self.features)) * has_steps)
+        ]
         options: dict[str, Any] = {
             "queue": self.choice(self.queues),
             "atomic": not steps and self.chance(0.6),
@@ -74,6 +76,8 @@ class Choices(Random):
 
     def _step(self, name: str) -> Step:
         step, seconds = Step(name, on_error=self.choice(("raise", "ignore", "alert"))), self.choice(DURATIONS)
+        if self.chance(0.55, "undos"):
+            return step._replace(max_attempts=self.randint(1, 3), has_undo=self.chance(0.75))
         if self.chance(0.25, "workflows"):
             return step._replace(kind="wait_for", despite_dead=self.chance(0.4))
         if self.chance(0.5, "steps"):
@@ -135,11 +139,13 @@ class Choices(Random):
         plan = Plan(token, lists={step.name: self._list(call, step, model, code) for step in waits})
         if is_calm:
             return plan
-        if self.chance(0.45, "failures") or (task.steps and self.chance(0.6, "workflows")):
-            ahead = [each for each in task.places if each not in call.steps or call.steps[each].is_forgotten]
+        if self.chance(0.45, "failures") or (
+            task.steps and (self.chance(0.6, "workflows") or self.chance(0.5, "undos"))
+        ):
+            ahead = [each for each in task.places if each not in call.steps or call.steps[each].runs_again]
             places = self.choices(ahead, k=self.randint(1, 3))
             return plan._replace(errors={each: self.choice(["error"] * 3 + [*ERRORS]) for each in places})
-        if may_cancel and task.has_session and self.chance(0.1, "cancel"):
+        if may_cancel and not call.must_undo and task.has_session and self.chance(0.1, "cancel"):
             return plan._replace(cancels=self.choice(OWNERS))
         return plan
 

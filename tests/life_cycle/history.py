@@ -2,17 +2,21 @@
 
 import json
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import count
 from queue import SimpleQueue
 from typing import Any
 
+import pytest
 from sqlalchemy.orm import Session
 
+import qstore
 from tests.life_cycle.application import Release
 from tests.life_cycle.choices import DURATIONS, OWNERS, SIGNALS, Choices
 from tests.life_cycle.database import QUEUES, Database
 from tests.life_cycle.model import Model
+from tests.life_cycle.records import Call
 from tests.life_cycle.rows import Rows
 from tests.life_cycle.workers import Workers
 
@@ -175,6 +179,14 @@ class History:
 
     def retry(self) -> None:
         call = self.random.choice(self.model.having("dead") or self.model.having("queued"))
+        if call.state == "dead" and call.steps and self.random.chance(0.6):
+            self._retry_steps(call)
+            return
+        if self.random.chance(0.25):
+            self.log.append(f"retry {call}")
+            assert self.tasks.retry(self.engine, call.ref) or call.state != "dead"
+            self.model.retry(call)
+            return
         if call.state == "dead" and self.random.chance(0.5):
             self.log.append(f"redrive {call}")
             assert self.tasks.repository(self.engine, call.queue).redrive([call.id]) == 1
@@ -185,6 +197,13 @@ class History:
         for each in self.model.calls.values():
             if each.task is call.task:
                 self.model.retry(each)
+
+    def _retry_steps(self, call: Call) -> None:
+        step = self.random.choice([None, call.task.steps[0].name, self.random.choice(list(call.steps))])
+        self.log.append(f"retry {call} from {step or 'its failed steps'}")
+        is_allowed = self.model.retry_from(call, step) if step else self.model.retry_failed_steps(call)
+        with nullcontext() if is_allowed else pytest.raises(qstore.InvalidInput):
+            assert self.tasks.retry(self.engine, call.ref, from_step=step, failed_steps=step is None)
 
     def pause(self) -> None:
         """Pause a queue, or resume it. Not one with a worker, which would notice this by the real time."""

@@ -93,11 +93,22 @@ class Model(Rules):
     def cancel(self, call: Call) -> bool:
         if call.has_ended:
             return False
+        if call.has_begun_undoable and not (call.state == "dead" and call.must_undo):
+            is_new, call.is_cancelling = not call.is_cancelling, True
+            if is_new:
+                self._wake_for_undos(call)
+            return is_new
         for run in self.runs:
             if run.call is call and run.counts and call.group is not None:
                 run.has_stub, call.stub_until = True, run.lease_end
         self._settle(call, "cancelled")
         return True
+
+    def _wake_for_undos(self, call: Call) -> None:
+        if call.state == "dead":
+            self.retry(call)
+        call.due, call.in_line_at = min(call.due, self.now), -math.inf
+        call.wait_for(())
 
     def delete(self, call: Call) -> None:
         self._settle(call, "deleted")
@@ -115,6 +126,28 @@ class Model(Rules):
         elif call.state == "queued" and not self._is_asleep(call):
             call.due = min(call.due, self.now)
 
+    def retry_from(self, call: Call, step: str) -> bool:
+        """Retry a dead call from a step. Returns False if that is refused."""
+        names = list(call.steps)
+        if step not in names or call.is_cancelling:
+            return False
+        kept = names[: names.index(step)]
+        if any(f"undo:{each}" in names for each in kept) or set(call.pending_undos) - set(kept):
+            return False
+        call.steps, call.is_undoing = {each: call.steps[each] for each in kept}, False
+        self.retry(call)
+        return True
+
+    def retry_failed_steps(self, call: Call) -> bool:
+        """Retry a dead call with its failed steps. Returns False if that is refused."""
+        if call.must_undo:
+            return False
+        for each in call.steps.values():
+            if each.step.kind == "run" and each.error and not (each.is_handled or each.runs_again):
+                each.is_forgotten = True
+        self.retry(call)
+        return True
+
     def signal(self, name: str, value: Any, keep: float) -> bool:
         if self.kept_signal(name) is not None:
             return False
@@ -122,7 +155,7 @@ class Model(Rules):
         for call in self.having("queued", "running", "dead"):
             if (wait := call.wait) and wait.step.signal == name and wait.result is None:
                 if wait.until > self.now:
-                    wait.result, call.due = value, self.now
+                    wait.result, call.due = value, call.due if call.must_undo else self.now
                 else:
                     wait.late_values.append(value)
         return True
@@ -173,6 +206,8 @@ class Model(Rules):
             assert self.now >= call.unread_since + LONGEST_POSTPONEMENT, f"{call} was not postponed for an hour"
         call.attempts += 1
         self._settle(call, "dead")
+        if call.is_cancelling and not call.is_undoing and call.task.name in code.tasks:
+            self._wake_for_undos(call)
 
     def start(self, call: Call, arguments: dict[str, Any], attempt: int, *, is_last: bool) -> Run:
         self._infer_drops(each for each in self.others_of_group(call) if each.id < call.id)
@@ -188,20 +223,22 @@ class Model(Rules):
             call.attempts = call.uncounted = 0
         assert attempt == call.attempts + 1, f"{call} is at attempt {attempt} after {call.attempts} attempts"
         assert call.has_extra_attempt or attempt <= call.last_attempt, f"{call} has no attempts left"
+        if call.is_cancelling and not call.is_undoing:
+            call.is_undoing, call.uncounted = True, attempt - 1
         assert is_last == (attempt >= call.last_attempt), f"the last attempt of {call} is {call.last_attempt}"
         for key in () if self.in_test else call.limits:
             self._check_turn(call, key)
-            if not call.resumes:
+            if not call.ignores_rate:
                 self.starts[key].append(self.now)
         call.state, call.attempts, call.listed, call.despite_cancelled = "running", attempt, (), True
         call.has_lost_lease, call.resumes, call.in_line_at = False, False, -math.inf
-        self.runs.append(run := Run(call, self.now + LEASE))
+        self.runs.append(run := Run(call, self.now + LEASE, call.is_cancelling))
         if not (self.in_test and call.task.options["atomic"]):  # a failure undoes all of such a call
             call.unique = None
         return run
 
     def end(self, run: Run, plan: Plan, seen: dict[str, Any], code: Code) -> str:
-        """The function of a task has ended. Returns how: `stale`, `returned`, `parked`, or a key of `ERRORS`."""
+        """The function of a task has ended. Returns how: `stale`, or the result of `Replay.outcome`."""
         self.runs.remove(run)
         if not run.counts:
             run.call.surely_unread_since = math.inf
@@ -211,8 +248,11 @@ class Model(Rules):
             self.time_out(code)
         if (wait := call.wait_for_calls) and wait.step.name in seen:
             self._infer_drops(wait.calls)
-        outcome = Replay(self, call, plan, seen).outcome()
+        outcome = Replay(self, run, plan, seen).outcome()
         self._conclude(call, plan, outcome, code)
+        if call.is_cancelling and not run.knows_cancellation:
+            call.was_revived = call.state == "dead"
+            self._wake_for_undos(call)
         return outcome
 
     def time_out(self, code: Code) -> None:
@@ -245,14 +285,13 @@ class Model(Rules):
         in_line = [each for each in self.having("queued") if each.in_line_at > self.now - TURN and each.id < call.id]
         older = [each for each in in_line if (each.queue, list(each.limits)) == (call.queue, [key])]
         older = [each for each in older if not self.obstacle(each) and each.latest < self.now]
-        starts, starts_left = sum(not each.resumes for each in older), max(0, self.starts_left(call, key))
+        starts, starts_left = sum(not each.ignores_rate for each in older), max(0, self.starts_left(call, key))
         has_place = len(older) - starts + min(starts, starts_left) < self.places(call, key)
         assert has_place, f"{call} has started, but the places are for {older}"
-        assert call.resumes or starts < starts_left, f"{call} has started, but it is the turn of {older}"
+        assert call.ignores_rate or starts < starts_left, f"{call} has started, but it is the turn of {older}"
 
     def _conclude(self, call: Call, plan: Plan, outcome: str, code: Code) -> None:
-        options, call.was_rejected = call.task.options, outcome == "reject"
-        is_retried = outcome != "reject" and not (outcome == "other error" and "retry_on" in options)
+        call.was_rejected = outcome == "reject"
         if outcome == "returned":
             call.result = plan.token
             self.effects[call.ref, "end"] += call.task.has_session
@@ -260,13 +299,18 @@ class Model(Rules):
             for other in self.calls.values():
                 if plan.cancels and other.arguments.get("owner") == plan.cancels and other.queue in code.queues:
                     self.cancel(other)
+        elif outcome == "cancelled":
+            call.attempts -= 1
+            self._settle(call, "cancelled")
+        elif outcome == "step retry":
+            call.state, call.uncounted = "queued", call.uncounted + 1
         elif outcome in ("parked", "postpone") or self.in_test:
             call.state, call.attempts, call.resumes = "queued", call.attempts - 1, outcome == "parked"
             call.due = call.due if outcome == "parked" or self.in_test else self.now + RETRY_DELAY
-        elif is_retried and call.attempts < call.last_attempt:
-            delay = RETRY_DELAY if outcome == "retry" else options["retry_delay"]
+        elif call.retries(outcome) and call.attempts < call.last_attempt:
+            delay = RETRY_DELAY if outcome == "retry" else call.retry_delay(call.attempts - call.uncounted)
             call.state = "queued"
-            call.due = self.now + (delay(call.attempts - call.uncounted) if callable(delay) else delay)
+            call.due = self.now + delay
         else:
             self._settle(call, "dead")
 
@@ -280,6 +324,8 @@ class Model(Rules):
             each.look_at_list()
 
     def _is_asleep(self, call: Call) -> bool:
+        if call.must_undo:
+            return False
         return call.wait is not None or any(each.is_open and each.until == call.due for each in call.steps.values())
 
 

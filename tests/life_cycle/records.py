@@ -34,6 +34,16 @@ class Record:
     """Those of signals after the timeout, and before the next run. The call can get one."""
     calls: Sequence["Call"] = ()
     """The list of `wait_for`."""
+    failures: int | None = None
+    """The failed attempts of a step with options, until its error is kept."""
+    is_final: bool = False
+    """The step has options, and no attempt left."""
+    is_handled: bool = False
+    """The task has begun a step while it handled the error."""
+
+    @property
+    def runs_again(self) -> bool:
+        return self.is_forgotten or self.failures is not None
 
     def close(self, error: BaseException | None) -> None:
         self.is_open, self.error = False, error
@@ -72,6 +82,11 @@ class Call:
     has_begun_steps: bool = False
     steps: dict[str, Record] = field(default_factory=dict)
     """By name, oldest first."""
+    has_begun_undoable: bool = False
+    is_cancelling: bool = False
+    is_undoing: bool = False
+    was_revived: bool = False
+    """Its run has died without noticing a cancellation, and the worker has yet to report that dead letter."""
     was_rejected: bool = False
     result: int | None = None
     has_lost_lease: bool = False
@@ -106,6 +121,28 @@ class Call:
     @property
     def has_ended(self) -> bool:
         return self.state in ENDS
+
+    @property
+    def must_undo(self) -> bool:
+        return self.is_cancelling or self.is_undoing
+
+    @property
+    def pending_undos(self) -> list[str]:
+        """Newest first."""
+        done = {name: each.step for name, each in reversed(self.steps.items()) if each.error is None}
+        return [name for name, step in done.items() if step.has_undo and f"undo:{name}" not in done]
+
+    @property
+    def ignores_rate(self) -> bool:
+        return self.resumes or self.must_undo
+
+    def retries(self, outcome: str) -> bool:
+        """Whether its task retries this key of `ERRORS` if attempts are left."""
+        return outcome != "reject" and not (outcome == "other error" and "retry_on" in self.task.options)
+
+    def retry_delay(self, attempt: int) -> float:
+        delay = self.task.options["retry_delay"]
+        return float(delay(attempt) if callable(delay) else delay)
 
     @property
     def last_attempt(self) -> float:
@@ -168,6 +205,7 @@ class Run:
 
     call: Call
     lease_end: float
+    knows_cancellation: bool = False
     counts: bool = True
     has_stub: bool = False
     can_ack_late: bool = False

@@ -1,80 +1,164 @@
 """The steps of one run in the model: which of them are called, what is kept, and how the run ends."""
 
+import math
 import sys
+from itertools import takewhile
 from typing import Any
 
 import qstore
 from qstore import steps
-from tests.life_cycle.records import Call, Record
+from tests.life_cycle.records import Record, Run
 from tests.life_cycle.rules import Rules
 from tests.life_cycle.workflow import ERRORS, Plan, Step, complete, describe, perform
 
 
 class Parked(BaseException):
-    """The run ends in a sleep or a wait."""
+    """The run ends in a sleep or a wait, or `tasks.drain` replays it."""
+
+
+class StepRetry(BaseException):
+    """The run ends because a step has failed that has attempts left."""
+
+
+class OnlyUndos(BaseException):
+    """No ordinary step may run any more."""
 
 
 class Replay:
     """`seen`: what the real task has got from its steps. It decides only where the manual allows several outcomes."""
 
-    def __init__(self, rules: Rules, call: Call, plan: Plan, seen: dict[str, Any]) -> None:
-        self._rules, self._call, self._plan, self._seen = rules, call, plan, seen
+    def __init__(self, rules: Rules, run: Run, plan: Plan, seen: dict[str, Any]) -> None:
+        self._rules, self._current, self._call, self._plan, self._seen = rules, run, run.call, plan, seen
         self._interruption: BaseException | None = None
         self._unkept: Record | None = None
         """The error of the last step."""
+        self._has_kept_error = False
 
     def outcome(self) -> str:
-        """Return how the run ends: `returned`, `parked`, or a key of `ERRORS`."""
-        expected: dict[str, Any] = {}
+        """Return how the run ends: `returned`, `parked`, `step retry`, `cancelled`, or a key of `ERRORS`."""
+        call, expected = self._call, dict[str, Any]()
         error: BaseException | None = None
         try:
-            complete(perform(self._call.task, self._plan, self._take, expected))
+            complete(perform(call.task, self._plan, self._take, expected))
             self._plan.fail_at("end")
-        except (Exception, Parked) as raised:  # noqa: BLE001  the errors of a plan have several classes
+        except (Exception, Parked, StepRetry, OnlyUndos) as raised:  # noqa: BLE001  the errors of a plan have several classes
             error = raised
-        assert self._seen == expected, f"the steps of {self._call} have given {self._seen}, expected {expected}"
-        match error := self._interruption or error:
-            case None:
-                if self._unkept is not None:  # for the trail
-                    self._note(self._unkept)
-                return "returned"
-            case Parked():
-                return "parked"
-            case qstore.Retry(count=count):
-                if self._interruption is None:
-                    self._forget(error)
-                return "retry" if count else "postpone"
-            case _:
-                if self._interruption is None:
-                    self._forget(error)
-                return next((key for key, each in ERRORS.items() if each is type(error)), "reject")
+        if call.is_undoing:
+            return self._undo()
+        assert self._seen == expected, f"the steps of {call} have given {self._seen}, expected {expected}"
+        if error := self._interruption or error:
+            return self._fail(error)
+        if call.is_cancelling:
+            if call.task.has_session:  # its commit is refused
+                return "postpone"
+            self._notice_cancellation()
+            return self._undo()
+        if self._unkept is not None:  # for the trail
+            self._note(self._unkept)
+        return "returned"
+
+    def _fail(self, error: BaseException) -> str:
+        call, outcome = self._call, _outcome_of(error)
+        if self._interruption is not None and not isinstance(error, qstore.Retry):
+            return outcome
+        carried = None if self._interruption else self._carried_by(error)
+        if carried and carried.is_final and not isinstance(error, qstore.Retry):
+            outcome = "reject"
+        is_dead = outcome != "postpone" and (not call.retries(outcome) or call.attempts >= call.last_attempt)
+        missed = [
+            name
+            for name, each in call.steps.items()
+            if each.step.kind == "run" and not each.error and name not in self._seen
+        ]
+        misses_undo = not set(missed).isdisjoint(call.pending_undos)
+        if is_dead and call.pending_undos and (carried or not misses_undo):
+            self._begin_undos()
+            return "parked" if misses_undo else self._undo()
+        self._renew()
+        if carried and carried is not self._unkept:
+            names = list(call.steps)
+            carried.is_forgotten = set(missed).isdisjoint(names[names.index(carried.step.name) :])
+        return outcome
+
+    def _notice_cancellation(self) -> None:
+        self._current.knows_cancellation = True
+        self._begin_undos()
+
+    def _begin_undos(self) -> None:
+        self._call.is_undoing, self._call.uncounted = True, self._call.attempts - 1
+
+    def _undo(self) -> str:
+        call = self._call
+        passed = takewhile(lambda it: it.name in call.steps, call.task.steps)  # `from_step` can leave a gap
+        reached = {each.name for each in passed}
+        for name in call.pending_undos:
+            if name not in reached:
+                return "reject"
+            undo = Step(f"undo:{name}", max_attempts=call.task.options["max_attempts"] or math.inf)
+            try:
+                record = self._run(undo, call.steps.get(undo.name))
+            except (StepRetry, qstore.Retry) as interruption:
+                return _outcome_of(interruption)
+            if record.error:
+                self._renew()
+                return "reject"
+            record.result = None
+        self._current.knows_cancellation = call.is_cancelling
+        return "cancelled" if call.is_cancelling else "reject"
+
+    def _renew(self) -> None:
+        """Give the last step new attempts if it has used them up."""
+        if self._unkept is not None and self._unkept.is_final:
+            self._unkept.failures, self._unkept.is_final = 0, False
 
     async def _take(self, step: Step) -> Any:
+        call = self._call
+        if call.is_undoing:
+            raise OnlyUndos
         if isinstance(handled := sys.exception(), qstore.Retry):
             self._interruption = self._interruption or handled
         if self._interruption is not None:
             raise self._interruption
         if self._unkept is not None:
             self._keep(self._unkept)
-            self._unkept = None
-        record = self._call.steps.get(step.name)
+            self._unkept, self._has_kept_error = None, True
+        for each in call.steps.values():
+            each.is_handled |= handled is not None and each.error is handled
+        record = call.steps.get(step.name)
+        if call.is_cancelling and (record is None or record.runs_again):
+            self._notice_cancellation()
+            raise OnlyUndos
+        call.has_begun_undoable |= step.has_undo
         try:
-            if record is None or record.is_open or record.is_forgotten:
+            if record is None or record.is_open or record.runs_again:
                 record = getattr(self, f"_{step.kind}")(step, record)
-        except (Parked, qstore.Retry, qstore.Reject) as interruption:
+        except (Parked, StepRetry, qstore.Retry, qstore.Reject) as interruption:
             self._interruption = interruption
             raise
         if record.error is not None:
             raise record.error
         return record.result
 
-    def _run(self, step: Step, _: Record | None) -> Record:
+    def _run(self, step: Step, earlier: Record | None) -> Record:
         self._call.has_begun_steps = True
         try:
             self._plan.fail_at(step.name)
         except (OSError, ValueError, qstore.Reject) as error:
-            self._unkept = Record(step, error=error)
-            return self._unkept
+            failed = Record(step, error=error)
+            if step.max_attempts:
+                failed.failures = 1 + ((earlier and earlier.failures) or 0)
+                self._note(failed)
+                is_retried = (
+                    not isinstance(error, qstore.Reject)
+                    if self._call.is_undoing
+                    else self._call.retries(_outcome_of(error))
+                )
+                if is_retried and failed.failures < step.max_attempts and not self._rules.in_test:
+                    self._call.due = self._rules.now + self._call.retry_delay(failed.failures)
+                    raise StepRetry from None
+                failed.is_final = True  # `tasks.drain` makes all attempts in one run, and so with one plan
+            self._unkept = failed
+            return failed
         self._keep(record := Record(step, result=self._plan.token))
         self._rules.effects[self._call.ref, step.name] += self._call.task.has_session
         return record
@@ -86,6 +170,8 @@ class Replay:
             self._call.due = record.until
             raise Parked
         record.is_open = False
+        if self._rules.in_test and self._has_kept_error:
+            raise Parked
         return record
 
     def _wait(self, step: Step, record: Record | None) -> Record:
@@ -122,6 +208,7 @@ class Replay:
         """Attempts count from here. An error after a forgotten one is no progress, or retries would never end."""
         if record.error is None or record.step.name not in self._call.steps:
             self._call.uncounted = self._call.attempts - 1
+        record.failures = None
         self._note(record)
 
     def _note(self, record: Record) -> Record:
@@ -130,12 +217,22 @@ class Replay:
         self._call.steps[record.step.name] = record
         return record
 
-    def _forget(self, error: BaseException) -> None:
-        """Forget the kept error that the task has raised again, or that its own code was handling when it raised."""
-        if self._unkept is not None and self._unkept.error is error:  # a step of the handler has raised it
-            return
+    def _carried_by(self, error: BaseException) -> Record | None:
+        """Return the step whose error the task has raised again, or was handling when its own code raised."""
         if isinstance(error, (steps.NoSignal, qstore.CallFailed)):
-            return
-        failed = [each for each in self._call.steps.values() if each.step.kind == "run" and each.error]
-        if found := [each for cause in (error, error.__context__) for each in failed if each.error is cause]:
-            found[0].is_forgotten = True
+            return None
+        records = [self._unkept, *self._call.steps.values()]
+        failed = [each for each in records if each and each.step.kind == "run" and each.error]
+        return next((each for cause in (error, error.__context__) for each in failed if each.error is cause), None)
+
+
+def _outcome_of(error: BaseException) -> str:
+    match error:
+        case Parked():
+            return "parked"
+        case StepRetry():
+            return "step retry"
+        case qstore.Retry(count=count):
+            return "retry" if count else "postpone"
+        case _:
+            return next((key for key, each in ERRORS.items() if each is type(error)), "reject")

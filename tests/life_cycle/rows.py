@@ -93,7 +93,7 @@ class Rows:
         name, kind = record.step.name, {"run": "step", "sleep": "sleep"}.get(record.step.kind, "wait")
         is_open = record.is_open and record.until > self._model.now
         must_wait = call.awaited if record.calls else is_open and record.result is None
-        if record.is_open and kind == "wait" and not must_wait:
+        if record.is_open and (call.must_undo or (kind == "wait" and not must_wait)):
             return name, kind
         result = None if call.has_ended else record.result
         error = record.error and describe(record.error)

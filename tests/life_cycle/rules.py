@@ -119,7 +119,7 @@ class Rules:
 
     def room(self, call: Call, key: object) -> float:
         """Return how many calls like this one a limit lets run now."""
-        return self.places(call, key) if call.resumes else min(self.places(call, key), self.starts_left(call, key))
+        return self.places(call, key) if call.ignores_rate else min(self.places(call, key), self.starts_left(call, key))
 
     def places(self, call: Call, key: object) -> float:
         placed = [run.call for run in self.runs if (run.counts or run.has_stub) and run.lease_end > self.now]

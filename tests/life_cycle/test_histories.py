@@ -61,6 +61,12 @@ def test_waits_in_workflows_agree_with_the_model(play, runner, seeds):
     play("sqlite", seeds, SHORT, in_test=runner == "tasks.drain", features=features)
 
 
+@pytest.mark.parametrize("runner", ["workers", "tasks.drain"])
+def test_step_retries_and_undos_agree_with_the_model(play, runner):
+    features, first = ("undos", "workflows", "steps", "cancel", "limit", "slow tasks", "expires"), int(FIRST_SEED or 0)
+    play("sqlite", range(first, first + 2 * HISTORIES), SHORT, in_test=runner == "tasks.drain", features=features)
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(120 + 20 * HISTORIES)
 @pytest.mark.parametrize("runner", ["workers", "tasks.drain"])

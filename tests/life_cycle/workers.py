@@ -85,7 +85,9 @@ class Workers:
                 self.slow.append(Slow(drain, report, run))
                 return
             outcome = self._let_run(drain, report, run, is_calm=is_calm)
-        self._check_drained(drain, report.error, has_failed=model.in_test and outcome not in ("returned", "parked"))
+        self._check_drained(
+            drain, report.error, has_failed=model.in_test and outcome not in ("returned", "cancelled", "parked")
+        )
 
     def _let_run(self, drain: Drain, started: Started, run: Run, *, is_calm: bool) -> str:
         token, may_cancel = next(self._tokens), run.counts and len(drain.deliveries) < BEFORE_PREFETCH
@@ -112,8 +114,8 @@ class Workers:
             model.expire(call)
         elif event.name == "cancelled":
             model.cancel_for_list(call)
-        elif call.state != "queued":  # the outcome of a run
-            return
+        elif call.state != "queued" or call.was_revived:  # the outcome of a run
+            call.was_revived = False
         elif event.name == "postponed":
             model.postpone(call, code)
         else:

@@ -34,6 +34,9 @@ class Step(NamedTuple):
     seconds: int = 0
     signal: str = ""
     despite_dead: bool = False
+    max_attempts: float | None = None
+    """Only a step with options has attempts of its own."""
+    has_undo: bool = False
 
 
 @dataclass
@@ -53,7 +56,8 @@ class Definition:
         """Where a plan can raise an error: in the task's own code, or more often in a step."""
         alerts = [f"{step.name} {each}" for step in self.steps if step.on_error == "alert" for each in ("alert", "end")]
         runs = [step.name for step in self.steps if step.kind == "run"]
-        return [*runs * 4, *alerts, *("before cleanup", "cleanup") * self.cleans_up, "end"]
+        undos = [f"undo:{step.name}" for step in self.steps if step.has_undo]
+        return [*runs * 4, *undos * 3, *alerts, *("before cleanup", "cleanup") * self.cleans_up, "end"]
 
 
 class Plan(NamedTuple):
