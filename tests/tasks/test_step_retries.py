@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import suppress
+from typing import Any
 
 import pytest
 
@@ -60,7 +61,8 @@ def test_omitted_options_are_those_of_the_task(app, options, error, count):
 
 
 def test_wrong_options_are_refused():
-    for name, value in {"max_attempts": 0, "retry_delay": "1", "retry_on": 1, "undo": "x", "timeout": 1}.items():
+    wrong: dict[str, Any] = {"max_attempts": 0, "retry_delay": "1", "retry_on": 1, "undo": "x", "timeout": 1}
+    for name, value in wrong.items():
         with pytest.raises(qstore.InvalidInput, match=name):
             steps.options(**{name: value})
     with pytest.raises(qstore.InvalidInput, match="run_async"):
