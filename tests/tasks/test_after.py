@@ -1,5 +1,7 @@
 """Calls that start after other calls."""
 
+import time
+
 import pytest
 from sqlalchemy.orm import Session
 
@@ -200,3 +202,21 @@ def test_a_second_waker_that_comes_late_does_not_keep_the_row_of_a_woken_call(on
         assert app.drain() == 1
 
     assert (app.calls, app.rows_of_waiting()) == (["second"], {})
+
+
+def test_the_queues_of_a_draining_worker_poll_for_parked_calls_in_turn(app, monkeypatch):
+    """On PostgreSQL, polls that overlap can all skip a call, so that `drain` ends without it."""
+    polling, counts = [], set()
+
+    def slow_poll(_waker, _engine):
+        polling.append(True)
+        time.sleep(0.1)
+        counts.add(len(polling))
+        polling.pop()
+        return False
+
+    monkeypatch.setattr("qstore.tasks.waking.Waker.poll", slow_poll)
+    app.recorder()
+    app.drain()
+
+    assert counts == {1}
