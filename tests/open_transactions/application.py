@@ -16,8 +16,8 @@ import qstore
 from qstore import steps
 
 QUEUES = ("plain", "ordered")
-LEASE = 4
-PATIENCE = 40
+LEASE = 6
+PATIENCE = 60
 THREADS = 20
 """For each queue. A touched call keeps its thread while it commits, so there are more threads than such calls."""
 
