@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from tests.databases import empty_database
 from tests.open_transactions.application import LEASE, QUEUES, Application, until
-from tests.open_transactions.states import RESTING, STATES, WITH_UNDO, is_parked, signal, succeed_meanwhile
+from tests.open_transactions.states import RESTING, STATES, WITH_UNDO, has_started, is_parked, signal, succeed_meanwhile
 from tests.open_transactions.writes import WRITES, Write
 
 CALLS_IN_EACH_STATE = 2
@@ -153,5 +153,6 @@ def check_effects(app, calls, write):
     names = {call.name for call in calls}
     effects = {effect: count for effect, count in app.committed_effects().items() if effect[0] in names}
     assert effects == dict(expected_effects(calls, write))
-    most = {call.name: STATES[call.state].runs for call in calls}
-    assert [name for name, runs in most.items() if runs and app.runs[name] > runs] == [], "calls have run again"
+    ended = Counter(c.name for c in calls if write.ends_leases and STATES[c.state].is_reached is has_started)
+    most = {call.name: runs + ended[call.name] for call in calls if (runs := STATES[call.state].runs)}
+    assert [name for name, runs in most.items() if app.runs[name] > runs] == [], "calls have run again"

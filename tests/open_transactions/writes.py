@@ -25,6 +25,8 @@ class Write:
     frees: Collection = ()
     replaces: Collection = ()
     adds: Collection = ()
+    ends_leases: bool = False
+    """Whether a running call starts once more."""
     locks_groups: bool = True
     """Whether a write to a later call of a group may hold back its running call."""
     afterwards: Callable = lambda app, queue: None
@@ -134,7 +136,7 @@ WRITES = {
         replaces=WITH_KEY,
     ),
     "delete": Write(on_queue(lambda store, ids: list(map(store.delete, ids))), deletes=ALL - DEAD),
-    "release": Write(on_queue(lambda store, ids: list(map(store.release, ids))), frees=DELAYED),
+    "release": Write(on_queue(lambda store, ids: list(map(store.release, ids))), ends_leases=True, frees=DELAYED),
     "make_due": Write(on_queue(lambda store, ids: store.make_due(ids)), frees=DELAYED),
     "redrive": Write(on_queue(lambda store, ids: store.redrive(ids)), frees={"dead"}),
     "delete_dead_letters": Write(on_queue(lambda store, ids: store.delete_dead_letters(ids)), deletes=DEAD),
