@@ -8,6 +8,7 @@ from __future__ import annotations
 from hashlib import sha256
 from urllib.parse import quote
 
+from qstore.calls.causes import Cause
 from qstore.calls.ending import end_calls
 from qstore.calls.parking import Parked
 from qstore.calls.readiness import is_alive
@@ -79,7 +80,13 @@ def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> b
         must_wake |= parked is not None and (old.deadline is None or deadline < old.deadline)
     if not queue.rewrite(old.id, dict(fields)):  # a worker has claimed it since
         return False
-    end_calls(stores, [old], "cancelled" if is_moved else "replaced", has_rows=must_wake or is_moved)
+    end_calls(
+        stores,
+        [old],
+        "cancelled" if is_moved else "replaced",
+        has_rows=must_wake or is_moved,
+        cause=Cause("newer call"),
+    )
     if is_moved:
         queue.delete(old.id)  # in its old group, it could run beside the calls of its new group
         return False
