@@ -12,7 +12,7 @@ from qstore.calls.causes import Cause
 from qstore.calls.ending import end_calls
 from qstore.calls.parking import Parked
 from qstore.calls.readiness import is_alive
-from qstore.calls.stored import StoredCall
+from qstore.calls.stored import CallPayload, StoredCall
 from qstore.calls.stores import CallStores
 from qstore.localkv.repository import LONGEST_KEY
 from qstore.localqueue import LocalQueueRepository
@@ -78,7 +78,7 @@ def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> b
         fields["expires_at"] = deadline = options.deadline(due_at)
         # A parked call is due at its old deadline. A worker parks it again until the new one.
         must_wake |= parked is not None and (old.deadline is None or deadline < old.deadline)
-    if not queue.rewrite(old.id, dict(fields)):  # a worker has claimed it since
+    if not queue.rewrite(old.id, dict(fields) if old.group else CallPayload(fields)):  # a worker has claimed it since
         return False
     end_calls(
         stores,

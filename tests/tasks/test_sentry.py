@@ -157,6 +157,8 @@ def test_a_timeout_and_a_crash_have_the_task_in_their_fingerprint(each_app, sent
 
     found = [(each["fingerprint"][1], each["tags"]["qstore.dead"]) for each in sentry.events() if "fingerprint" in each]
     assert sorted(found) == [("hang", "true"), ("record", "true")]
+    [timeout] = [each["exception"]["values"][-1] for each in sentry.events() if "hang" in each.get("fingerprint", ())]
+    assert timeout["stacktrace"]["frames"][0]["context_line"].strip() == "ended.wait(60)"
 
 
 def test_an_error_of_a_middleware_is_one_event(each_app, sentry):

@@ -1,0 +1,114 @@
+"""Who has sent a call, and what has it sent?"""
+
+import pytest
+from sqlalchemy import event
+from sqlalchemy.orm import Session
+
+import qstore
+from qstore import steps
+from qstore.calls.origins import KEPT_FOR
+from tests.tasks.conftest import only_sqlite
+
+
+def reader(app):
+    return app.tasks.calls_on(app.engine)
+
+
+@pytest.mark.parametrize("in_test", [False, True])
+def test_each_way_to_send_is_known_after_both_calls_have_ended(each_app, in_test):
+    app, record = each_app, each_app.recorder(keep_result=60)
+    app.is_async &= not in_test
+
+    @app.task()
+    def parent(session: Session) -> None:
+        record.send(session)
+        record.options(queue="orders").send_many(session, [{}, {}])
+        record.options(queue="reports").send_on_commit(session)
+
+    ref = parent.send(app.engine).ref
+    if in_test:
+        with app.sessions.begin() as session:
+            app.tasks.drain(session)
+    while app.drain():
+        pass
+
+    sent = reader(app).sent_calls(ref)
+    assert [each.status.queue for each in sent] == ["default", "orders", "orders", "reports"]
+    assert {(each.status.state, reader(app).sent_by(each.ref)) for each in sent} == {("succeeded", (ref, None))}
+    assert reader(app).sent_calls(ref, 2) == sent[:2]
+    assert reader(app).sent_by(ref) is None
+    app.clock.advance(KEPT_FOR + 1)
+    assert reader(app).sent_calls(ref) == []
+
+
+def test_a_workflow_records_the_step_of_each_committed_send(app):
+    child = app.recorder(queue="reports")
+
+    @app.task(atomic=False, max_attempts=1)
+    def flow(session: Session) -> None:
+        steps.options(undo=lambda _: child.send(session)).run("engine", lambda: child.send(app.engine))
+        steps.run("commit", lambda: child.send_on_commit(session))
+        child.send(app.engine)
+        steps.run("rolled back", lambda: (child.send(session), 1 / 0))
+
+    ref = flow.send(app.engine).ref
+    app.drain(queues=["default"])
+
+    names = ["engine", "commit", "", "undo:engine"]
+    assert [each.step for each in reader(app).sent_calls(ref)] == names
+    assert [each.payload["sent_in"] for each in app.waiting("reports")] == names
+
+
+def test_a_duplicate_is_listed_and_keeps_its_sender(app):
+    child = app.recorder(queue="reports").options(unique="key")
+
+    @app.task()
+    def parent(session: Session) -> None:
+        child.send(session)
+
+    first, ref = child.send(app.engine).ref, parent.send(app.engine).ref
+    app.drain(queues=["default"])
+
+    assert [each.ref for each in reader(app).sent_calls(ref)] == [first]
+    assert reader(app).sent_by(first) is None
+
+
+@pytest.mark.parametrize("options", [{}, {"unique": "key", "replace": True}])
+def test_the_sender_does_not_count_for_the_size_limit(app, options):
+    child = app.recorder(queue="reports").options(**options)
+    with pytest.raises(qstore.PayloadTooLarge) as refused:
+        child.send(app.engine, "x" * 65_520)
+    largest = "x" * (65_520 - refused.value.size + refused.value.limit)
+
+    @app.task()
+    def parent(session: Session) -> None:
+        child.send(session, largest)
+        child.send_on_commit(session, largest)
+        with pytest.raises(qstore.PayloadTooLarge):
+            child.send(session, largest + "x")
+
+    ref = parent.send(app.engine).ref
+    assert app.drain(queues=["default"]) == 1
+    assert {each.payload["sent_by"] for each in app.waiting("reports")} == {ref}
+
+
+@only_sqlite
+def test_a_call_from_a_request_and_an_empty_step_record_no_origin(app):
+    record, statements = app.recorder(), []
+    app.engine.dispose()
+    event.listen(app.engine, "connect", lambda driver, _: driver.set_trace_callback(statements.append))
+
+    @app.task(atomic=False)
+    def flow() -> None:
+        steps.run("empty", lambda: None)
+
+    record.send(app.engine)
+    assert app.waiting()[0].payload.keys() == {"kind", "data"}
+    assert app.drain() == 1
+    assert any("INSERT" in each for each in statements)
+    assert not [each for each in statements if "qstore:s" in each and "qstore:schedule" not in each]
+    assert app.stored_keys() == []
+
+    flow.send(app.engine)
+    assert app.drain() == 1
+    assert not [each for each in statements if "qstore:sent" in each]
