@@ -17,10 +17,14 @@ class Step(NamedTuple):
     max_attempts: int | None = None
     undo: "Step | None" = None
 
+    def moment(self, name, attempt):
+        return Moment("failing" if attempt <= self.failures else "finishing", name, attempt)
+
 
 def random_program(rng):
     ending = rng.choice([[], [("raise", OSError)], [("step", Step(failures=2, max_attempts=2, undo=Step()))]])
-    return _block(rng, 0) + ending
+    beginning = [("step", Step(max_attempts=1, undo=Step()))] if rng.random() < 0.7 else []
+    return beginning + _block(rng, 0) + ending
 
 
 def _block(rng, depth):
@@ -108,7 +112,7 @@ class Interpreter:
 
 
 class Moment(NamedTuple):
-    """`kind`: `running` in an attempt of a step, `retrying` after a failed attempt, or `sleeping`."""
+    """`kind`: `finishing` or `failing` in an attempt of a step, `retrying` after a failed attempt, or `sleeping`."""
 
     kind: str
     name: str
@@ -141,7 +145,7 @@ class Undisturbed(Interpreter):
         for attempt in range(1, attempts + 1):
             if self._is_cancelled:
                 return
-            self._pass(Moment("running", name, attempt))
+            self._pass(step.moment(name, attempt))
             with suppress(*ERRORS if attempt < attempts else ()):
                 self.call_service(name, step)
                 break

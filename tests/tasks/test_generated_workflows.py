@@ -17,7 +17,7 @@ from tests.tasks.test_step_errors import locked
 from tests.tasks.workflows import workflow
 
 SEEDS = [int(each) for each in os.environ.get("QSTORE_TEST_SEEDS", "1").split(",")]
-PROGRAMS = 12
+PROGRAMS = 24
 DELAY = 60
 
 
@@ -49,7 +49,7 @@ class Disturbed(Interpreter):
 
     def _work(self, name, step):
         qstore.current_session().add(Note(text=name))
-        moment = Moment("running", name, self.effects.count(name) + 1)
+        moment = step.moment(name, self.effects.count(name) + 1)
         if moment not in self.interrupted and self.rng.random() < 0.3:
             self.interrupted.add(moment)
             make_error = self.rng.choice([lambda: qstore.Retry(0), Interrupted, locked, self._crash])
@@ -82,8 +82,12 @@ def test_a_disturbed_workflow_has_the_effects_of_one_undisturbed_run(each_app, s
     app, runs = each_app, {}
     for number in range(PROGRAMS):
         rng, name = random.Random(f"{seed} {number}"), f"program {number}"
-        program, kind = random_program(rng), ("running", "retrying", "sleeping", None, None, None)[number % 6]
-        cancel_at = rng.choice([each for each in Undisturbed(name, program).moments if each.kind == kind] or [None])
+        program, kind = (
+            random_program(rng),
+            ("finishing", "retrying", "sleeping", None, "failing", None, "finishing")[number % 7],
+        )
+        moments = [each for each in Undisturbed(name, program).moments if each.kind == kind]
+        cancel_at = rng.choice(moments[: (len(moments) + 1) // 2] or [None])  # early, so that further steps follow
         runs[Disturbed(app, rng, name, program, cancel_at)] = Undisturbed(name, program, cancel_at)
     for _ in range(200):
         app.drain()
