@@ -148,7 +148,7 @@ class Workers:
     def _is_old_news(self, report: Any) -> bool:
         """A worker can notice at any time that the application has cancelled a call which it runs."""
         is_cancelled = isinstance(report, Delivered) and report.name == "cancelled"
-        return is_cancelled and self.model.calls[report.ref].state == "cancelled"
+        return is_cancelled and ((call := self.model.calls[report.ref]).state == "cancelled" or call.is_cancelling)
 
     def stop(self) -> None:
         """After a failure, some are left."""
