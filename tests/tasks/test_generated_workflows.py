@@ -3,10 +3,12 @@
 For other seeds, set QSTORE_TEST_SEEDS=2,3,4.
 """
 
+import asyncio
 import os
 import random
 
 import pytest
+from sqlalchemy.util import await_only
 
 import qstore
 from qstore import steps
@@ -55,14 +57,18 @@ class Disturbed(Interpreter):
             make_error = self.rng.choice([lambda: qstore.Retry(0), Interrupted, locked, self._crash])
             raise make_error()
         if moment == self.cancel_at:
-            self._cancel()
+            self._from_outside(self._cancel)
         self.call_service(name, step)
         return name
 
     def _crash(self):
         """Like a killed worker, the run stores nothing more, and its message is delivered again."""
-        self.app.queue("default").release(message().id)
+        self._from_outside(self.app.queue("default").release, message().id)
         return LeaseLost(message().ref)
+
+    def _from_outside(self, write, *args):
+        """A write must not block the event loop, in which the worker can hold SQLite's write lock."""
+        return await_only(asyncio.to_thread(write, *args)) if self.app.is_async else write(*args)
 
     def _cancel(self):
         self.cancel_at = None
