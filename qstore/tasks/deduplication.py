@@ -12,8 +12,9 @@ from qstore.calls.causes import Cause
 from qstore.calls.ending import end_calls
 from qstore.calls.parking import Parked
 from qstore.calls.readiness import is_alive
-from qstore.calls.stored import CallPayload, StoredCall
+from qstore.calls.stored import CallId, CallPayload, StoredCall
 from qstore.calls.stores import CallStores
+from qstore.calls.superseding import note_latest
 from qstore.localkv.repository import LONGEST_KEY
 from qstore.localqueue import LocalQueueRepository
 from qstore.tasks.message import OutgoingMessage
@@ -39,6 +40,8 @@ def take_key(stores: CallStores, message: OutgoingMessage) -> Sent | None:
         holder = _holder(stores, message, id) if id else None
         if holder is None or (message.options.replace and not _replace(stores, holder, message)):
             return None
+        if message.options.replace:
+            note_latest(stores, message.key, CallId(holder.queue, holder.id), message.delay)
         return Sent(holder.queue, holder.id, is_new=False)
     while not localkv.put(message.key, b"", ttl=period, if_not_exists=True):
         if (earlier := localkv.get(message.key)) is not None:  # otherwise, it has just expired
@@ -49,6 +52,8 @@ def take_key(stores: CallStores, message: OutgoingMessage) -> Sent | None:
 
 def save_key(stores: CallStores, message: OutgoingMessage, sent: Sent, delay: float) -> None:
     """Let the key point to the call that was sent."""
+    if message.options.replace:
+        note_latest(stores, message.key, CallId(sent.queue, sent.id), delay)
     if (period := message.options.unique_for) is None:
         stores.localkv.put(message.key, b"%d" % sent.id, ttl=delay + KEY_LIFETIME)
     else:
@@ -104,5 +109,5 @@ def _debounce(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> 
     delay = message.debounced(due_at - now, age=now - (rows[0].enqueued_at or 0) / 1000)
     if delay > due_at - now:
         queue._delay_until(old.id, now + delay)
-        save_key(stores, message, Sent(old.queue, old.id), delay)  # the key must outlast the new delay
+        stores.localkv.put(message.key, b"%d" % old.id, ttl=delay + KEY_LIFETIME)  # the key must outlast the new delay
     return now + delay

@@ -29,6 +29,7 @@ class Model(Rules):
         self.times_out = False
         """Whether `tasks.drain` has yet to let the open waits time out."""
         self.periods: dict[tuple[str, str], tuple[Call, float]] = {}
+        self.replaceable: set[Call] = set()
         self.ticks: dict[str, tuple[float, Call | None]] = {}
         """For each schedule: when a worker has last looked, and the call of the last tick that was sent."""
 
@@ -64,9 +65,20 @@ class Model(Rules):
                 if "max_delay" in options:
                     self._debounce(old, min(due, old.sent_at + options["max_delay"]))
                 old.deadline = _deadline(task, options, max(self.now, old.due, old.latest))
+                self._supersede(old)
                 return old
-        call.unique = unique
+        call.unique = call.sent_with = unique
+        if options.get("replace"):
+            self._supersede(call)
         return call
+
+    def _supersede(self, latest: Call) -> None:
+        """A call gives way if its own queue has got a send with `replace=True`, for this call or a later one."""
+        key = latest.task.name, latest.sent_with
+        older = [each for each in self.calls.values() if (each.task.name, each.sent_with) == key]
+        self.replaceable |= {latest, *(each for each in older if each.queue == latest.queue)}
+        for each in self.replaceable.intersection(older):
+            each.has_newer = each is not latest
 
     def _debounce(self, call: Call, due: float) -> None:
         if call.due > self.now:
@@ -183,7 +195,7 @@ class Model(Rules):
         self._settle(call, "expired")
 
     def cancel_for_list(self, call: Call) -> None:
-        assert self.is_doomed(call), f"{call} is cancelled without a reason"
+        assert self.is_doomed(call) or self.is_superseded(call), f"{call} is cancelled without a reason"
         self._settle(call, "cancelled")
 
     def postpone(self, call: Call, code: Code) -> None:
@@ -218,6 +230,7 @@ class Model(Rules):
         call.may_replay_early = False
         self._infer_drops(call.awaited)
         assert not (reason := self.obstacle(call)), f"{call} has started, but {reason}"
+        assert not self.is_superseded(call), f"{call} has started, but a newer call was sent"
         assert arguments == {"number": 0, "owner": "ada"} | call.arguments, f"{call} has got {arguments}"
         if call.was_overtaken and attempt == 1:
             call.attempts = call.uncounted = 0

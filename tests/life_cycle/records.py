@@ -71,6 +71,10 @@ class Call:
     """The call need not start before this time."""
     unique: str | None = None
     """The key, until the call gives it up."""
+    sent_with: str | None = None
+    """The key, also afterwards."""
+    has_newer: bool = False
+    """Whether a later send with `replace=True` has gone to another call."""
     listed: Sequence["Call"] = ()
     """The list of `after=` or of `wait_for`, until the next run."""
     awaited: set["Call"] = field(default_factory=set)

@@ -32,12 +32,18 @@ class Rules:
         """Whether a worker may cancel a call because of its list."""
         return call.state == "queued" and not call.despite_cancelled and bool(call.failures)
 
+    def is_superseded(self, call: Call) -> bool:
+        """Whether a call must give way to a newer call with its key."""
+        goes_on = call.is_cancelling or not all(each.runs_again for each in call.steps.values())
+        return call.state == "queued" and call.has_newer and not goes_on
+
     def may_be_dropped(self, call: Call) -> bool:
         """Whether a drain can end a call without running any task."""
         is_in_chain = call.state == "queued" and not call.despite_cancelled
         return (
             self.is_overdue(call)
             or self.is_doomed(call)
+            or self.is_superseded(call)
             or (is_in_chain and any(map(self.may_be_dropped, call.listed)))
         )
 

@@ -125,13 +125,14 @@ def check_that_other_calls_go_on(app):
 
 
 def end_of(call, write):
-    ends = {"cancelled": write.cancels, None: write.deletes, "dead": write.kills}
+    ends = {"cancelled": {*write.cancels, *write.supersedes}, None: write.deletes, "dead": write.kills}
     return next((end for end, states in ends.items() if call.state in states), "succeeded")
 
 
 def check_ends(app, calls, write):
     for call in calls:
-        if (free := STATES[call.state].free) and end_of(call, write) == "succeeded" and call.state not in write.frees:
+        comes_back = end_of(call, write) == "succeeded" or call.state in write.supersedes
+        if (free := STATES[call.state].free) and comes_back and call.state not in write.frees:
             free(app, call)
     for end in {end_of(call, write) for call in calls}:
         expect(app, [call for call in calls if end_of(call, write) == end], end)

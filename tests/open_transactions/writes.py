@@ -9,6 +9,8 @@ from tests.open_transactions.states import DEAD, DELAYED, RESTING, STATES, WAITI
 ALL = frozenset(STATES)
 WITH_KEY = frozenset({"ready", "limited", "later in its group"})
 """States in which a call still has its `unique` key."""
+COME_BACK = frozenset({*DEAD, *DELAYED})
+"""States from which a call starts again after the transaction, without a stored step."""
 
 
 @dataclass
@@ -25,6 +27,7 @@ class Write:
     frees: Collection = ()
     replaces: Collection = ()
     adds: Collection = ()
+    supersedes: Collection = ()
     ends_leases: bool = False
     """Whether a running call starts once more."""
     locks_groups: bool = True
@@ -125,9 +128,13 @@ WRITES = {
         adds=ALL,
     ),
     "unique": Write(send_unique(), adds=ALL - WITH_KEY),
-    "replace": Write(send_unique(replace=True), replaces=WITH_KEY, adds=ALL - WITH_KEY),
+    "replace": Write(send_unique(replace=True), supersedes=COME_BACK, replaces=WITH_KEY, adds=ALL - WITH_KEY),
     "debounce": Write(
-        send_unique(replace=True, delay=0.1, max_delay=1), queues=["plain"], replaces=WITH_KEY, adds=ALL - WITH_KEY
+        send_unique(replace=True, delay=0.1, max_delay=1),
+        queues=["plain"],
+        supersedes=COME_BACK,
+        replaces=WITH_KEY,
+        adds=ALL - WITH_KEY,
     ),
     "publish": Write(publish, adds=ALL),
     "rewrite": Write(
