@@ -34,7 +34,7 @@ class Recovery:
         if self.is_cancelling:
             return "the call was cancelled, so its steps cannot run again. A plain retry continues its undos"
         if from_step not in self.steps:
-            expected = f"one of the stored steps {_listed(list(self.steps))}" if self.steps else "a stored step"
+            expected = f"one of the stored steps {named_steps(list(self.steps))}" if self.steps else "a stored step"
             return f"expected {expected}, found {short_repr(from_step)}. A plain retry runs the steps that are missing"
         start, undone = self.steps[from_step].started_at, self._first_undone
         if undone is not None and undone.started_at < start:
@@ -76,7 +76,7 @@ class Recovery:
             times = "once" if failures == 1 else f"{failures:,} times"
             notes.append(f"The step {short_repr(name)} has failed {times}, and gets another attempt.")
         if self.pending_undos:
-            notes.append(f"Pending undos: {_listed(self.pending_undos)}. {self._about_undos()}")
+            notes.append(f"Pending undos: {named_steps(self.pending_undos)}. {self._about_undos()}")
         if self.restart is not None:
             advice = f"To run them again, retry it from the step {short_repr(self.restart)}"
             notes.append(f"The call has undone its steps, so a plain retry runs no step. {advice}.")
@@ -97,12 +97,13 @@ class Recovery:
 def about_failed_steps(names: Sequence[str]) -> str:
     """Return the advice for a dead call that has kept the errors of these steps."""
     return (
-        f"Failed steps: {_listed(names)}. The task has caught their errors, so a plain retry does"
+        f"Failed steps: {named_steps(names)}. The task has caught their errors, so a plain retry does"
         " not call them again. Unless a later step was their fallback, retry the call with --failed-steps, or"
         " with failed_steps=True."
     )
 
 
-def _listed(names: Sequence[str]) -> str:
+def named_steps(names: Sequence[str]) -> str:
+    """Return the first names of steps, quoted for a sentence."""
     more = f" and {len(names) - MOST_NAMED:,} more" if len(names) > MOST_NAMED else ""
     return ", ".join(map(short_repr, names[:MOST_NAMED])) + more

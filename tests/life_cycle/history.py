@@ -12,6 +12,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 import qstore
+from qstore.calls import deleting
 from tests.life_cycle.application import Release
 from tests.life_cycle.choices import DURATIONS, OWNERS, SIGNALS, Choices
 from tests.life_cycle.database import QUEUES, Database
@@ -172,8 +173,17 @@ class History:
         call = self.random.choice(self.model.having("queued", "running", "dead") or [self.random.call(self.model)])
         if call.state == "dead" or call.is_live:
             self.log.append(f"delete {call}")
-            queue = self.tasks.repository(self.engine, call.queue)
-            assert queue.delete_dead_letters([call.id]) if call.state == "dead" else queue.delete(call.id)
+
+            def remove(queue: Any) -> object:
+                return queue.delete_dead_letters([call.id]) if call.state == "dead" else queue.delete(call.id)
+
+            is_awaited = any(call in each.awaited for each in self.model.having("queued"))
+            if is_awaited and self.random.chance(0.7):
+                self.log.append("  as an operator")
+                assert deleting.delete(self.tasks.call_stores(self.engine), call.queue, [call.id], remove)
+                self.model.delete_awaited(call)
+                return
+            assert remove(self.tasks.repository(self.engine, call.queue))
             self.model.delete(call)
             self.rows.awaiting_sweep.add(call.ref)
 

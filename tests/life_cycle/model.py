@@ -125,6 +125,10 @@ class Model(Rules):
     def delete(self, call: Call) -> None:
         self._settle(call, "deleted")
 
+    def delete_awaited(self, call: Call) -> None:
+        call.was_deleted = True
+        self._settle(call, "cancelled")
+
     def retry(self, call: Call) -> None:
         """`retry_all` redrives a dead letter, and makes a call due unless it is parked."""
         if call.state == "dead":

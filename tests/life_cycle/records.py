@@ -73,6 +73,8 @@ class Call:
     """The key, until the call gives it up."""
     sent_with: str | None = None
     """The key, also afterwards."""
+    was_deleted: bool = False
+    """Whether an operator's deletion has cancelled the call."""
     has_newer: bool = False
     """Whether a later send with `replace=True` has gone to another call."""
     listed: Sequence["Call"] = ()

@@ -63,7 +63,7 @@ class Rows:
             assert (state := status.state if status else "deleted") == call.state, f"{call} is {state}: {status}"
             if status is None:
                 continue
-            is_forgotten = call.has_ended and not call.task.options.get("keep_arguments", True)
+            is_forgotten = call.has_ended and _is_secret(call)
             if call.state != "dead":
                 assert status.arguments == (None if is_forgotten else call.arguments), f"{call}: {status}"
             assert status.group == call.group, f"{call}: {status}"
@@ -97,7 +97,7 @@ class Rows:
             return name, kind
         result = None if call.has_ended else record.result
         error = record.error and describe(record.error)
-        if error and kind == "step" and call.has_ended and not call.task.options.get("keep_arguments", True):
+        if error and kind == "step" and call.has_ended and _is_secret(call):
             error = error.split()[0]  # only its class, because its text can quote the arguments
         return name, kind, is_open and not call.has_ended, result, error
 
@@ -151,6 +151,10 @@ class Rows:
     def _read(self, sql: str) -> list[Any]:
         with self._engine.connect() as connection:
             return list(connection.exec_driver_sql(sql))
+
+
+def _is_secret(call: Call) -> bool:
+    return call.was_deleted or not call.task.options.get("keep_arguments", True)
 
 
 def _fields(status: qstore.StepStatus) -> tuple[object, ...]:
