@@ -51,6 +51,12 @@ def test_tasks_drain_agrees_with_the_model(play, kind, seeds):
     play(kind, seeds, SHORT, in_test=True)
 
 
+@pytest.mark.parametrize("features", [("unique", "debounce", "queues", "limit"), ("delete", "after", "workflows")])
+def test_replaced_and_deleted_calls_agree_with_the_model(play, features):
+    first = int(FIRST_SEED or 0)
+    play("sqlite", range(first, first + 4), SHORT, features=(*features, "failures", "slow tasks"))
+
+
 def test_errors_in_workflows_agree_with_the_model(play):
     play("sqlite", range(1, 5), SHORT, features=("workflows", "failures", "limit", "cancel"))
 
