@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
-from qstore.explore.rules import limits, messages, schedules, workers
+from qstore.explore.rules import cycles, limits, messages, schedules, workers
 from qstore.explore.rules.records import Facts, Inquiry, Problem
 
 QUICK: tuple[Callable[[Facts], Iterator[Problem]], ...] = (
@@ -23,6 +23,7 @@ QUICK: tuple[Callable[[Facts], Iterator[Problem]], ...] = (
 READING: tuple[Callable[[Inquiry], Iterator[Problem]], ...] = (
     messages.compensated_call,
     messages.dead_dependency,
+    cycles.waiting_for_each_other,
     messages.blocked_group,
     workers.waiting_groups,
     workers.unknown_kinds,

@@ -61,6 +61,8 @@ class Inquiry:
     browse: Browse
     reader: Reader
     situation: Situation | None
+    places: tuple[StoreLocation, ...]
+    """All stores of the view, because a call can wait for calls of other queues."""
 
 
 @dataclass(frozen=True, slots=True)
