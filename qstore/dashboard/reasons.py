@@ -36,13 +36,13 @@ def dead_filters(browse: Browse, queue: str, args: Mapping[str, str]) -> dict[st
     if (wanted := filters.pop("digest", None)) is not None:
         reasons = (each["reason"] or "" for each in browse.dead_matches(queue, **filters).all_reasons)
         # If the error is gone, the filter must match nothing.
-        filters["exact_reason"] = next((each for each in reasons if _digest(each) == wanted), f"digest {wanted}")
+        filters["exact_reason"] = next((each for each in reasons if digest(each) == wanted), f"digest {wanted}")
     return filters
 
 
 def exactly(reason: str, *, is_hidden: bool) -> dict[str, str]:
     """Return the URL filter for exactly this reason. A digest replaces a reason that is long, or partly `is_hidden`."""
-    return {"digest": _digest(reason)} if is_hidden or len(reason) > LONGEST else {"exact_reason": reason}
+    return {"digest": digest(reason)} if is_hidden or len(reason) > LONGEST else {"exact_reason": reason}
 
 
 def with_similar(
@@ -95,5 +95,6 @@ def _first_line(reason: str) -> str:
     return reason.partition("\n")[0].rstrip()[:LONGEST]
 
 
-def _digest(reason: str) -> str:
-    return sha256(reason.encode(errors="backslashreplace")).hexdigest()[:32]
+def digest(text: str) -> str:
+    """Return a hash that stands for a text in an address."""
+    return sha256(text.encode(errors="backslashreplace")).hexdigest()[:32]

@@ -1,0 +1,24 @@
+"""Parses JSON that a person has typed, in a shell or in a form."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from qstore.errors import InvalidInput
+
+
+def parse_json(field: str, text: str) -> Any:
+    """Parse one JSON value. InvalidInput if the text is something else."""
+    text = text.lstrip("\ufeff").rstrip("\x1a")
+    try:
+        return json.loads(text)
+    except RecursionError as error:
+        raise InvalidInput(field, "expected JSON, found a value that is nested too deeply") from error
+    except json.JSONDecodeError as error:
+        if not text.strip():
+            raise InvalidInput(field, "expected JSON, found nothing") from error
+        advice = ". Pass one value for each call" if error.msg == "Extra data" else ""
+        raise InvalidInput(field, f"expected JSON: {error}{advice}") from error
+    except ValueError as error:
+        raise InvalidInput(field, "expected JSON, found a number with thousands of digits. Pass it as text") from error
