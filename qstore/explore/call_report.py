@@ -1,4 +1,4 @@
-"""Collects how a call relates to other calls, for its page in the dashboard and for `qstore calls REF`."""
+"""Collects why a call waits, hangs or was cancelled, and its related calls, for its page and `qstore calls REF`."""
 
 from __future__ import annotations
 
@@ -6,10 +6,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from qstore.calls.causes import Cause
 from qstore.calls.operations import Calls
 from qstore.calls.records import CallStatus
 from qstore.explore.explain.blockers import MOST_LISTED
 from qstore.explore.explain.explanation import Explanation
+
+MOST_SENT = 1000
+"""The most sent calls that are read. Of these, the report lists the first in `_URGENCY`."""
+
+_URGENCY = ("dead", "running", "queued", "cancelled", "expired", "succeeded", "unknown")
 
 
 class Related(NamedTuple):
@@ -20,6 +26,14 @@ class Related(NamedTuple):
     state: str = "unknown"
     error: str | None = None
     waits_for: str | None = None
+    step: str | None = None
+    """The step in which the sender has sent the call."""
+
+    @classmethod
+    def of(cls, ref: str, call: CallStatus | None, step: str | None) -> Related:
+        """Describe a call by its status."""
+        known = cls(ref, call.task, call.state, call.error, call.waits_for) if call else cls(ref)
+        return known._replace(step=step or None)
 
 
 class Relation(NamedTuple):
@@ -29,6 +43,13 @@ class Relation(NamedTuple):
     title: str
     calls: list[Related]
     total: int
+    is_capped: bool = False
+
+    @property
+    def heading(self) -> str:
+        """The title, with the numbers if some calls are left out."""
+        part = f" ({len(self.calls)} of {self.total:,}{'+' * self.is_capped})"
+        return self.title + part * (self.total > len(self.calls))
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +59,15 @@ class CallReport:
     why_queued: str | None
     signal: str | None
     """The name of the signal that the call waits for."""
+    running_step: str | None
+    cause: Cause | None
     relations: list[Relation]
+
+    @property
+    def notes(self) -> list[str]:
+        """The sentences about the running step and the cancellation."""
+        running = [f"The call is running the step {self.running_step!r}."] if self.running_step else []
+        return [*running, str(self.cause)] if self.cause else running
 
     @property
     def shown(self) -> list[Relation]:
@@ -48,6 +77,7 @@ class CallReport:
     def as_record(self) -> dict[str, Any]:
         """Return the report for JSON."""
         record: dict[str, Any] = {"why_queued": self.why_queued, "signal": self.signal}
+        record |= {"running_step": self.running_step, "why_cancelled": self.cause and self.cause.by}
         for each in self.relations:
             record |= {each.name: [call._asdict() for call in each.calls], f"{each.name}_count": each.total}
         return record
@@ -57,17 +87,26 @@ def report_on(calls: Calls, call: CallStatus, explanation: Explanation | None) -
     """Read the report of a call. Only a queued call needs its `explanation`."""
     data = explanation.data if explanation else {}
 
-    def relation(name: str, title: str, refs: Sequence[str], total: int = 0) -> Relation:
+    def relation(name: str, title: str, refs: Sequence[str], total: int = 0, step: str | None = None) -> Relation:
         listed = refs[-MOST_LISTED:]
-        known = {it.ref: Related(it.ref, it.task, it.state, it.error, it.waits_for) for it in calls.statuses(listed)}
-        return Relation(name, title, [known.get(ref, Related(ref)) for ref in listed], total or len(refs))
+        known = {it.ref: it for it in calls.statuses(listed)}
+        return Relation(name, title, [Related.of(ref, known.get(ref), step) for ref in listed], total or len(refs))
 
+    cause = calls.why_cancelled(call.ref) if call.state == "cancelled" else None
+    sender = calls.sent_by(call.ref)
+    sent = [Related.of(each.ref, each.status, each.step) for each in calls.sent_calls(call.ref, MOST_SENT)]
+    sent.sort(key=lambda each: _URGENCY.index(each.state))
     return CallReport(
         why_queued=explanation.sentence if explanation and call.state == "queued" else None,
         signal=data.get("signal"),
+        running_step=calls.running_step(call),
+        cause=cause,
         relations=[
             relation("blocked_by", "Waits for", data.get("blocked_by", []), data.get("blocked_by_count", 0)),
             relation("dead_chain", "The chain to a dead call", data.get("dead_chain", [])),
             relation("cycle", "Calls that wait for each other", data.get("cycle", [])),
+            relation("cancelled_by", "Cancelled because of", [cause.ref] if cause and cause.ref else []),
+            relation("sent_by", "Sent by", [sender.ref] if sender else [], step=sender.step if sender else None),
+            Relation("sent_calls", "Sent calls", sent[:MOST_LISTED], len(sent), len(sent) == MOST_SENT),
         ],
     )

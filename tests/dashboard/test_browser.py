@@ -252,6 +252,8 @@ def test_an_operator_runs_a_schedule_now(page: Page, shop: Engine) -> None:
     assert mails(shop)[0] == ["report@example.org"]
     work(shop)
     expect(page.get_by_role("table")).to_contain_text("dead")
+    link(page, "Recent calls").click()
+    expect(page.get_by_role("table")).to_contain_text("report@example.org")
 
 
 def test_an_open_page_refreshes_itself_and_keeps_typed_text(page: Page, shop: Engine) -> None:

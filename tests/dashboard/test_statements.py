@@ -17,7 +17,7 @@ NEEDS_MORE = {
     "queue?name=orders&group=a": 17,
     "message?queue=mails&id=1": 17,
     "message?queue=mails&id=2": 13,
-    "call?ref=mails:2": 13,
+    "call?ref=mails:2": 15,
     "message?queue=orders&id=2": 19,
     "calls": 19,
 }
