@@ -243,5 +243,5 @@ def test_a_claim_takes_the_group_that_explain_calls_next(tmp_path: Path, clock: 
 @pytest.mark.parametrize("arguments", [{}, {"group_id": "g", "key": "k"}, {"seq": 1, "id": 1}])
 def test_explain_accepts_exactly_one_argument(tmp_path: Path, arguments: dict[str, Any]) -> None:
     TransportRepository.open(tmp_path / "transport.sqlite").close()
-    with open_view(tmp_path) as view, pytest.raises(InvalidInput, match="one of group_id, seq, id and key"):
+    with open_view(tmp_path) as view, pytest.raises(InvalidInput, match="one of group_id, ref, seq, id and key"):
         view.explain(**arguments)
