@@ -1,6 +1,9 @@
 """What the page of a call, `qstore calls REF`, `explain` and `doctor` say about a call that does not move."""
 
 import json
+import time
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
 
 import pytest
 from sqlalchemy import MetaData
@@ -46,6 +49,14 @@ def approve() -> None:
 
 @tasks.task(limit=Limit(at_once=3, rate=1, period=3600, by="address"))
 def fetch(address: str) -> None: ...
+
+
+uploaded = Event()
+
+
+@tasks.task(atomic=False, limit=Limit(at_once=1))
+def export() -> None:
+    steps.run("<b>upload", lambda: uploaded.wait(120))
 
 
 @pytest.fixture
@@ -120,9 +131,9 @@ def test_doctor_reports_calls_that_wait_for_each_other_once(engine):
 
 def test_explain_refuses_an_invalid_ref(engine):
     with qstore.open_view(engine) as view:
-        for asked in ({"ref": "17"}, {"ref": "default:1", "queue": "orders"}):
+        for ref, queue in [("17", None), ("default:1", "orders")]:
             with pytest.raises(qstore.InvalidInput, match="expected QUEUE:ID"):
-                view.explain(**asked)
+                view.explain(ref=ref, queue=queue)
 
 
 def test_the_form_sends_only_the_signal_that_its_page_showed(engine, caplog):
@@ -153,3 +164,47 @@ def test_a_limit_shows_its_size_and_links_to_the_calls_of_a_long_key(engine):
         found = get(page.link("fetch"))
         assert found.link("default:2")
         assert not found.link("default:4")
+
+
+def test_a_sender_and_its_call_link_to_each_other(engine):
+    sender = fulfil.send(engine, "ada")
+    drain(engine)
+
+    [sent] = json.loads(run(engine, "calls", sender.ref, "--json"))["sent_calls"]
+    assert (sent["ref"], sent["state"], sent["step"]) == ("default:1", "dead", "charge")
+    assert "in charge" in json.loads(run(engine, "calls", "default:1", "--json"))["traceback"]
+    assert sender.ref in run(engine, "calls", "default:1").partition("Sent by:")[2]
+    with browsing(engine) as get:
+        assert "default:1 dead" in get(get("call?ref=default:1").link(sender.ref)).text.partition("Sent calls")[2]
+
+
+def test_a_cancelled_call_says_why(engine):
+    first = mail.send(engine)
+    second = mail.options(after=first, despite_cancelled=False).send(engine)
+    tasks.cancel(engine, first)
+    drain(engine)
+
+    record = json.loads(run(engine, "calls", second.ref, "--json"))
+    assert (record["why_cancelled"], record["cancelled_by"][0]["ref"]) == ("dependency", first.ref)
+    with browsing(engine) as get:
+        assert "an operator has cancelled" in get(get(f"call?ref={second.ref}").link(first.ref)).text
+
+
+def test_a_call_behind_a_limit_leads_to_the_step_that_hangs(engine):
+    def wait_for(call, key):
+        deadline = time.monotonic() + 60
+        while not json.loads(run(engine, "calls", call.ref, "--json"))[key]:
+            assert time.monotonic() < deadline
+            time.sleep(0.1)
+
+    uploaded.clear()
+    running = export.send(engine)
+    with ThreadPoolExecutor() as pool, browsing(engine) as get:
+        working = pool.submit(tasks.worker(sessionmaker(engine), concurrency=2, handle_signals=False).drain)
+        try:
+            wait_for(running, "running_step")
+            wait_for(waiting := export.send(engine), "blocked_by")
+            assert "is running the step '<b>upload'" in get(get(f"call?ref={waiting.ref}").link(running.ref)).text
+        finally:
+            uploaded.set()
+        working.result()
