@@ -9,8 +9,9 @@ Retry = qstore.Retry
 
 
 def actor(actor_name, max_retries=20, min_backoff=15_000):
-    delay = min_backoff / 1000
-    return tasks.task(name=actor_name, max_attempts=max_retries + 1, retry_delay=delay)
+    delay = min_backoff and qstore.backoff(min_backoff / 1000, most=7 * 86_400)
+    retries = {"max_attempts": max_retries + 1} if max_retries else {"retry_on": ()}
+    return tasks.task(name=actor_name, retry_delay=delay, **retries)
 
 
 def enqueue(name, *args, **kwargs):
