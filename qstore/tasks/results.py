@@ -7,14 +7,12 @@ import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from sqlalchemy import Engine
-from sqlalchemy.orm import sessionmaker
-from sqlalchemy.util import await_only, greenlet_spawn
+from sqlalchemy.util import await_only
 
-from qstore.backends.aio.binds import is_async, sync_bind
+from qstore.backends.aio.binds import is_async
 from qstore.backends.binds import Bind
 from qstore.errors import CallFailed, InvalidInput, NoResult, NotFinished, short_repr
-from qstore.tasks.binds import check_bind
+from qstore.tasks.binds import check_bind, has_own_transactions, on_bind
 from qstore.tasks.parameters import Parameters
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sent import AnyCall, ref_of
@@ -38,15 +36,18 @@ class Source(Protocol):
 
 
 def read(task: Source, bind: Any, call: AnyCall, timeout: Seconds) -> Any:
-    """Return the result, or a coroutine for an async bind."""
+    """Implement `Task.result`."""
     check_bind(bind)
-    sync, wait = sync_bind(bind) if is_async(bind) else bind, seconds("timeout", timeout)
-    if wait and not isinstance(sync, (Engine, sessionmaker)):
+    naming, wait = task.tasks.stores.naming, seconds("timeout", timeout)
+    if wait and not has_own_transactions(bind, naming):
         reason = "it would hold a connection while it waits. Pass the engine, and commit the call first"
         raise InvalidInput("timeout", f"expected none with a session or a connection, because {reason}")
-    if is_async(bind):
-        return greenlet_spawn(_wait, task, sync, call, wait, lambda pause: await_only(asyncio.sleep(pause)))
-    return _wait(task, sync, call, wait, time.sleep)
+    sleep = _sleep_on_loop if is_async(bind) else time.sleep
+    return on_bind(bind, naming, lambda it: _wait(task, it, call, wait, sleep))
+
+
+def _sleep_on_loop(pause: float) -> None:
+    await_only(asyncio.sleep(pause))
 
 
 def _wait(task: Source, bind: Bind, call: AnyCall, wait: float, sleep: Callable[[float], None]) -> Any:

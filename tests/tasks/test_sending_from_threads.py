@@ -108,3 +108,32 @@ def test_drain_runs_a_send_with_a_sessionmaker_on_the_connection_of_the_test(eac
 
     asyncio.run(run())
     assert app.calls == ["record", "sent"]
+
+
+def test_result_and_sent_return_their_values(app):
+    check = app.task(name="check", keep_result=60)(lambda: False)
+    call = check.send(app.engine)
+    app.drain()
+    check.send(app.engine)
+
+    def work(engine):
+        return check.result(engine, call, 1), len(app.tasks.sent(engine)), len(asyncio.run(app.tasks.sent(engine)))
+
+    assert run_in_worker(app, work) == (False, 1, 1)
+
+
+def test_an_async_session_is_refused_unless_the_task_runs_a_loop(app):
+    record = app.recorder()
+
+    async def in_own_loop():
+        async with app.async_engine() as own, async_sessionmaker(own).begin() as session:
+            await record.send(session)
+
+    def work(engine):
+        for method in (record.send, app.tasks.find, app.tasks.sent, app.tasks.drain):
+            with pytest.raises(qstore.InvalidInput, match="make the task async"):
+                method(AsyncSession(engine))
+        asyncio.run(in_own_loop())
+
+    run_in_worker(app, work)
+    assert len(app.waiting()) == 1
