@@ -1,4 +1,4 @@
-"""A warning names the calls of `send_on_commit` that a closed session drops, unless the application knows why."""
+"""A warning names the calls that a closed session drops, unless the application knows why."""
 
 import asyncio
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session
 
-from qstore.commit_writes import NOT_SENT
+from qstore.commit_writes import NOT_SENT, SEND_LOST
 from tests.tasks.application import Application, Note
 from tests.tasks.test_send_on_commit import in_session
 
@@ -140,3 +140,43 @@ def test_a_session_that_is_closed_in_an_error_handler_warns(app, caplog):
             alert.send_on_commit(session)
 
     assert "has not sent its calls of record" in caplog.text
+
+
+@pytest.fixture
+def lost(caplog, monkeypatch):
+    monkeypatch.setattr("qstore.commit_writes._warned_tasks", set())
+    return lambda: [each.args[0] for each in caplog.records if each.msg == SEND_LOST]
+
+
+def test_a_lost_send_is_logged_once_for_each_task(each_app, lost):
+    kept, one, many, undone = (each_app.recorder(name=name) for name in ("kept", "one", "many", "undone"))
+
+    def work(session):
+        kept.send(session)
+        session.commit()
+        with session.begin_nested():
+            one.send(session)
+        many.send_many(session, [{}, {}])
+        savepoint = session.begin_nested()
+        with session.begin_nested():
+            undone.send(session)
+        savepoint.rollback()
+
+    in_session(each_app, work)
+    in_session(each_app, work)
+    assert lost() == ["one", "many"]
+
+
+def test_a_send_that_is_dropped_for_a_reason_is_no_lost_send(app, lost):
+    record = app.recorder()
+    for end in (Session.rollback, app.tasks.sent, app.tasks.drain, lambda _: 1 / 0):
+        with suppress(ZeroDivisionError), app.sessions() as session:
+            record.send(session)
+            end(session)
+    assert lost() == []
+
+
+def test_a_send_with_autocommit_is_no_lost_send(app, lost):
+    with Session(app.engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
+        app.recorder().send(session)
+    assert (len(app.waiting()), lost()) == (1, [])
