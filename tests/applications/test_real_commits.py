@@ -2,13 +2,15 @@
 
 from contextlib import contextmanager, nullcontext
 from importlib import import_module
+from threading import Barrier
 from types import SimpleNamespace
 
 import pytest
-from sqlalchemy import create_engine, select
+from sqlalchemy import create_engine, select, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 import qstore
+from qstore import steps
 from qstore.worker.sessions.lease import SessionLease
 from tests.applications.project import Database
 
@@ -221,3 +223,89 @@ def test_drain_with_zope_stays_in_the_transaction_of_the_test(site, kind, atomic
         assert site.notes() == []
         transaction.commit() if kind == "sessionmaker" else session.commit()
     assert site.notes() == [1, 2]
+
+
+def drain_flask(site, **options):
+    site.tasks.worker(**framework("flask", site)[0], lifespan=site.app.app_context, **options).drain()
+
+
+@pytest.mark.parametrize("has_context", [True, False])
+@pytest.mark.parametrize("atomic", [True, False])
+def test_flask_middleware_gets_the_session_of_its_task(site, atomic, has_context):
+    both, sessions = Barrier(2, timeout=30), set()
+
+    class Lookup(qstore.Middleware):
+        @contextmanager
+        def around_run(self, message):
+            with site.app.app_context() if has_context else nullcontext():
+                sessions.add(qstore.current_session())
+                both.wait()
+                qstore.current_session().get(site.Note, 0)
+                yield
+
+    @site.tasks.task(atomic=atomic)
+    def write(id: int) -> None:
+        site.db.session.add(site.Note(id=id))
+
+    site.tasks.add_middleware(Lookup())
+    write.send_many(site.engine, [{"id": 1}, {"id": 2}])
+    drain_flask(site, concurrency=2)
+    assert (site.notes(), len(sessions)) == ([1, 2], 2)
+
+
+@pytest.mark.parametrize("habit", ["context", "remove first", "remove last"])
+@pytest.mark.parametrize("atomic", [True, False])
+def test_flask_rows_are_committed_or_the_call_fails(site, atomic, habit):
+    session = site.db.session
+    actions = [
+        lambda: (session.add(site.Note(id=0)), session.commit()),
+        lambda: session.add(site.Note(id=1)),
+        lambda: session.execute(text("insert into notes values (2)")),
+        lambda: (session.add(site.Note(id=3)), session.flush(), session.rollback()),
+        lambda: (nested := session.begin_nested(), session.add(site.Note(id=4)), session.flush(), nested.rollback()),
+        lambda: session.get(site.Note, 0, with_for_update=True),
+    ]
+
+    @site.tasks.task(atomic=atomic)
+    def write(id: int) -> None:
+        if habit == "remove first":
+            session.remove()
+        with site.app.app_context() if habit == "context" else nullcontext():
+            actions[id]()
+        if habit == "remove last":
+            session.remove()
+
+    write.send_many(site.engine, [{"id": id} for id in range(len(actions))])
+    drain_flask(site)
+    dead = {it.arguments["id"]: "uncommitted changes" in it.error for it in site.tasks.find(site.engine, state="dead")}
+    is_kept = habit == ("remove last" if atomic else "remove first")
+    assert (site.notes(), dead) == (([0, 1, 2], {}) if is_kept else ([0], {1: True, 2: True}))
+
+
+def test_flask_rows_are_not_lost_in_silence_at_a_sleep(site):
+    @site.tasks.task
+    def write():
+        with site.app.app_context():
+            steps.run("add", lambda: site.db.session.add(site.Note(id=1)))
+            steps.sleep("pause", 3600)
+
+    sent = write.send(site.engine)
+    drain_flask(site)
+    status = site.tasks.status(site.engine, sent)
+    assert status.state == "dead"
+    assert "uncommitted changes" in status.error
+
+
+def test_flask_view_is_warned_of_a_lost_send_unless_it_fails(site, caplog, monkeypatch):
+    monkeypatch.setattr("qstore.commit_writes._warned_tasks", set())
+    task = site.tasks.task(name="deliver")(lambda: None)
+
+    @site.app.get("/<int:divisor>")
+    def view(divisor):
+        task.send(site.db.session)
+        return str(1 / divisor)
+
+    for divisor in (0, 1):
+        with site.app.app_context():
+            site.app.test_client().get(f"/{divisor}")
+        assert caplog.text.count("the call of deliver") == divisor

@@ -102,3 +102,21 @@ def test_an_atomic_task_with_a_second_scoped_session_gets_a_warning(app, caplog,
         app.task(name="job", atomic="not atomic" not in habit)(lambda: use(scoped)).send(app.engine)
         assert app.tasks.worker(scoped, queues=["default"], concurrency=1).drain() == 1
     assert ("the task job has got a second session" in caplog.text) == (habit in ("scope", "remove"))
+
+
+def test_removing_an_async_scoped_session_with_changes_fails_the_call(app):
+    async def drain():
+        async with app.async_engine() as engine:
+            scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+
+            @app.tasks.task(atomic=False)
+            async def job(end: str) -> None:
+                scoped.add(Note(text=end))
+                await getattr(scoped, end)()
+                await scoped.remove()
+
+            await job.send_many(engine, [{"end": "flush"}, {"end": "commit"}])
+            await app.tasks.worker(scoped, queues=["default"]).drain()
+
+    asyncio.run(drain())
+    assert (app.notes(), ["uncommitted changes" in each for each in app.reasons()]) == (["commit"], [True])
