@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from typing import Any
 
 from sqlalchemy import Column, MetaData, String, Table, create_engine, insert, select
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
@@ -75,6 +76,8 @@ class Application:
 
         usual, bare = (with_session_async, without_session_async) if self.is_async else (with_session, without_session)
         common = {"queue": queue, "retry_delay": 0} | ({"group": "name"} if queue == "ordered" else {})
+        function: Any
+        options: Any
         for kind, function, options in [
             ("atomic", usual, {}),
             ("bare", bare, {}),
@@ -118,12 +121,13 @@ class Application:
     @contextmanager
     def working(self):
         """Run a worker in the background."""
+        engine: Any
         if self.is_async:
             engine = create_async_engine(self.engine.url.set(drivername="postgresql+asyncpg"), max_overflow=-1)
         else:
             engine = create_engine(self.engine.url, max_overflow=-1)
-        sessions = (async_sessionmaker if self.is_async else sessionmaker)(engine)
-        worker = self.tasks.worker(sessions, concurrency=THREADS, visibility=LEASE, handle_signals=False)
+        sessions: Any = (async_sessionmaker if self.is_async else sessionmaker)(engine)
+        worker: Any = self.tasks.worker(sessions, concurrency=THREADS, visibility=LEASE, handle_signals=False)
 
         async def run_async():
             await worker.run()
@@ -148,7 +152,7 @@ class Run:
     """What a script can do, in a sync and in an async task."""
 
     app: Application
-    session: object
+    session: Any
     name: str
     version: str
     has_effect: bool = False

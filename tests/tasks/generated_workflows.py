@@ -62,6 +62,12 @@ class Interpreter:
         self.effects = []
         """A name for each time that a step or an undo has called its service."""
 
+    async def step(self, name, step):
+        raise NotImplementedError
+
+    async def sleep(self, name):
+        raise NotImplementedError
+
     def call_service(self, name, step):
         self.effects.append(name)
         if self.effects.count(name) <= step.failures:
@@ -124,7 +130,8 @@ class Undisturbed(Interpreter):
 
     def __init__(self, name, program, cancel_at=None):
         super().__init__(name, program, cancel_at)
-        self.rows, self.moments, self.end = [], [], ("succeeded", None)
+        self.rows, self.moments = [], []
+        self.end: tuple[str, str | None] = "succeeded", None
         self._undos, self._has_begun_undoable = [], False
         try:
             run_to_end(self.block(name, program))
