@@ -26,6 +26,7 @@ from tests.benchmarks.measuring import Scale
 
 SECTIONS = {
     "tasks": "tasks against other task queues",
+    "workflows": "workflows against other engines",
     "real_work": "a request and a handler on the application's engine",
     "parking": "steps, limits and calls with after=",
     "claim": "claims in a large store",

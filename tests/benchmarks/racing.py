@@ -1,0 +1,125 @@
+"""What the sections `tasks` and `workflows` share: the server, worker processes, their costs, and the table."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from statistics import median
+
+from sqlalchemy import URL, func, select
+
+from tests import postgres
+from tests.benchmarks.lines import Line, missing, number
+from tests.benchmarks.peers import named
+from tests.benchmarks.postgres import cpu_time, server_processes, syncing
+from tests.benchmarks.real_work import Base, Row
+from tests.benchmarks.statements import count_statements, statements_in
+from tests.benchmarks.task_queues import Application
+from tests.concurrency.processes import Child, Ready, children
+
+LAST_ACKS = 0.2
+"""The seconds after the last call of a backlog, in which the worker acks."""
+
+Results = dict[str, dict[str, list[float]]]
+"""The figures of each round, by column and contender. Times are microseconds."""
+
+Contenders = dict[str, dict[str, type[Application]]]
+"""The applications by database and name. Up to a comma, the name is that of the package."""
+
+Units = dict[str, tuple[int, str]]
+
+
+def lines(
+    directory: Path,
+    by_database: Contenders,
+    units: Units,
+    race: Callable[[dict[str, Application]], Results],
+    compared: Callable[[str, Results], Iterator[Line]],
+) -> Iterator[Line]:
+    """Race the installed contenders on each database, and print a table in Markdown."""
+    table = []
+    with _server():
+        for database, contenders in by_database.items():
+            installed = {name: cls for name, cls in contenders.items() if named(name.partition(",")[0])}
+            for name in contenders.keys() - installed:
+                yield missing(database, name, "not installed: pip install 'qstore[bench]'")
+            with ExitStack() as stack:
+                applications = {
+                    name: stack.enter_context(closing(_installed(cls, database, directory / f"{database} {name}")))
+                    for name, cls in installed.items()
+                }
+                results = race(applications)
+            yield from compared(database, results)
+            table += [_row(database, name, results, units) for name in installed]
+    print("", f"| | {' | '.join(units)} |", "|---|" + "--:|" * len(units), *table, "", sep="\n")
+
+
+@contextmanager
+def _server() -> Iterator[None]:
+    try:
+        postgres.server()
+        if not postgres._running:
+            raise RuntimeError("expected a server of its own, to read its CPU time. Unset QSTORE_TEST_POSTGRES_URL")
+        with syncing():
+            yield
+    finally:
+        postgres.stop()
+
+
+def _installed(cls: type[Application], database: str, directory: Path) -> Application:
+    directory.mkdir()
+    file = URL.create("sqlite", database=str(directory / "app.sqlite"))
+    application = cls(file if database == "SQLite" else postgres.empty_database(), directory)
+    with application.engine.begin() as connection:
+        if database == "SQLite":
+            connection.exec_driver_sql("PRAGMA journal_mode = WAL")
+        Base.metadata.tables[Row.__tablename__].create(connection)
+    application.install()
+    return application
+
+
+@contextmanager
+def working(application: Application) -> Iterator[Child]:
+    """Run a worker in a new process."""
+    (application.directory / "statements").touch()
+    with children((_work, type(application), application.url, application.directory)) as [worker]:
+        yield worker
+
+
+def _work(_ready: Ready, cls: type[Application], url: URL, directory: Path) -> None:
+    count_statements(directory / "statements")
+    cls(url, directory).work()
+
+
+def wait_for(application: Application, worker: Child | None, calls: int, *, interval: float) -> None:
+    end = time.monotonic() + 60
+    while application.calls() < calls:
+        if worker and not worker.process.is_alive():
+            worker.result()  # raises its error
+        if time.monotonic() > end:
+            raise TimeoutError(f"{type(application).__name__} ran {application.calls()} calls, expected {calls}")
+        time.sleep(interval)
+
+
+def used(application: Application, worker: Child) -> tuple[float, float]:
+    """Return the CPU time of the worker and the server, and the worker's statements on PostgreSQL."""
+    clock = ~(worker.process.pid or 0) << 3 | 2  # `clock_getcpuclockid`. Unlike `schedstat`, it keeps ended threads
+    cpu = time.clock_gettime(clock) * 1e6
+    if application.engine.name == "postgresql":
+        cpu += cpu_time(server_processes(application.url.database))
+    return cpu, statements_in(application.directory / "statements")
+
+
+def rows(application: Application) -> int:
+    with application.sessions() as session:
+        return session.execute(select(func.count()).select_from(Row)).scalar_one()
+
+
+def _row(database: str, name: str, results: Results, units: Units) -> str:
+    cells = [
+        number(median(results[column][name]) / divisor) + unit if name in results[column] else ""
+        for column, (divisor, unit) in units.items()
+    ]
+    return f"| {database}: {name} | {' | '.join(cells)} |"

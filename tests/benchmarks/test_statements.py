@@ -1,0 +1,34 @@
+"""The count of statements in the drivers."""
+
+import asyncio
+
+import pytest
+from sqlalchemy import select
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from tests import postgres
+from tests.benchmarks.statements import count_statements, statements_in
+from tests.concurrency.processes import children
+
+
+def count_ten_transactions(_ready, url, file):
+    async def run():
+        engine = create_async_engine(url)
+        async with engine.connect() as connection:
+            count_statements(file)
+            for _ in range(10):
+                await connection.execute(select(1))
+                await connection.commit()
+        await engine.dispose()
+
+    asyncio.run(run())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_each_begin_and_commit_counts(tmp_path, driver):
+    url = postgres.server().set(drivername=f"postgresql+{driver}")
+    with children((count_ten_transactions, url, tmp_path / "count")) as [child]:
+        child.result()
+
+    assert statements_in(tmp_path / "count") == 30
