@@ -50,6 +50,7 @@ nav:
       - migrations.md
       - handlers.md
       - file-formats.md
+      - stored-calls.md
   - Write tasks:
       - tasks.md
       - slow-tasks.md
