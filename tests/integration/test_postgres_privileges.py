@@ -103,3 +103,25 @@ def test_the_commands_work_with_these_roles(shop, tmp_path):
         done = command(*arguments, cwd=tmp_path)
         assert "permission denied" not in done.stdout + done.stderr
         assert done.returncode == 0 or (arguments[0] == "doctor" and "dead letter" in done.stdout), done
+
+
+@pytest.mark.parametrize("revoked", ["ALL", "UPDATE"])
+def test_a_task_sends_with_a_role_that_cannot_write_the_localkv(shop, revoked):
+    tasks, application, _ = shop
+    owner, done = postgres.server().set(database=application.database), []
+    with postgres.connect(owner) as connection:
+        connection.execute(f"REVOKE {revoked} ON qstore_localkv_kv FROM {application.username}")
+
+    @tasks.task
+    def child() -> None:
+        done.append("child")
+
+    @tasks.task(max_attempts=1)
+    def parent(session: Session) -> None:
+        session.connection().exec_driver_sql(f"SET LOCAL ROLE {application.username}")
+        child.send(session)
+
+    sessions = sessionmaker(create_engine(owner, poolclass=NullPool))
+    parent.send(sessions)
+    tasks.worker(sessions).drain()
+    assert done == ["child"]

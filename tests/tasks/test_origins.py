@@ -1,12 +1,15 @@
 """Who has sent a call, and what has it sent?"""
 
+from functools import partial
+
 import pytest
-from sqlalchemy import event
-from sqlalchemy.orm import Session
+from sqlalchemy import MetaData, NullPool, create_engine, event
+from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
 from qstore import steps
 from qstore.calls.origins import KEPT_FOR
+from tests import postgres
 from tests.tasks.conftest import only_sqlite
 
 
@@ -112,3 +115,38 @@ def test_a_call_from_a_request_and_an_empty_step_record_no_origin(app):
     flow.send(app.engine)
     assert app.drain() == 1
     assert not [each for each in statements if "qstore:sent" in each]
+
+
+@pytest.mark.parametrize("how", ["send", "send_on_commit"])
+@pytest.mark.parametrize("place", ["file", "database", "schema map", "search_path", "same tables"])
+def test_only_the_stores_of_the_sender_record_its_ref(tmp_path, place, how):
+    url = f"sqlite:///{tmp_path}/one" if place == "file" else postgres.empty_database()
+    connect, metadata = partial(create_engine, poolclass=NullPool), MetaData()
+    tasks, home = qstore.Tasks(metadata, queues=["default", "reports"]), connect(url)
+    if place != "file":
+        with home.begin() as connection:
+            connection.exec_driver_sql("CREATE SCHEMA acme")
+    other = {
+        "file": lambda: connect(f"sqlite:///{tmp_path}/other"),
+        "database": lambda: connect(postgres.empty_database()),
+        "schema map": lambda: home.execution_options(schema_translate_map={None: "acme"}),
+        "search_path": lambda: connect(url.update_query_dict({"options": "-csearch_path=acme"})),
+        "same tables": lambda: connect(url),
+    }[place]()
+    metadata.create_all(home)
+    metadata.create_all(other)
+
+    @tasks.task(queue="reports")
+    def child() -> None: ...
+
+    @tasks.task(atomic=False)
+    def parent() -> None:
+        with Session(other) as session, session.begin():
+            getattr(child, how)(session)
+
+    ref = parent.send(home).ref
+    tasks.worker(sessionmaker(home), queues=["default"]).drain()
+
+    [message], calls = tasks.repository(other, "reports").peek(), tasks.calls_on(other)
+    links = "sent_by" in message.payload, bool(calls.sent_by("reports:1")), bool(calls.sent_calls(ref))
+    assert links == (place == "same tables",) * 3
