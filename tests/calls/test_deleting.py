@@ -109,3 +109,21 @@ def test_a_deletion_that_changes_nothing_records_nothing(app, queue):
     assert app.why_cancelled(charge) is None
     assert app.tasks.cancel(app.engine, charge)
     assert app.why_cancelled(charge) == Cause("cancel")
+
+
+def test_a_workflow_learns_of_the_deletion_of_a_call_from_before_its_first_step(app):
+    charge, sent = declining(app, "dead").options(unique="order", unique_for=3600), []
+
+    @app.task(atomic=False, max_attempts=1)
+    def fulfil() -> None:
+        sent.append(charge.send(app.engine, "4242"))
+        steps.sleep("pack", 60)
+        steps.wait_for("charged", sent[-1])
+
+    fulfil.send(app.engine)
+    app.drain()
+    delete(app, "dead-letters {id} --delete", *sent)
+    app.clock.advance(61)
+    app.drain()
+    [reason] = app.reasons()
+    assert f"{sent[0].ref} was cancelled" in reason
