@@ -130,7 +130,7 @@ def test_only_the_stores_of_the_sender_record_its_ref(tmp_path, place, how):
         "file": lambda: connect(f"sqlite:///{tmp_path}/other"),
         "database": lambda: connect(postgres.empty_database()),
         "schema map": lambda: home.execution_options(schema_translate_map={None: "acme"}),
-        "search_path": lambda: connect(url.update_query_dict({"options": "-csearch_path=acme"})),
+        "search_path": lambda: connect(home.url.update_query_dict({"options": "-csearch_path=acme"})),
         "same tables": lambda: connect(url),
     }[place]()
     metadata.create_all(home)
