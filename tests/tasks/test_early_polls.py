@@ -65,6 +65,8 @@ def test_the_early_poll_waits_for_the_end_of_a_backlog(each_app, monkeypatch):
     app, record = each_app, each_app.recorder(max_attempts=1)  # so that the worker prefetches nothing
     calls = record.send_many(app.engine, [{}] * 30)
     record.options(after=calls).send(app.engine, "last")
+    for name in ("SHORTEST_PAUSE", "PAUSE_FACTOR"):
+        monkeypatch.setattr(early_polls, name, 0)
 
     with only_early_polls(app, monkeypatch, concurrency=1) as polls:
         wait_until(lambda: "last" in app.calls)
