@@ -61,7 +61,7 @@ def _race(applications: dict[str, Application], scale: Scale) -> Results:
             if racer[0].engine.name == "postgresql":
                 results[STATEMENTS][name].append(statements)
             results[ROWS][name].append(_run(*racer, "rows", 24)[0])
-            results[LINK][name].append(median(_run(*racer, "link", scale.of(10, 4))[2]))
+            results[LINK][name].append(median(_run(*racer, "link", 6)[2]))
             results[FAN_OUT][name].append(sum(_run(*racer, "fan-out", 1)[2]))
         for name, racer in [*racers.items()] * scale.of(1, 0):
             results[SLEEPS][name].append(_run(*racer, "sleeps", 1)[0])
