@@ -17,7 +17,7 @@ from qstore.cli.output import Json, clock_time, console, echo, print_json, table
 from qstore.cli.work import find_worker
 from qstore.errors import InvalidInput, short_repr
 from qstore.repository import engine_behind
-from qstore.tasks.schedules import Ticker
+from qstore.tasks.schedules.in_code import Ticker
 from qstore.worker import AsyncWorker, Worker
 
 _HEADINGS = ("schedule", "task", "queue", "definition", "last tick (UTC)", "next tick (UTC)")

@@ -9,7 +9,7 @@ from qstore.backends.aio.binds import is_async
 from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks.handler import TaskHandler
-from qstore.tasks.schedules import Schedules
+from qstore.tasks.schedules.in_code import Schedules
 from qstore.tasks.task import Catalog
 from qstore.tasks.waking import Waker
 from qstore.validation import check_int, check_list, seconds

@@ -16,7 +16,7 @@ from werkzeug import Response
 
 import qstore
 from qstore import steps
-from qstore.tasks.schedules import Ticker
+from qstore.tasks.schedules.in_code import Ticker
 from tests.dashboard import served
 
 pytestmark = pytest.mark.slow

@@ -14,11 +14,11 @@ import pytest
 from sqlalchemy import Engine, MetaData, create_engine, insert, text
 
 from qstore import Event, InvalidInput, MountedStores, View, migrate, mount, open_view
+from qstore.calls.schedules.in_code import KEY_PREFIX, State
 from qstore.explore.browse import Page
 from qstore.explore.rows import limits
 from qstore.formats import TRANSPORT
 from qstore.naming import NATIVE
-from qstore.tasks.schedules import KEY_PREFIX, State
 from tests import postgres
 from tests.backends import ManualClock, parameters
 from tests.explore.looking import NOW, filled, view_of

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
 from qstore.backends.postgresql.listener import Listener
-from qstore.tasks.schedules import Ticker
+from qstore.tasks.schedules.in_code import Ticker
 from qstore.worker.store.pauses import ActivityStatus
 from qstore.worker.store.queue import Queue
 from tests import postgres

@@ -6,7 +6,7 @@ from qstore import Limit
 from qstore.calls import parking
 from qstore.calls.parking import Parked
 from qstore.tasks import patience
-from qstore.tasks.schedules import Ticker
+from qstore.tasks.schedules.in_code import Ticker
 from tests.tasks.application import BOTH_KINDS
 
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)

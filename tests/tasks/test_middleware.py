@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 import qstore
-from qstore.tasks.schedules import Ticker
+from qstore.tasks.schedules.in_code import Ticker
 from tests.tasks.application import BOTH_KINDS, Note, message, notes_in, wait_until
 from tests.tasks.test_context import in_test
 from tests.tasks.workflows import pass_sleeps, state_of, workflow

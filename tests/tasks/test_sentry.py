@@ -14,7 +14,7 @@ from sentry_sdk.transport import Transport
 
 import qstore
 from qstore.sentry import instrument
-from qstore.tasks.schedules import Ticker
+from qstore.tasks.schedules.in_code import Ticker
 from tests.docs.pages import DOCS, blocks_of
 from tests.tasks.application import message, wait_until
 from tests.tasks.workflows import pass_sleeps, workflow

@@ -1,0 +1,72 @@
+"""The rules for the ticks of both kinds of schedule, and their sender."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+from typing import Any
+
+from pydantic import BaseModel
+
+from qstore.calls.readiness import is_alive
+from qstore.calls.schedules.timetable import Cron, Interval
+from qstore.calls.stored import CallId, CallPayload, StoredCall
+from qstore.calls.stores import CallStores, by_queue
+from qstore.transport import TransportRepository
+
+
+class TickMessage(BaseModel):
+    """What a schedule sends at each tick."""
+
+    queue: str
+    group: str | None = None
+    """None unless the queue is ordered."""
+    message: dict[str, Any]
+    """The JSON object of the message, without the times, which each send adds."""
+    expires: float | None = None
+
+    def at(self, tick: datetime, now: float) -> dict[str, Any]:
+        """Return the JSON object of the message for a tick that is sent now."""
+        fields = self.message | {"scheduled_for": tick.isoformat()}
+        if self.expires is not None:
+            fields["expires_at"] = now + self.expires
+        if self.group is not None:
+            fields["sent_at"] = round(now, 3)
+        return fields
+
+
+def first_tick(ticks: Cron | Interval, since: datetime, last_tick: datetime | None) -> datetime:
+    """Return the first tick after `since`. No tick is repeated, even if the clock was set back."""
+    return ticks.around(max(since, last_tick or since))[1]
+
+
+def due_tick(ticks: Cron | Interval, next_tick: datetime, now: datetime) -> datetime | None:
+    """Return the tick to take now, or None before `next_tick`. Of several missed ticks, only the latest counts."""
+    return max(ticks.around(now)[0], next_tick) if next_tick <= now else None
+
+
+def still_alive(stores: CallStores, calls: Iterable[CallId]) -> set[CallId]:
+    """Return the calls that run or can still start. While its previous call does, a schedule skips its ticks."""
+    alive = set()
+    known = (call for call in calls if call.queue in stores.names)  # a deployment can have removed a queue
+    for queue, ids in by_queue(known).items():
+        for message in stores.queue(queue).peek(ids, limit=len(ids)):
+            call = StoredCall.peeked(queue, message)
+            if call is None or is_alive(stores, call):  # None: cancelled, but its task still runs
+                alive.add(CallId(queue, message.id))
+    return alive
+
+
+def send_ticks(stores: CallStores, ticks: Sequence[tuple[TickMessage, datetime]], now: datetime) -> list[CallId]:
+    """Send a call for each message and its tick, in the caller's transaction. All messages are for one queue."""
+    if not ticks:
+        return []
+    if any(message.expires is not None for message, _ in ticks):
+        stores.activity.require_calls()
+    queue = stores.queue(name := ticks[0][0].queue)
+    calls = [(message.group or "", message.at(tick, now.timestamp())) for message, tick in ticks]
+    if isinstance(queue, TransportRepository):
+        ids = queue.publish_many(calls)
+    else:
+        ids = queue.send_many([CallPayload(fields) for _, fields in calls])
+    return [CallId(name, id) for id in ids]
