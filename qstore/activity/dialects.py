@@ -27,6 +27,7 @@ class Dialect(dict[str, Statement]):
     - `<in> (query)`: `IN` the rows of a query. `<skip locked>`: skips rows that other transactions have locked.
     - `<locks>condition</locks>`: a condition that tries to lock rows. It is true on SQLite, which has no row locks.
     - `<lazily>`: ends a sorted subquery, so that the outer query tests only as many of its rows as it needs.
+    - `<position>(text, part)`: where a part begins in a text, counted from 1, or 0.
     - `<row id>`: the database's own address of a row (`rowid` or `ctid`).
     - `<successes up to :id>`: the succeeded attempts up to an id, written so that their index is used.
     """
@@ -68,6 +69,7 @@ class _SQLite(Dialect):
         "<among :ids>": "IN (SELECT value FROM json_each(:ids))",
         "<each :ids>": "json_each(:ids)",
         "<in>": "IN",
+        "<position>": "instr",
         "<row id>": "rowid",
         r"<successes up to (:\w+)>": r"outcome = 'succeeded' AND id <= \1",
         "<skip locked>": "",
@@ -93,6 +95,7 @@ class _PostgreSQL(Dialect):
         "<skip locked>": "FOR UPDATE SKIP LOCKED",
         "</?locks>": "",
         "<lazily>": NO_LIMIT,
+        "<position>": "strpos",
         "<row id>": "ctid",
         r"<successes up to (:\w+)>": r"(outcome, id) <= ('succeeded', CAST(\1 AS bigint))",
     }

@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 import qstore
 from qstore.tracing import instrument
 from tests.tasks.application import BOTH_KINDS, Application, Note
+from tests.tasks.scheduling import send_ticks, set_clock
 from tests.tasks.workflows import pass_sleeps, step_with, workflow
 
 
@@ -145,3 +146,13 @@ def test_the_undos_of_a_cancelled_call_are_no_error(app):
 
     assert app.calls == [True]
     assert [span.status.status_code for span in spans.named("process default")] == [StatusCode.UNSET]
+
+
+def test_the_tick_of_a_stored_schedule_has_its_own_trace(app: Application) -> None:
+    spans = Spans(app)
+    set_clock(app, "00:00")
+    app.recorder().schedule(app.engine, "a", every=60)
+    send_ticks(app, "00:01")
+    app.drain()
+    (send,), (tick,) = spans.named("send default"), spans.named("process default")
+    assert (tick.parent, [link.context.span_id for link in tick.links]) == (None, [send.context.span_id])

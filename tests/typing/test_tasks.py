@@ -13,7 +13,7 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmaker
 
-from qstore import AsyncWorker, CallStatus, InvalidInput, Sent, Tasks, Worker
+from qstore import AsyncWorker, CallStatus, InvalidInput, ScheduleStatus, Sent, Tasks, Worker
 
 
 class Base(DeclarativeBase):
@@ -147,3 +147,10 @@ def test_wrong_arguments_are_errors_to_the_checker_and_at_run_time(engine: Engin
         rebuild.send(engine, 1)  # type: ignore[call-overload]  # one too many
     with pytest.raises(InvalidInput):
         ping.send("a")  # type: ignore[call-overload]  # no bind
+
+
+def test_the_methods_for_schedules_have_types(engine: Engine) -> None:
+    status = assert_type(receipt.schedule(engine, "a", every=60, arguments={"order_id": 1}), ScheduleStatus)
+    assert assert_type(receipt.get_schedule(engine, "a"), ScheduleStatus | None) == status
+    assert assert_type(tasks.find_schedules(engine, task=receipt), list[ScheduleStatus]) == [status]
+    assert assert_type(receipt.unschedule(engine, "a"), bool)
