@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import math
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -15,6 +16,9 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import steps
+from qstore.calls.parking import Parked
+from qstore.calls.schedules.keys import first_due_keys
+from qstore.tasks.schedules.at_run_time import DueTicks
 from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES, Database
 from tests.life_cycle.workflow import Definition, Plan, Step, complete, perform
 
@@ -58,6 +62,14 @@ class Release:
 
     def __repr__(self) -> str:
         return f"{self.name}: the tasks {list(self.tasks)}, and the queues {self.queues}"
+
+    def send_due_ticks(self) -> None:
+        """Do what a running worker does for the schedules that were made at run time."""
+        engine, ticks = self.database.engine, DueTicks(self.tasks, dict.fromkeys(self.queues, lambda: None))
+        found = Parked(self.tasks.call_stores(engine)).poll(first_due_keys(self.tasks.stores.naming))
+        ticks.note(found.keys, found.now)
+        while ticks.send(engine) < math.inf:
+            pass
 
     def _function(self, definition: Definition) -> Any:
         def plain(number: int = 0, owner: str = "ada") -> int:

@@ -19,6 +19,7 @@ from tests.life_cycle.database import QUEUES, Database
 from tests.life_cycle.model import Model
 from tests.life_cycle.records import Call
 from tests.life_cycle.rows import Rows
+from tests.life_cycle.schedules import Schedules
 from tests.life_cycle.workers import Workers
 
 FRACTION = 1 / 32
@@ -57,6 +58,7 @@ class History:
         """The queues that the present code has drained since the last other operation."""
         self.log = [*map(str, self.definitions), *map(str, self.releases[1:])]
         self.workers = Workers(self.model, self.rows, random, reports, self.log)
+        self.schedules = Schedules(self.tasks, self.engine, self.model, random, self.log)
 
     def play(self, length: int) -> None:
         try:
@@ -68,6 +70,8 @@ class History:
                     self.drained.clear()
                 operation()
                 self.rows.check()
+                if "run-time schedules" in self.random.features:
+                    self.schedules.check()
             self._wind_down()
         except BaseException as error:
             error.add_note("\n".join([f"The history of seed {self.seed}:", *self.log]))
@@ -86,6 +90,9 @@ class History:
             self.advance: 3 * bool(model.calls),
             self.signal: 3 if any(call.wait for call in model.having("queued")) else 0.5 * has("steps"),
             self.tick: 2 * any("every" in each.options for each in self.definitions),
+            self.schedule: 3 * has("run-time schedules"),
+            self.schedules.change: 2 * bool(self.schedules.expected),
+            self.send_due_ticks: 6 * bool(self.schedules.due()),
             self.cancel: (3 if model.runs else 1) * has("cancel") * is_unfinished,
             self.delete: 1 * has("delete") * is_unfinished,
             self.retry: 2 if dead else 0.4 * bool(queued),
@@ -158,6 +165,12 @@ class History:
                 last = json.loads(state or b"{}")["last_sent"]
                 ref = last and f"{last['queue']}:{last['id']}"
                 self.model.tick(task, None if ref in self.model.calls else ref)
+
+    def schedule(self) -> None:
+        self.schedules.schedule(self.random.choice(self.definitions), self._arguments())
+
+    def send_due_ticks(self) -> None:
+        self.schedules.tick(self.random.choice(self.releases))
 
     def cancel(self) -> None:
         call = self.random.call(self.model)

@@ -93,14 +93,21 @@ class Model(Rules):
     def tick(self, task: Definition, new_ref: str | None) -> None:
         """A worker has looked at the schedule of a task. `new_ref`: the call that it has sent."""
         looked_at, last = self.ticks.get(task.name, (self.now, None))
-        is_held_back = last is not None and last.is_live and not self.is_overdue(last)
-        is_due = self.now // TICK > looked_at // TICK and not is_held_back
-        if new_ref is None:
-            assert not is_due or any(run.has_stub and run.call is last for run in self.runs), "a tick is missing"
+        if self.now // TICK > looked_at // TICK:
+            last = self.due_tick(task, {}, last, new_ref)
         else:
-            assert is_due, f"the tick {new_ref} was not due"
-            self.add(last := self.send(task, {}, {}), new_ref)
+            assert new_ref is None, f"the tick {new_ref} was not due"
         self.ticks[task.name] = self.now, last
+
+    def due_tick(self, task: Definition, arguments: dict[str, Any], last: Call | None, ref: str | None) -> Call | None:
+        """A worker has sent a due tick as `ref`, or has skipped it. Returns the schedule's last call."""
+        is_held_back = last is not None and last.is_live and not self.is_overdue(last)
+        if ref is None:
+            assert is_held_back or any(run.has_stub and run.call is last for run in self.runs), "a tick is missing"
+            return last
+        assert not is_held_back, f"the tick {ref} was sent, but {last} can still run"
+        self.add(call := self.send(task, arguments, {}), ref)
+        return call
 
     def cancel(self, call: Call) -> bool:
         if call.has_ended:

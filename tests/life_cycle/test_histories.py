@@ -57,6 +57,13 @@ def test_replaced_and_deleted_calls_agree_with_the_model(play, features):
     play("sqlite", range(first, first + 4), SHORT, features=(*features, "failures", "slow tasks"))
 
 
+@pytest.mark.parametrize("kind", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
+def test_schedules_made_at_run_time_agree_with_the_model(play, kind):
+    others = "schedule", "queues", "limit", "expires", "steps", "failures", "cancel", "slow tasks", "old worker"
+    first = int(FIRST_SEED or 0)
+    play(kind, range(first, first + HISTORIES), LONG, features=("run-time schedules", *others))
+
+
 def test_errors_in_workflows_agree_with_the_model(play):
     play("sqlite", range(1, 5), SHORT, features=("workflows", "failures", "limit", "cancel"))
 
