@@ -30,6 +30,7 @@ READING: tuple[Callable[[Inquiry], Iterator[Problem]], ...] = (
     messages.failing_message,
     limits.long_waits,
     schedules.unfinished_schedules,
+    schedules.overdue_schedules,
 )
 """The rules that read rows. The dashboard applies them in the background, with `doctor`."""
 

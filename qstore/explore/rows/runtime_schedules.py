@@ -1,0 +1,142 @@
+"""Read the schedules that are made at run time. Each query reads one range of keys, because there can be many."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from itertools import islice
+from typing import Any, NamedTuple
+
+from qstore.calls.schedules.keys import DUE, RECORDS, ScheduleId, due_prefix, parse_due_key, time_text
+from qstore.calls.schedules.stored import Record
+from qstore.errors import QstoreError
+from qstore.explore.rows.columns import Column
+from qstore.explore.rows.limits import Page
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.statements import PAGE_OF_VALUES, fetch
+from qstore.localkv.interface import first_after
+from qstore.validation import check_text
+
+COLUMNS = (
+    Column("task", "text"),
+    Column("key", "text"),
+    Column("cron", "text"),
+    Column("every", "number"),
+    Column("timezone", "text"),
+    Column("arguments", "value"),
+    Column("is_paused", "truth"),
+    Column("next_tick", "instant"),
+    Column("last_tick", "instant"),
+    Column("last_call", "text"),
+)
+
+_IN_RANGE = "FROM {kv} WHERE key >= :start AND key < :end"
+
+
+class Overdue(NamedTuple):
+    """The overdue ticks of a task. `queue` is None if the record of the earliest tick cannot be read."""
+
+    task: str
+    queue: str | None
+    number: int
+    earliest: datetime
+
+
+def matching(
+    localkv: Reader, task: str | None, prefix: str, *, after: str = "", size: int = PAGE_OF_VALUES
+) -> Iterator[dict[str, Any]]:
+    """Yield the values of `COLUMNS`, sorted by task and key. `after`: the `Page.after` of the previous page."""
+    check_text("prefix", prefix, or_empty=True)
+    previous = ScheduleId.of_record_key(RECORDS + check_text("after", after, or_empty=True))
+    for name in task_names(localkv) if task is None else [check_text("task", task)]:
+        if name < previous.task:
+            continue
+        beginning, last = ScheduleId(name, prefix).record_key, previous.record_key if name == previous.task else ""
+        while rows := _rows(localkv, beginning, last, size):
+            yield from (_described(*row) for row in rows)
+            if len(rows) < size:
+                break
+            last = rows[-1][0]
+
+
+def table(localkvs: Sequence[Reader], task: str | None, prefix: str) -> tuple[Sequence[Column], list[dict[str, Any]]]:
+    """Return the columns and the rows of a data frame."""
+    rows = [{"store": each.place.name} | row for each in localkvs for row in matching(each, task, prefix)]
+    return (Column("store", "word"), *COLUMNS) if len(localkvs) > 1 else COLUMNS, rows
+
+
+def page_after(localkv: Reader, task: str | None, prefix: str, after: str, most: int) -> Page:
+    """Return a page whose `after` names its last schedule."""
+    rows = list(islice(matching(localkv, task, prefix, after=after, size=most + 1), most + 1))
+    if len(rows) <= most:
+        return Page(rows)
+    last = ScheduleId(rows[most - 1]["task"], rows[most - 1]["key"])
+    return Page(rows[:most], last.record_key.removeprefix(RECORDS))
+
+
+def page_at(localkv: Reader, task: str | None, offset: int, most: int) -> Page:
+    """Return a page whose `after` is the next offset, and so reveals no key."""
+    beginning = RECORDS if task is None else ScheduleId(check_text("task", task), "").record_key
+    rows = _rows(localkv, beginning, "", most + 1, offset)
+    return Page([_described(*row) for row in rows[:most]], offset + most if len(rows) > most else None)
+
+
+def task_names(localkv: Reader) -> list[str]:
+    """Return the names of the tasks that have schedules."""
+    return sorted(ScheduleId.of_record_key(key).task for key in _first_of_each_task(localkv, RECORDS))
+
+
+def overdue(localkv: Reader, before: datetime) -> Iterator[Overdue]:
+    """Count the ticks of each task that were due before a time."""
+    for key in _first_of_each_task(localkv, DUE):
+        id, time = parse_due_key(key)
+        if time < time_text(before):
+            end = due_prefix(id.task) + time_text(before)
+            [(number,)] = fetch(localkv, f"SELECT count(*) {_IN_RANGE}", 0, start=key, end=end)[1]
+            stored = fetch(localkv, "SELECT value FROM {kv} WHERE key = :key", 0, key=id.record_key)[1]
+            record = _record(id, stored[0][0]) if stored else None
+            earliest = datetime.fromisoformat(time).replace(tzinfo=UTC)
+            yield Overdue(id.task, record.queue if record else None, number, earliest)
+
+
+def without_schedules(localkv: Reader) -> Reader:
+    """Return a reader of the localkv's other keys."""
+    for name, start in {"records": RECORDS, "due": DUE}.items():
+        localkv = localkv.where(f"substr(key, 1, {len(start)}) <> :{name}", **{name: start})
+    return localkv
+
+
+def definition_of(row: dict[str, Any]) -> str:
+    """Return the timetable of a schedule as text."""
+    if row["cron"] is not None:
+        return f"{row['cron']} in {row['timezone'] or 'UTC'}"
+    return "unreadable" if row["every"] is None else f"every {row['every']:.15g} s"
+
+
+def _first_of_each_task(localkv: Reader, beginning: str) -> Iterator[str]:
+    start, query = beginning, f"SELECT key {_IN_RANGE} ORDER BY key LIMIT 1"
+    while rows := fetch(localkv, query, 0, start=start, end=first_after(beginning))[1]:
+        yield (key := rows[0][0])
+        start = f"{beginning}{key.removeprefix(beginning).partition(':')[0]};"
+
+
+def _rows(localkv: Reader, beginning: str, after: str, size: int, offset: int = 0) -> list[Any]:
+    query = f"SELECT key, value {_IN_RANGE} AND key <> :after ORDER BY key LIMIT :size OFFSET :offset"
+    limits = {"start": max(beginning, after), "end": first_after(beginning), "after": after}
+    return list(fetch(localkv, query, 0, **limits, size=size, offset=offset)[1])
+
+
+def _record(id: ScheduleId, value: bytes) -> Record | None:
+    try:
+        return Record.read(id, bytes(value))
+    except QstoreError:
+        return None
+
+
+def _described(key: str, value: bytes) -> dict[str, Any]:
+    """Return a row. A damaged record is listed too, so that an operator can remove it."""
+    record = _record(id := ScheduleId.of_record_key(key), value)
+    if record is None:
+        return {each.name: None for each in COLUMNS} | {"task": id.task, "key": id.key, "is_paused": False}
+    status = record.status(id)
+    return {each.name: getattr(status, each.name) for each in COLUMNS}
