@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterator
+from dataclasses import asdict
 from datetime import UTC, datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from qstore.explore.frames import LIBRARIES
 from qstore.models import ActivityAttempt, ActivityTotal, ActivityWorker
 from tests import postgres
 from tests.backends import parameters
+from tests.explore.reports import Reports
 
 NOW = datetime.fromtimestamp(time.time() // 60 * 60, UTC)
 ODD = r"_$\frac{$ 100%"
@@ -276,3 +278,16 @@ def test_backlog_chart_shows_the_present_backlog_of_a_queue_without_records(tmp_
         assert ax.collections[0].get_offsets()[0][1] == 200 < ax.get_ylim()[1]
         assert legend(chart(view, "plot_backlog", queue="localqueue")) == ["localqueue"]
         assert "mails: 200 now" in chart(view, "plot_backlog", queue="mails").texts[0].get_text()
+
+
+def test_schedules_have_the_fields_of_a_status(empty_engine):
+    app = Reports(empty_engine)
+    app.add(app.report, "user:7", "user:70")
+    app.add(app.bill, "user:70")
+    app.report.pause_schedule(empty_engine, "user:7")
+    expected = [asdict(each) for each in app.schedules()]
+    with open_view(app.place) as view:
+        frame = view.schedules(library="polars").drop("arguments")
+        assert frame.to_dicts() == [{name: each[name] for name in frame.columns} for each in expected]
+        assert list(view.schedules(task="report", prefix="user:70")["arguments"]) == [{"user": "USER:70"}]
+        assert list(view.schedules(task="other").columns) == list(expected[0])
