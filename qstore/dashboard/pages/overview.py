@@ -104,6 +104,6 @@ def _link(problem: Problem) -> tuple[str, str]:
             return url("workers"), "See the workers"
         case "limit":
             return url("limits"), "See the limits"
-        case "missed schedule":
+        case "missed schedule" | "overdue schedules":
             return url("schedules"), "See the schedules"
     return url("queue", name=queue), "Open the queue"

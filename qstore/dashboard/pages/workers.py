@@ -1,4 +1,4 @@
-"""The pages of workers and of their schedules."""
+"""The page of workers."""
 
 from __future__ import annotations
 
@@ -24,12 +24,4 @@ def workers(visit: Visit) -> str:
         left_out=len(ended[MOST_ENDED:]),
         unserved=[name for name in view.queues if name not in served],
         has_activity=view.activity.exists,
-    )
-
-
-def schedules(visit: Visit) -> str:
-    """Show the schedules, with their last and next tick."""
-    view = visit.view
-    return render(
-        "schedules.html", visit, "schedules", schedules=view.browse.schedules(), has_activity=view.activity.exists
     )

@@ -1,0 +1,75 @@
+"""The page Schedules."""
+
+from importlib import import_module
+
+import pytest
+
+from tests.dashboard.reading import browsing, crawl
+from tests.explore.reports import Reports
+
+pytestmark = pytest.mark.usefixtures("without_doctor")
+
+
+@pytest.fixture
+def app(empty_engine, monkeypatch):
+    monkeypatch.setattr(import_module("qstore.dashboard.pages.schedules"), "MOST", 2)
+    app = Reports(empty_engine)
+    app.add(app.report, "secret:1", "secret:2", "secret:3", "<x-key>&\n")
+    app.add(app.bill, "secret:4")
+    return app
+
+
+def pages(visit, address):
+    while address:
+        yield (page := visit(address))
+        address = page.link("Next page")
+
+
+def test_pages_and_searches_list_each_schedule_once(app):
+    with browsing(app.engine, "read") as visit:
+
+        def listed(query):
+            return [[n for n in range(5) if f"SECRET:{n}" in it.text] for it in pages(visit, f"schedules?{query}")]
+
+        assert listed("") == [[1], [2, 3], [4]]
+        assert listed("prefix=secret") == [[1, 2], [3, 4]]
+        assert listed("prefix=secret&task=report") == [[1, 2], [3]]
+        assert "No schedule matches" in visit("schedules?task=shop").text
+        assert visit("schedules").forms == []
+        visit("schedules?prefix=%00", status=400)
+
+
+def test_buttons_run_pause_resume_and_remove(app):
+    with browsing(app.place) as visit:
+        page = visit("schedules?prefix=<")
+        assert "x-key" not in page.names
+        run, pause = page.forms
+        assert "Sent the call" in visit(run, "POST").text
+        assert [each.arguments for each in app.tasks.find(app.engine)] == [{"user": "<X-KEY>&\n"}]
+        _, resume = visit(pause, "POST").forms
+        assert [each.key for each in app.schedules() if each.is_paused] == ["<x-key>&\n"]
+        assert "Nothing was changed" in visit(pause, "POST").text
+        assert "Resumed the schedule" in visit(resume, "POST").text
+        assert not app.schedules()[0].is_paused
+        assert "Removed the schedule" in visit(visit(page.link("Remove")).forms[0], "POST").text
+        assert len(app.keys()) == 8
+        visit(page.link("Remove"), status=404)
+        visit(run, "POST", status=400)
+
+
+def test_a_schedule_in_code_can_be_removed(empty_engine):
+    app = Reports(empty_engine, with_backup=True).store_backup()
+    with browsing(empty_engine) as visit:
+        question = visit(visit("schedules").link("Remove"))
+        assert "No schedule has been seen" in visit(question.forms[0], "POST").text
+    assert app.keys() == []
+
+
+def test_no_page_has_hidden_keys_or_arguments(app):
+    found = crawl(app.engine, show_payloads=False)
+    assert [address for address, page in found.items() if "secret" in page.source.lower()] == []
+    with browsing(app.engine, show_payloads=False) as visit:
+        assert [page.text.count("every 60 s") for page in pages(visit, "schedules")] == [2, 2, 1]
+        visit("schedules?prefix=s", status=400)
+        visit("confirm?action=remove-schedule&task=report&schedule=secret:1", status=400)
+        visit("act?action=run&task=report&schedule=secret:1", "POST", status=400)
