@@ -1,4 +1,4 @@
-"""Limits a transfer to one queue. Signals stay behind, and so do dependencies on the calls of other queues."""
+"""Limits a transfer to one queue. Signals, schedules and dependencies on the calls of other queues stay behind."""
 
 from __future__ import annotations
 
@@ -7,12 +7,23 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 
-from qstore.discovery import choose_queue
+from qstore.calls.schedules.keys import RECORDS
+from qstore.discovery import StoreLocation, choose_queue
+from qstore.explore.rows.reading import Reader
+from qstore.explore.rows.runtime_schedules import task_names
+from qstore.explore.rows.schedules import localkv_of
 from qstore.transfer.activity_tables import PARKED, SIGNALS
 from qstore.transfer.contents import Contents, Line, Source
 
 SIGNALS_STAY = "signals belong to no queue, and stay behind. Send those again that the calls of this queue need"
+SCHEDULES_STAY = "schedules that were made at run time stay behind in the localkv. Create those of this queue again"
 CALLS_STAY = "calls of other queues stay behind. The calls that list them in after= will not wait for them"
+
+
+def has_schedules(queue: StoreLocation) -> bool:
+    """Whether the localkv that is mounted with a queue has schedules that were made at run time."""
+    localkv = localkv_of(Reader(queue))
+    return localkv is not None and bool(task_names(localkv))
 
 
 def filter_by_queue(source: Source, queue: str | None, warn: Callable[[str], None]) -> Source:
@@ -25,6 +36,8 @@ def filter_by_queue(source: Source, queue: str | None, warn: Callable[[str], Non
         for line in lines:
             if line.table == SIGNALS.name:
                 warn_once(SIGNALS_STAY)
+            elif line.table == "kv" and str(line.row.get("key")).startswith(RECORDS):
+                warn_once(SCHEDULES_STAY)
             elif line.store == store:
                 yield _without_other_queues(line, name, warn_once) if line.table == PARKED.name else line
 
