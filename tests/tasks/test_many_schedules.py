@@ -11,6 +11,7 @@ from sqlalchemy.orm import sessionmaker
 
 import qstore
 from qstore.calls.parking import Parked
+from qstore.calls.schedules import ticks
 from qstore.calls.schedules.keys import ScheduleId, first_due_keys
 from qstore.calls.schedules.stored import Record, StoredSchedules
 from qstore.tasks.schedules import at_run_time
@@ -70,7 +71,7 @@ def test_an_idle_poll_is_one_statement_that_reads_no_more_beside_many_schedules(
 
 
 def test_tasks_take_turns_and_the_worker_waits_as_long_as_a_batch_took(app, monkeypatch):
-    now, send = [0], at_run_time.send_ticks
+    now, send = [0], ticks.send_ticks
 
     def slowly(*args):
         now[0] += 3
@@ -105,7 +106,7 @@ def test_an_open_transaction_holds_back_only_its_schedules_and_groups(on_server)
 
 def test_the_worker_gives_way_to_a_transaction_that_has_its_group_and_needs_its_schedule(on_server, monkeypatch):
     set_clock(app := on_server, "00:00")
-    record, send = app.recorder(queue="orders"), at_run_time.send_ticks
+    record, send = app.recorder(queue="orders"), ticks.send_ticks
     record.schedule(app.engine, "a", every=60)
     monkeypatch.setattr(at_run_time, "send_ticks", lambda *args: app.calls.append("locked") or send(*args))
     with ThreadPoolExecutor() as pool, app.sessions.begin() as session:

@@ -4,6 +4,7 @@ import asyncio
 import json
 from contextlib import contextmanager
 from dataclasses import asdict
+from typing import Any
 
 import pytest
 from sqlalchemy import select
@@ -60,7 +61,14 @@ def test_a_schedule_commits_with_the_callers_transaction_and_its_key_belongs_to_
 
 def test_wrong_input_leaves_the_transaction_usable(app):
     record = app.recorder()
-    wrong = [{"key": ""}, {"key": 7}, {"key": "é" * 129}, {"every": None}, {"cron": "@daily"}, {"timezone": "UTC"}]
+    wrong: list[Any] = [
+        {"key": ""},
+        {"key": 7},
+        {"key": "é" * 129},
+        {"every": None},
+        {"cron": "@daily"},
+        {"timezone": "UTC"},
+    ]
     wrong += [{"arguments": each} for each in ([1], {"other": 1}, {"value": object()}, {"value": "x" * 65_480})]
     with app.sessions.begin() as session:
         for options in wrong:
@@ -74,6 +82,13 @@ def test_wrong_input_leaves_the_transaction_usable(app):
             app.tasks.unschedule_all(session)
         session.add(Note(text="kept"))
     assert (app.notes(), app.stored_keys()) == (["kept"], [])
+
+
+def test_a_name_that_two_tasks_of_one_localkv_share_gets_no_schedule(app):
+    record = app.recorder()
+    qstore.Tasks(app.base, queues=["other"]).task(name="record")(lambda: None)
+    with pytest.raises(InvalidInput, match="another Tasks"):
+        record.schedule(app.engine, "a", every=60)
 
 
 def test_replacing_keeps_the_pause_the_last_call_and_a_due_tick_and_repeats_no_tick(app):
