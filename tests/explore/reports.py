@@ -4,6 +4,7 @@ import json
 import threading
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 from sqlalchemy import MetaData
 from sqlalchemy.orm import sessionmaker
@@ -45,7 +46,7 @@ class Reports:
             for key in keys:
                 task.schedule(connection, key, every=60, arguments={"user": key.upper()})
                 if self.behind:
-                    stored = StoredSchedules(self.tasks.localkv(connection))
+                    stored: Any = StoredSchedules(self.tasks.localkv(connection))
                     id, record = stored.get(ScheduleId(task.name, key))
                     stored.move({id: record.begun(self._then())}, [id.due_key(record.next_tick)])
 
