@@ -36,8 +36,9 @@ def schedules_that_end_themselves(app):
     """Each schedule ticks once, because its call holds back the next tick until it has removed the schedule."""
 
     def watch(session: Session, name: str) -> None:
-        app.work(session, name)
+        app.begin(session)
         assert done(app.tasks[name].unschedule(session, "parcel"))
+        app.work(session, name)
 
     watchers = [app.task(name=f"watch in {queue}", queue=queue)(watch) for queue in ("default", "orders")]
     for task in watchers:
