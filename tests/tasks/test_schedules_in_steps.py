@@ -8,7 +8,7 @@ from qstore import steps
 
 
 def test_a_step_returns_schedules_without_an_annotation_also_in_a_replay(empty_engine):
-    tasks, seen = qstore.Tasks(metadata := MetaData()), []
+    tasks, seen = qstore.Tasks(metadata := MetaData()), list[object]()
     metadata.create_all(empty_engine)
 
     @tasks.task
