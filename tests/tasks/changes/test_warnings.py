@@ -1,0 +1,150 @@
+"""Writes that send no calls, and `tasks.muted`."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from sqlalchemy import delete, insert, select, text, update
+from sqlalchemy.dialects import postgresql, sqlite
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
+from sqlalchemy.orm import Session, scoped_session
+
+import qstore
+from qstore.tasks.changes import unseen
+from tests.tasks.application import Note, new_base
+from tests.tasks.changes.shop import Base, Order, OrderLine, in_shop, line, order
+
+
+def upsert(session, _key):
+    dialect = sqlite if session.get_bind().name == "sqlite" else postgresql
+    statement = dialect.insert(Order).values(id=1, kind="order")
+    session.execute(statement.on_conflict_do_update(index_elements=["id"], set_={"state": "paid"}))
+
+
+def post_update(session, key):
+    row = session.get(Order, 1)
+    row.next = row if key == 2 else None
+
+
+def empty(session, _key):
+    session.execute(
+        text("DELETE FROM watched_lines" if session.get_bind().name == "sqlite" else "TRUNCATE watched_lines")
+    )
+
+
+WRITES = {
+    "insert": (lambda session, key: session.execute(insert(Order), [{"id": key}]), ["created"]),
+    "update": (lambda session, _: session.execute(update(Order).values(state="paid")), ["changed"]),
+    "other column": (lambda session, _: session.execute(update(Order).where(Order.state == "new").values(total=1)), []),
+    "other table": (lambda session, _: session.execute(delete(Note)), []),
+    "delete": (lambda session, _: session.execute(delete(Order)), ["deleted", "line"]),
+    "truncate": (empty, ["line"]),
+    "upsert": (upsert, ["created", "changed"]),
+    "many": (lambda session, key: session.execute(insert(Order), [{"id": key}, {"id": -key}]), ["created"]),
+    "bulk_save": (lambda session, key: session.bulk_save_objects([Order(id=key)]), ["created"]),
+    "bulk_update": (lambda session, _: session.bulk_update_mappings(Order, [{"id": 1, "state": "a"}]), ["changed"]),
+    "text": (lambda session, _: session.execute(text("update \"watched_orders\"\nset state = 'a'")), ["changed"]),
+    "post_update": (post_update, ["changed"]),
+}
+
+
+@pytest.mark.parametrize("kind", WRITES)
+@in_shop
+def test_other_writes_warn_once_for_each_watch_that_they_concern(shop, kind):
+    write, concerned = WRITES[kind]
+    shop.commit(Order(id=1))
+    for name, value in {"created": True, "changed": ["state", "next_id"], "deleted": True}.items():
+        shop.on(name=name, **{name: value})
+    shop.on(line, OrderLine, deleted=True)
+    for key in (2, 3):
+        write(shop.session, key)
+        assert shop.commit() == []
+    assert [each.partition("call of ")[2].split()[0] for each in shop.warnings()] == concerned
+
+
+@in_shop
+def test_a_row_that_the_commit_cannot_read_warns(shop):
+    shop.on(created=True)
+    shop.session.add_all([Order(id=1), Order(id=2)])
+    shop.session.execute(delete(Order).where(Order.id == 1))
+    assert shop.commit() == [("order", 2)]
+    [warning] = shop.warnings()
+    assert "cannot read" in warning
+
+
+@in_shop
+def test_a_failed_flush_hides_no_later_statement(shop):
+    shop.on(changed="state")
+    shop.session.execute(insert(Order), [{"id": 1}])
+    with pytest.raises(IntegrityError), shop.session.begin_nested():
+        shop.session.add(Order(id=1))
+    shop.session.execute(update(Order).values(state="paid"))
+    assert len(shop.warnings()) == 1
+
+
+@in_shop
+def test_an_error_of_the_check_fails_no_statement(shop, monkeypatch):
+    shop.on(created=True)
+    monkeypatch.setattr(unseen, "_tables", lambda _: 1 / 0)
+    shop.session.execute(insert(Order), [{"id": 1}])
+    shop.commit()
+    assert shop.stored() == [1]
+
+
+@in_shop
+def test_muted_covers_exactly_its_block(shop):
+    session, task = shop.session, shop.on(created=True)
+    session.add(Order(id=1))
+    with shop.tasks.muted(session):
+        with suppress(KeyError), shop.tasks.muted(scoped_session(lambda: session)):
+            raise KeyError
+        session.execute(insert(Order), [{"id": 2}])
+        task.send(session, 0)
+        session.add(Order(id=3))
+    assert shop.commit(Order(id=4)) == [("order", 0), ("order", 1), ("order", 4)]
+    assert shop.warnings() == []
+
+
+@in_shop
+def test_muted_outlasts_commits_and_covers_only_its_session(shop):
+    shop.on(created=True)
+    with shop.tasks.muted(shop.session):
+        assert shop.commit(Order(id=1)) == []
+        with shop.app.sessions.begin() as other:
+            other.add(Order(id=2))
+        assert shop.commit(Order(id=3)) == [("order", 2)]
+    with pytest.raises(qstore.InvalidType, match="a Session or an AsyncSession"):
+        shop.tasks.muted(shop.app.engine)
+
+
+def test_muted_takes_async_sessions(app):
+    def note(text: str) -> None: ...
+
+    async def work():
+        async with app.async_engine() as engine:
+            sessions = async_sessionmaker(engine)
+            for name, session in {"a": sessions(), "b": async_scoped_session(sessions, asyncio.current_task)}.items():
+                session.add(Note(text=name))
+                async with app.tasks.muted(session):
+                    session.add(Note(text=f"muted {name}"))
+                await session.commit()
+
+    app.tasks.on(Note, created=True)(app.tasks.task(note))
+    asyncio.run(work())
+    assert [each.payload["data"]["text"] for each in app.waiting()] == ["a", "b"]
+
+
+def test_without_the_queues_only_a_muted_session_commits(new_engine):
+    tasks = qstore.Tasks(new_base())
+    tasks.on(Order, created=True)(tasks.task(order))
+    Base.metadata.create_all(new_engine)
+    with Session(new_engine) as session:
+        with tasks.muted(session):
+            session.add(Order(id=1))
+        session.commit()
+        session.add(Order(id=2))
+        with pytest.raises(qstore.QstoreError):
+            session.commit()
+        session.rollback()
+        assert session.scalars(select(Order.id)).all() == [1]
