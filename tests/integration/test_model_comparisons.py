@@ -1,7 +1,7 @@
 """A comparison in a query of the models is right or raises. It does not silently find nothing."""
 
 import pytest
-from sqlalchemy import MetaData, select
+from sqlalchemy import MetaData, bindparam, select
 
 import qstore
 from qstore.models import QueueMessage, TransportMessage
@@ -38,3 +38,18 @@ def test_the_arguments_of_a_call_compare_like_a_payload(empty_engine):
     with empty_engine.connect() as connection:
         for value in values:
             assert connection.scalars(select(argument).where(argument == value)).all() == [value]
+
+
+def test_between_compares_the_bytes_of_each_collated_column(empty_engine):
+    tasks = qstore.Tasks(metadata := MetaData(), ordered_queues=["orders"])
+    metadata.create_all(empty_engine)
+    tasks.localkv(empty_engine).put_many(dict.fromkeys("aBbd", b""))
+    key = tasks.stores.KvEntry.key
+    columns = [it for table in metadata.tables.values() for it in table.c if it.name in ("key", "group_id")]
+    assert {it.name for it in columns} == {"key", "group_id"}
+    with empty_engine.connect() as connection:
+        for column in [*columns, tasks.Schedule.key, tasks.Call.group]:
+            assert connection.scalars(select(column).where(column.between("0", "1"))).all() == []
+        keys = select(key).order_by(key)
+        assert connection.scalars(keys.where(key.between("a", "c"))).all() == ["a", "b"]
+        assert connection.scalars(keys.where(~key.between(bindparam("low"), "c")), {"low": "a"}).all() == ["B", "d"]
