@@ -14,6 +14,7 @@ from qstore.calls.parking import Parked
 from qstore.calls.schedules import ticks
 from qstore.calls.schedules.keys import ScheduleId, first_due_keys
 from qstore.calls.schedules.stored import Record, StoredSchedules
+from qstore.explore.rows.runtime_schedules import matching
 from qstore.tasks.schedules import at_run_time
 from tests.concurrency.processes import children
 from tests.tasks.application import wait_until
@@ -168,3 +169,16 @@ def test_a_schedule_needs_the_tables_that_workers_poll(new_engine):
             connection.exec_driver_sql(f"DROP TABLE {app.tasks.stores.naming.name('activity', table)}")
     with pytest.raises(qstore.FormatError, match=r"activity\.v1\.1"):
         app.record.schedule(new_engine, "a", every=60)
+
+
+def test_a_view_and_the_application_list_the_same_schedules_beside_a_stray_key(new_engine):
+    app = application(new_engine)
+    app.metadata.create_all(new_engine)
+    for name in ("a", "a.b", "a:b"):
+        store(app.tasks, new_engine, range(3), LONG_AGO, name)
+    app.tasks.localkv(new_engine).put("qstore:scheduled:a", b"")
+    expected = [(name, key) for name in ("a", "a.b", "a:b") for key in "012"]
+    assert [(it.task, it.key) for it in app.tasks.find_schedules(new_engine)] == expected
+    with qstore.open_view(new_engine) as view:
+        [localkv] = view._choose("localkv", None)
+        assert [(it["task"], it["key"]) for it in matching(localkv, None, "", size=2)] == expected

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
+from qstore.calls.schedules import paging
 from qstore.calls.schedules.keys import DUE, RECORDS, ScheduleId, due_prefix, parse_due_key, time_text
 from qstore.calls.schedules.stored import Record
 from qstore.errors import QstoreError
@@ -48,15 +50,9 @@ def matching(
     """Yield the values of `COLUMNS`, sorted by task and key. `after`: the `Page.after` of the previous page."""
     check_text("prefix", prefix, or_empty=True)
     previous = ScheduleId.of_record_key(RECORDS + check_text("after", after, or_empty=True))
-    for name in task_names(localkv) if task is None else [check_text("task", task)]:
-        if name < previous.task:
-            continue
-        beginning, last = ScheduleId(name, prefix).record_key, previous.record_key if name == previous.task else ""
-        while rows := _rows(localkv, beginning, last, size):
-            yield from (_described(*row) for row in rows)
-            if len(rows) < size:
-                break
-            last = rows[-1][0]
+    tasks = None if task is None else [check_text("task", task)]
+    for id, value in paging.records(partial(_rows, localkv), tasks, prefix, size, previous):
+        yield _described(id, value)
 
 
 def table(localkvs: Sequence[Reader], task: str | None, prefix: str) -> tuple[Sequence[Column], list[dict[str, Any]]]:
@@ -77,18 +73,19 @@ def page_after(localkv: Reader, task: str | None, prefix: str, after: str, most:
 def page_at(localkv: Reader, task: str | None, offset: int, most: int) -> Page:
     """Return a page whose `after` is the next offset, and so reveals no key."""
     beginning = RECORDS if task is None else ScheduleId(check_text("task", task), "").record_key
-    rows = _rows(localkv, beginning, "", most + 1, offset)
-    return Page([_described(*row) for row in rows[:most]], offset + most if len(rows) > most else None)
+    rows = _rows(localkv, beginning, None, most + 1, offset)
+    described = [_described(ScheduleId.of_record_key(key), value) for key, value in rows[:most]]
+    return Page(described, offset + most if len(rows) > most else None)
 
 
 def task_names(localkv: Reader) -> list[str]:
     """Return the names of the tasks that have schedules."""
-    return sorted(ScheduleId.of_record_key(key).task for key in _first_of_each_task(localkv, RECORDS))
+    return paging.task_names(partial(_rows, localkv))
 
 
 def overdue(localkv: Reader, before: datetime) -> Iterator[Overdue]:
     """Count the ticks of each task that were due before a time."""
-    for key in _first_of_each_task(localkv, DUE):
+    for key in paging.first_of_each_task(partial(_rows, localkv), DUE):
         id, time = parse_due_key(key)
         if time < time_text(before):
             end = due_prefix(id.task) + time_text(before)
@@ -113,16 +110,9 @@ def definition_of(row: dict[str, Any]) -> str:
     return "unreadable" if row["every"] is None else f"every {row['every']:.15g} s"
 
 
-def _first_of_each_task(localkv: Reader, beginning: str) -> Iterator[str]:
-    start, query = beginning, f"SELECT key {_IN_RANGE} ORDER BY key LIMIT 1"
-    while rows := fetch(localkv, query, 0, start=start, end=first_after(beginning))[1]:
-        yield (key := rows[0][0])
-        start = f"{beginning}{key.removeprefix(beginning).partition(':')[0]};"
-
-
-def _rows(localkv: Reader, beginning: str, after: str, size: int, offset: int = 0) -> list[Any]:
+def _rows(localkv: Reader, beginning: str, after: str | None, size: int, offset: int = 0) -> list[Any]:
     query = f"SELECT key, value {_IN_RANGE} AND key <> :after ORDER BY key LIMIT :size OFFSET :offset"
-    limits = {"start": max(beginning, after), "end": first_after(beginning), "after": after}
+    limits = {"start": after or beginning, "end": first_after(beginning), "after": after or ""}
     return list(fetch(localkv, query, 0, **limits, size=size, offset=offset)[1])
 
 
@@ -133,9 +123,9 @@ def _record(id: ScheduleId, value: bytes) -> Record | None:
         return None
 
 
-def _described(key: str, value: bytes) -> dict[str, Any]:
+def _described(id: ScheduleId, value: bytes) -> dict[str, Any]:
     """Return a row. A damaged record is listed too, so that an operator can remove it."""
-    record = _record(id := ScheduleId.of_record_key(key), value)
+    record = _record(id, value)
     if record is None:
         return {each.name: None for each in COLUMNS} | {"task": id.task, "key": id.key, "is_paused": False}
     status = record.status(id)
