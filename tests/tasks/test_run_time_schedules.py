@@ -310,3 +310,27 @@ def test_a_schedule_that_was_removed_from_the_code_expires_unless_a_worker_takes
     assert caplog.text.count("schedule record: this worker lacks it") == 1
     ticker(app.engine)
     assert expiries() == [None, None]
+
+
+@pytest.mark.parametrize("name", ["a_new_name", "the_new_name"])
+@pytest.mark.parametrize("before", ["nothing", "a due tick", "an old worker", "a pause"])
+def test_a_moved_schedule_that_old_code_makes_again_ticks_once_as_last_written(app, name, before):
+    old, second = app.recorder(), app.next_release()
+    new = second.recorder(name=name, former_names=["record"])
+    new.schedule(app.engine, "a", every=60, arguments={"value": "earlier"})
+    if before == "a pause":
+        new.pause_schedule(app.engine, "a")
+    if before == "a due tick":
+        set_clock(app, "00:01:10")
+    old.schedule(app.engine, "a", every=60, arguments={"value": "later"})
+    if before == "an old worker":
+        send_ticks(app, "00:01")
+    for _ in range(2):
+        shown = new.get_schedule(app.engine, "a")
+        send_ticks(second, "00:01:20")
+        assert shown.arguments == {"value": "later"}
+    assert scheduled(app) == ([] if before == "a pause" else [("later", "00:01")])
+    [left] = second.tasks.find_schedules(app.engine)
+    assert left.next_tick == (None if before == "a pause" else at("00:02"))
+    assert new.unschedule(app.engine, "a")
+    assert app.stored_keys() == []
