@@ -99,5 +99,5 @@ def in_shop(test):
         in_session(watched, lambda session: test(Shop(watched, session, caplog), **arguments))
 
     fixtures, own = (list(signature(each).parameters.values()) for each in (run, test))
-    run.__signature__ = Signature([*fixtures[:2], *own[1:]])
+    vars(run)["__signature__"] = Signature([*fixtures[:2], *own[1:]])
     return run

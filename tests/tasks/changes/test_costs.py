@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import pytest
 from sqlalchemy import text
@@ -49,15 +50,13 @@ def test_one_select_reads_500_rows_and_locks_none(shop):
 @in_shop
 def test_only_the_ends_of_a_long_statement_are_matched(shop, monkeypatch):
     shop.on(changed="state")
-    missed, lengths, gap = unseen._missed, [], " " * 100_000
+    missed, gap = Mock(wraps=unseen._missed), " " * 100_000
     with monkeypatch.context() as patch:
-        patch.setattr(
-            unseen, "_missed", lambda sql, *rest, **named: lengths.append(len(sql)) or missed(sql, *rest, **named)
-        )
+        patch.setattr(unseen, "_missed", missed)
         shop.session.execute(text(f"UPDATE watched_orders SET total = 1, {gap} state = 'a' {gap}"))
         start = "INSERT INTO watched_orders (id, kind, total, tags, edited) VALUES (1, 'order', 0, '[]', false)"
         shop.session.execute(text(f"{start} {gap} ON CONFLICT (id) DO UPDATE SET state = 'a'"))
-    assert max(lengths) < 10_000
+    assert max(len(call.args[0]) for call in missed.call_args_list) < 10_000
     assert len(shop.warnings()) == 2
 
 

@@ -2,10 +2,10 @@
 
 import pytest
 from sqlalchemy import ForeignKey
-from sqlalchemy.orm import Mapped, mapped_column, relationship
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 import qstore
-from tests.tasks.application import Note, new_base
+from tests.tasks.application import Note
 from tests.tasks.changes.shop import Base, Order, OrderLine, line, order
 from tests.tasks.conftest import no_statements
 
@@ -51,7 +51,10 @@ def test_the_model_and_the_task_must_fit(app):
 
 
 def test_the_base_of_concrete_inheritance_is_refused(app):
-    class Animal(new_base()):
+    class Own(DeclarativeBase):
+        pass
+
+    class Animal(Own):
         __tablename__ = "animals"
         id: Mapped[int] = mapped_column(primary_key=True)
 
@@ -64,7 +67,10 @@ def test_the_base_of_concrete_inheritance_is_refused(app):
 
 
 def test_related_models_can_be_defined_later(app):
-    class Book(app.base):
+    class Own(DeclarativeBase):
+        pass
+
+    class Book(Own):
         __tablename__ = "books"
         value: Mapped[int] = mapped_column(primary_key=True)
         shelf_id = mapped_column(ForeignKey("shelves.id"))
@@ -72,11 +78,11 @@ def test_related_models_can_be_defined_later(app):
 
     app.tasks.on(Book, created=True, changed=Book.shelf_id, where=Book.value > 1)(app.recorder())
 
-    class Shelf(app.base):
+    class Shelf(Own):
         __tablename__ = "shelves"
         id: Mapped[int] = mapped_column(primary_key=True)
 
-    app.base.metadata.create_all(app.engine)
+    Own.metadata.create_all(app.engine)
     with app.sessions.begin() as session:
         session.add(Book(value=2, shelf=Shelf()))
     app.drain()

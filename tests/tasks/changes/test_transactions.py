@@ -122,12 +122,16 @@ only_server = pytest.mark.parametrize("each_app", ["postgresql", "async postgres
 @only_server
 @pytest.mark.parametrize("options", [{"unique": "key"}, {"queue": "orders", "group": "1"}], ids=["key", "group"])
 def test_the_commit_waits_for_a_transaction_that_holds_the_key_or_group(watched, options):
+    def create(session):
+        session.add(Order(id=1))
+        session.commit()
+
     app = watched
     task = app.tasks.on(Order, created=True, options=options)(app.tasks.task(order))
     blocked = text("SELECT count(*) FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))")
     with ThreadPoolExecutor() as pool, app.sessions() as holder:
         task.options(**options).send(holder, 0)
-        commit = pool.submit(in_session, app, lambda session: (session.add(Order(id=1)), session.commit()))
+        commit = pool.submit(in_session, app, create)
         wait_until(lambda: holder.scalar(blocked))
         holder.rollback()
     commit.result()
@@ -218,7 +222,7 @@ def test_a_call_does_not_send_itself_again(watched, run, atomic):
         tags.append("indexed")
         watched.calls.append(order_id)
         if len(watched.calls) < 3:
-            session.get(Order, order_id).total += step
+            session.get_one(Order, order_id).total += step
             session.commit()
 
     with watched.sessions.begin() as session:

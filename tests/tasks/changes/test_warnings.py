@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from typing import Any
 
 import pytest
 from sqlalchemy import delete, insert, select, text, update
@@ -95,9 +96,11 @@ def test_an_error_of_the_check_fails_no_statement(shop, monkeypatch):
 @in_shop
 def test_muted_covers_exactly_its_block(shop):
     session, task = shop.session, shop.on(created=True)
+    scoped = scoped_session(shop.app.sessions)
+    scoped.registry.set(session)
     session.add(Order(id=1))
     with shop.tasks.muted(session):
-        with suppress(KeyError), shop.tasks.muted(scoped_session(lambda: session)):
+        with suppress(KeyError), shop.tasks.muted(scoped):
             raise KeyError
         session.execute(insert(Order), [{"id": 2}])
         task.send(session, 0)
@@ -124,7 +127,8 @@ def test_muted_takes_async_sessions(app):
     async def work():
         async with app.async_engine() as engine:
             sessions = async_sessionmaker(engine)
-            for name, session in {"a": sessions(), "b": async_scoped_session(sessions, asyncio.current_task)}.items():
+            kinds: dict[str, Any] = {"a": sessions(), "b": async_scoped_session(sessions, asyncio.current_task)}
+            for name, session in kinds.items():
                 session.add(Note(text=name))
                 async with app.tasks.muted(session):
                     session.add(Note(text=f"muted {name}"))
