@@ -48,7 +48,6 @@ nav:
       - models.md
       - stores.md
       - migrations.md
-      - handlers.md
       - file-formats.md
       - stored-calls.md
   - Write tasks:
