@@ -58,6 +58,7 @@ nav:
       - limits.md
       - workflows.md
       - schedules.md
+      - model-changes.md
       - testing.md
   - Integrate:
       - application.md

@@ -45,7 +45,7 @@ def blocks_of(page: Path) -> list[Block]:
 TUTORIAL = DOCS / "getting-started.md"
 
 CONTINUES = {
-    *("application", "calls", "coming-from", "dashboard", "limits", "middleware", "migrations"),
+    *("application", "calls", "coming-from", "dashboard", "limits", "middleware", "migrations", "model-changes"),
     *("models", "postgresql", "retries", "schedules", "slow-tasks", "sqlite", "tasks", "testing", "workers"),
     "workflows",
 }
