@@ -21,7 +21,7 @@ import pytest
 from sqlalchemy import Engine, MetaData, create_engine, select, text
 
 import qstore
-from qstore import Lease, TransportRepository
+from qstore import Lease, Tasks, TransportRepository
 from qstore.mounting import mount
 from qstore.write_session import write_session
 from tests.integration.example_shop import DEADLINE, Shop
@@ -307,7 +307,7 @@ def test_an_order_waits_for_its_transfer_although_the_worker_is_killed(shop: Sho
 
 
 @pytest.mark.slow  # starts a server and a worker
-def test_one_workflow_compensates_and_another_waits_for_its_children(shop: Shop) -> None:
+def test_one_workflow_compensates_and_another_waits_for_its_children(shop: Shop, engine: Engine) -> None:
     shop.start_server(SERVERS[0])
     shop.start_worker()
     with closing(shop.client()) as client:
@@ -327,6 +327,11 @@ def test_one_workflow_compensates_and_another_waits_for_its_children(shop: Shop)
     assert list(closed["steps"]) == ["send statements", "statements", "record the balance"]
     assert shop.rows("SELECT order_id, sum(cents) FROM charges GROUP BY 1 ORDER BY 1") == [("ada", 1900), ("bob", 1000)]
     assert shop.rows("SELECT cents FROM balances") == [(2900,)]
+    tasks = Tasks(MetaData(), queues=["reports"])
+    _until(lambda: bool(tasks.find(engine, task="announce_refund", state="succeeded")))
+    assert [call.arguments for call in tasks.find(engine, task="announce_refund")] == [
+        {"order_id": "bob", "cents": -900}
+    ]
 
 
 def test_the_pages_of_exports_do_not_reach_other_calls(shop: Shop, engine: Engine) -> None:

@@ -65,6 +65,13 @@ def ship_express(session: Session, order_id: str, city: str) -> None:
     steps.run("tell the customer", logger.info, "the order %s has the tracking number %s", order_id, tracking)
 
 
+@tasks.on(Charge, created=True, where=Charge.cents < 0)
+@tasks.task(queue="reports")
+def announce_refund(order_id: str, cents: int) -> None:
+    """Tell the customer about a refund. The commit of the negative charge sends this call."""
+    logger.info("announcing a refund of %d cents for the order %s", -cents, order_id)
+
+
 @tasks.task(queue="reports")
 def send_statement(session: Session, customer: str) -> None:
     """Tell a customer the sum of their charges."""
