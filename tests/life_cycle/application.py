@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import MetaData, insert
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, declarative_base
 
 import qstore
 from qstore import steps
 from qstore.calls.parking import Parked
 from qstore.calls.schedules.keys import first_due_keys
 from qstore.tasks.schedules.at_run_time import DueTicks
-from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES, Database
+from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES, REQUESTS, Database
 from tests.life_cycle.workflow import Definition, Plan, Step, complete, perform
 
 TICK = 60
@@ -57,11 +57,23 @@ class Release:
         self.name, self.database, self.reports, self.queues = name, database, reports, queues
         unordered = [each for each in queues if each != ORDERED]
         self.tasks = qstore.Tasks(MetaData(), queues=unordered, ordered_queues=[ORDERED], clock=database.tasks_clock)
+        self._request: Any = type("Request", (declarative_base(),), {"__table__": REQUESTS})
+        self._options: dict[int, Any] = {}
         for definition in definitions:
-            self.tasks.task(self._function(definition), name=definition.name, **definition.options)
+            task = self.tasks.task(self._function(definition), name=definition.name, **definition.options)
+            where = REQUESTS.c.task == task.name
+            self.tasks.on(
+                self._request, created=True, where=where, options=lambda number, owner: self._options[number]
+            )(task)
 
     def __repr__(self) -> str:
         return f"{self.name}: the tasks {list(self.tasks)}, and the queues {self.queues}"
+
+    def add_watched_row(self, session: Session, task: str, arguments: dict[str, Any], options: dict[str, Any]) -> None:
+        """Let the session's commit send a call through `tasks.on`."""
+        self._options[arguments["number"]] = options
+        session.add(self._request(task=task, **arguments))
+        session.flush()
 
     def send_due_ticks(self) -> None:
         """Do what a running worker does for the schedules that were made at run time."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from sqlalchemy import URL, Column, Engine, MetaData, Table, Text, create_engine, delete
+from sqlalchemy import URL, Column, Engine, Integer, MetaData, Table, Text, create_engine, delete
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
@@ -25,6 +25,11 @@ _stores = qstore.Tasks(_metadata, queues=["default", "reports"], ordered_queues=
 
 EFFECTS = Table("effects", _metadata, Column("ref", Text), Column("name", Text))
 """A task with a session adds a row in each step, and one at its end."""
+
+REQUESTS = Table(
+    "requests", _metadata, Column("number", Integer, primary_key=True), Column("owner", Text), Column("task", Text)
+)
+"""A new row sends the task that it names."""
 
 
 @dataclass
@@ -48,7 +53,7 @@ class Database:
     def empty(self) -> None:
         """Remove all rows, and begin a new day."""
         stores = _stores.stores
-        classes: list[Any] = [EFFECTS, stores.KvEntry]
+        classes: list[Any] = [EFFECTS, REQUESTS, stores.KvEntry]
         for queue in map(stores.queue, QUEUES):
             classes += queue.DeadLetter, queue.Message
         with self.engine.begin() as connection:

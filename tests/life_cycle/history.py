@@ -104,7 +104,7 @@ class History:
 
     def send(self) -> None:
         random, task = self.random, self.random.task(self.definitions, self.model)
-        how = random.choice(("send", "send", "send", "send_many", "send_on_commit"))
+        how = random.choice(("send", "send", "on", "send_many", "send_on_commit"))
         calls = [self._arguments() for _ in range(random.randint(2, 3) if how == "send_many" else 1)]
         options = random.send_options(task, self.model, is_one_call=how != "send_many")
         commits = random.chance(0.92)
@@ -114,6 +114,9 @@ class History:
         with Session(self.engine) as session:
             if how == "send_many":
                 results: list[Any] = sender.send_many(session, calls)
+            elif how == "on":
+                self.releases[0].add_watched_row(session, task.name, calls[0], options | refs)
+                results = [None]
             else:
                 results = [getattr(sender, how)(session, **calls[0])]
             if not commits:

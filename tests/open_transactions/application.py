@@ -11,7 +11,7 @@ from typing import Any
 
 from sqlalchemy import Column, MetaData, String, Table, create_engine, insert, select
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from sqlalchemy.orm import sessionmaker
+from sqlalchemy.orm import declarative_base, sessionmaker
 
 import qstore
 from qstore import steps
@@ -52,6 +52,11 @@ class Application:
         self.runs, self.ticks = Counter(), Counter()
         metadata = MetaData()
         self.effects = Table("effects", metadata, Column("name", String), Column("version", String))
+        columns = {name: Column(String, primary_key=True) for name in ("task", "name", "state", "key", "version")}
+        self.Request: Any = type(
+            "Request", (declarative_base(metadata=metadata),), {"__tablename__": "requests", **columns}
+        )
+        """A new row sends the task that it names."""
         self.tasks = qstore.Tasks(metadata, queues=["plain"], ordered_queues=["ordered"])
         for queue in QUEUES:
             self._define_tasks(queue)
@@ -86,7 +91,8 @@ class Application:
             ("grouped", usual, {"group": "key"} if queue == "ordered" else {}),
             ("hasty", bare, {"timeout": 0.5, "max_attempts": 1}),
         ]:
-            self.tasks.task(function, name=f"{queue}_{kind}", **common | options)
+            task = self.tasks.task(function, name=f"{queue}_{kind}", **common | options)
+            self.tasks.on(self.Request, created=True, where=self.Request.task == task.name)(task)
         self.tasks.task(tick, name=f"{queue}_tick", queue=queue, every=1)
 
     async def _run(self, session, name, state, version):

@@ -67,6 +67,11 @@ def send_unique(**options):
     return each(lambda app, session, call: call.task.options(unique=call.name, **options).send(session, **new(call)))
 
 
+def add_watched_row(app, session, call):
+    session.add(app.Request(task=call.task.name, **new(call)))
+    session.flush()
+
+
 def message(call):
     fields = {"kind": call.task.name, "data": new(call)}
     return qstore.Event(**fields) if call.queue == "ordered" else fields
@@ -122,6 +127,7 @@ WRITES = {
     "send": Write(each(lambda app, session, call: call.task.send(session, **new(call))), adds=ALL),
     "send_many": Write(each(lambda app, session, call: call.task.send_many(session, [new(call)])), adds=ALL),
     "send_on_commit": Write(each(lambda app, session, call: call.task.send_on_commit(session, **new(call))), adds=ALL),
+    "tasks.on": Write(each(add_watched_row), adds=ALL),
     "after": Write(
         each(lambda app, session, call: call.task.options(after=call.ref).send(session, **new(call))),
         queues=["plain"],

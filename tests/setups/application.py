@@ -73,6 +73,8 @@ class Application:
         self.base = new_base()
         columns = {"id": Column(Integer, primary_key=True), "text": Column(Text)}
         self.Note: Any = type("Note", (self.base,), {"__tablename__": "notes", **columns})
+        columns = {"id": Column(Integer, primary_key=True), "kind": Column(Text), "state": Column(Text)}
+        self.Parcel: Any = type("Parcel", (self.base,), {"__tablename__": "parcels", **columns})
         self.tasks = qstore.Tasks(self.base, ordered_queues=["orders"], **self.tasks_options)
 
         self.url = self.create_database()

@@ -32,7 +32,7 @@ SLOW_MACHINE = re.compile(r"has held SQLite's write lock for|the event loop was 
 """Advice that the worker gives about any task if the machine is busy enough."""
 
 KEPT_TABLES = re.compile(
-    r"notes|.*_(meta|version|localkv_kv)"
+    r"notes|parcels|.*_(meta|version|localkv_kv)"
     r"|.*_activity_(attempts|calls|totals|workers)"  # the history
     r"|.*_transport_group\w+|.*_localqueue_(given_back|redeliver\w+)"  # the queues tidy these during later calls
 )
@@ -82,7 +82,7 @@ def take_tour(setup, database, folder, caplog):
         app.expect()
         assert surprises(app, caplog) == []
         other = setup is databases.TwoTasks  # its second Tasks also runs a workflow
-        until_they_expire = {"starts": 6, "signals": 2 + other, "trails": 5 + other}
+        until_they_expire = {"starts": 6, "signals": 2 + other, "trails": 6 + other}
         assert leftovers(app) == until_they_expire
 
 
