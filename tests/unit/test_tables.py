@@ -21,7 +21,7 @@ def _defined(file: str) -> frozenset[str]:
 
 def _named(line: str) -> list[tuple[str, str]]:
     """Return the files and tests that a table row names."""
-    parts = re.findall(r"`(?:tests/)?(\w+/test_\w+\.py)`: ((?:`test_\w+`(?:, )?)+)", line)
+    parts = re.findall(r"`(?:tests/)?([\w/]+/test_\w+\.py)`: ((?:`test_\w+`(?:, )?)+)", line)
     return [(file, test) for file, tests in parts for test in re.findall(r"`(\w+)`", tests)]
 
 

@@ -16,7 +16,7 @@ from qstore import dashboard
 from tests import postgres
 from tests.command import qstore as command
 
-PAGE = Path(__file__).parents[2] / "docs" / "postgresql.md"
+PAGE = Path(__file__).parents[3] / "docs" / "postgresql.md"
 
 
 @pytest.fixture

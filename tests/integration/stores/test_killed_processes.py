@@ -14,7 +14,7 @@ from qstore import Event, LocalQueueRepository, StaleLease, TransportRepository
 from tests import write_lock
 from tests.backends import Backend, ManualClock
 from tests.integration.situations import ROOT, new_store, plain
-from tests.integration.test_cases_queue import SEED_CLAIM
+from tests.integration.stores.test_handles_and_order import SEED_CLAIM
 
 pytestmark = pytest.mark.slow
 

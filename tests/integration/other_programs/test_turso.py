@@ -30,7 +30,7 @@ from qstore import (
 from qstore.backends.turso import connection as opened
 from tests.integration import turso_forks
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 SCENARIO = """
 import sys; from pathlib import Path; from tests.integration import turso_forks
 getattr(turso_forks, sys.argv[1])(Path(sys.argv[2]), sys.argv[3])

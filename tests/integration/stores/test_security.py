@@ -91,7 +91,7 @@ def test_a_name_that_could_contain_sql_is_refused(name: str) -> None:
 
 
 SOURCES = sorted(
-    {*Path(qstore.__file__).parent.rglob("*.py"), *(Path(__file__).parents[2] / "migrations").rglob("*.py")}
+    {*Path(qstore.__file__).parent.rglob("*.py"), *(Path(__file__).parents[3] / "migrations").rglob("*.py")}
     - {Path(qstore.__file__).parent / "cli" / "work.py"}  # it imports the module that the user names
 )
 
