@@ -31,12 +31,12 @@ from qstore.backends.targets import read_file_name
 from qstore.backends.urls import of_file
 from qstore.errors import QstoreError
 from qstore.formats import ACTIVITY, ALL_FORMATS, FORMATS, LOCALKV_V2
+from qstore.formats.naming import SERVER, Naming
 from qstore.migrate.activity import with_activity
 from qstore.migrate.lock import run_locked
 from qstore.migrate.renaming import add_prefix
 from qstore.migrate.runner import all_revisions, drop_empty_version_table
 from qstore.migrate.steps import Migration
-from qstore.naming import SERVER, Naming
 
 ARGUMENTS = {"data_dir", "url", "prefix", "schema", "drop_data"}
 

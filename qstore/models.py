@@ -1,10 +1,10 @@
 """The mapped classes of all stores, for queries with `select()`."""
 
 from qstore.activity.models import ActivityAttempt, ActivityPause, ActivityTotal, ActivityWorker
+from qstore.formats.naming import NATIVE
 from qstore.localkv.models import KvEntry, KvEntryV2, KvMeta, KvMetaV2
 from qstore.localqueue.models import QueueDeadLetter, QueueMessage, QueueMeta
 from qstore.migrate.create_all import extend_create_all
-from qstore.naming import NATIVE
 from qstore.stores import ALL_STORES
 from qstore.transport.models import TransportDeadLetter, TransportGroup, TransportMessage
 

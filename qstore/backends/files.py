@@ -9,10 +9,10 @@ from sqlalchemy import Connection
 from qstore.backends.database.inspection import StoreState, inspect_activity, inspect_store
 from qstore.backends.sqlite.probe import probe
 from qstore.backends.turso.engine import probe_shared
+from qstore.common.validation import check_text
 from qstore.errors import FormatError
 from qstore.formats import FORMATS
-from qstore.naming import NATIVE, Naming
-from qstore.validation import check_text
+from qstore.formats.naming import NATIVE, Naming
 
 
 def inspect_file(path: str, naming: Naming, store: str, *, turso: bool = False) -> StoreState | None:

@@ -19,10 +19,10 @@ from qstore.backends.database.errors import (
     translating_errors,
 )
 from qstore.calls.rows import Rows, rows_of
-from qstore.clock import Clock
+from qstore.common.clock import Clock
 from qstore.errors import FormatError
 from qstore.formats import ALL_FORMATS
-from qstore.naming import Naming
+from qstore.formats.naming import Naming
 
 
 class Tables(Protocol):

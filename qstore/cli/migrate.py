@@ -19,13 +19,13 @@ from qstore.backends.sqlite.probe import on_turso
 from qstore.backends.urls import is_directory
 from qstore.cli.databases import Options, open_databases
 from qstore.cli.output import Json, Place, Prefix, Queue, Schema, naming_of, print_json
+from qstore.common.validation import check_choice
 from qstore.discovery import list_stores
 from qstore.errors import InvalidInput
 from qstore.formats import ALL_FORMATS, formats_of, revisions_by_id
-from qstore.naming import SERVER, Naming, default_naming
-from qstore.open_store import upgrade_activity
+from qstore.formats.naming import SERVER, Naming, default_naming
+from qstore.repository.open_store import upgrade_activity
 from qstore.stores import QUEUES
-from qstore.validation import check_choice
 
 migrate = typer.Typer(help="Create, upgrade and check stores.", no_args_is_help=True, rich_markup_mode=None)
 

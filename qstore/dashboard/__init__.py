@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from qstore.dashboard.source import DashboardTarget, Source
 from qstore.errors import BackendUnsupported, InvalidType
-from qstore.naming import Naming
+from qstore.formats.naming import Naming
 
 try:
     from starlette.requests import Request as StarletteRequest

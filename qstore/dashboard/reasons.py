@@ -8,9 +8,9 @@ from difflib import SequenceMatcher
 from hashlib import sha256
 from typing import Any
 
+from qstore.common.validation import parse_duration
 from qstore.explore.browse import Browse, Matches
 from qstore.explore.rows.similar import GAP, joined, similar_groups
-from qstore.validation import parse_duration
 
 FILTERS = ("reason", "exact_reason", "digest", "kind", "older_than")
 """The fields that choose dead letters. `digest` stands for an `exact_reason` that an address cannot contain."""

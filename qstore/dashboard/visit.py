@@ -10,7 +10,7 @@ from typing import NamedTuple
 from qstore.explore import View
 from qstore.explore.rows.task_queues import task_queues
 from qstore.explore.rules.records import Problem
-from qstore.naming import Naming
+from qstore.formats.naming import Naming
 
 
 @dataclass(frozen=True)

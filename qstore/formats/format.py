@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cache
 
-from qstore.naming import Names
+from qstore.formats.naming import Names
 
 META_TABLE = "CREATE TABLE IF NOT EXISTS {meta} (\nkey TEXT PRIMARY KEY,\nvalue TEXT NOT NULL\n)"
 """The table for the format marker (SQLite)."""

@@ -17,9 +17,9 @@ from qstore.backends.database.errors import display_name
 from qstore.backends.database.transaction import Transaction
 from qstore.errors import FormatError
 from qstore.formats import LOCALKV, LOCALKV_V2
+from qstore.formats.naming import Names
 from qstore.localkv.interface import LocalKvOperations, OtherFormat
 from qstore.localkv.tokens import read_token
-from qstore.naming import Names
 
 R = TypeVar("R")
 

@@ -14,7 +14,7 @@ from qstore.backends.database.schema import (
 )
 from qstore.errors import FormatError
 from qstore.formats import later_tables, revisions_by_id
-from qstore.naming import NATIVE, Naming
+from qstore.formats.naming import NATIVE, Naming
 
 
 class Note(NamedTuple):

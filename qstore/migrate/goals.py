@@ -10,8 +10,8 @@ from sqlalchemy import Connection
 from qstore.backends.database.schema import correct_version_table, create_missing, create_tables, lost_revisions
 from qstore.errors import InvalidInput
 from qstore.formats import Format, Revision, newest, revisions_by_id, revisions_up_to
+from qstore.formats.naming import Naming
 from qstore.migrate.parts import revision_to_create
-from qstore.naming import Naming
 
 
 def upgrade_stores(

@@ -8,10 +8,10 @@ from qstore.backends.binds import Bind, engine_of, resolve
 from qstore.backends.database.errors import display_name, opened_path
 from qstore.backends.files import store_in_file
 from qstore.backends.sqlite.probe import on_turso
+from qstore.common.validation import check_choice, check_list
 from qstore.errors import InvalidInput, InvalidType
 from qstore.formats import ALL_FORMATS, FORMATS, Format, Revision, formats_by_marker, formats_of, newest
-from qstore.naming import Naming, default_naming
-from qstore.validation import check_choice, check_list
+from qstore.formats.naming import Naming, default_naming
 
 Parts = dict[Naming, Sequence[str]]
 """The kinds of stores that a migration covers, by their naming. Each named queue has a naming of its own."""

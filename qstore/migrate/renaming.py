@@ -6,7 +6,7 @@ from sqlalchemy import Connection, inspect, text
 
 from qstore.backends.database.inspection import find_earlier_naming, inspect_store
 from qstore.formats import ALL_FORMATS, REVISIONS, later_tables
-from qstore.naming import NATIVE, SERVER
+from qstore.formats.naming import NATIVE, SERVER
 
 _INDEXES_AND_SEQUENCES = text("""
     SELECT c.relname, CAST(CAST(c.oid AS regclass) AS text) FROM pg_class AS c

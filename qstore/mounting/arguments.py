@@ -6,11 +6,11 @@ from collections.abc import Collection, Iterable, Mapping
 
 from sqlalchemy import MetaData
 
+from qstore.common.validation import check_choice, check_list
 from qstore.errors import InvalidInput, short_repr
 from qstore.formats import ALL_FORMATS, formats_by_marker, table_names
-from qstore.naming import Naming, check_queue_name
+from qstore.formats.naming import Naming, check_queue_name
 from qstore.stores import ACTIVITY, LOCALKV, LOCALQUEUE, QUEUES, STORES, TRANSPORT
-from qstore.validation import check_choice, check_list
 
 
 def wanted_stores(

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Sequence
 
 from qstore.backends.sql import Statement
-from qstore.validation import HIGHEST_INTEGER, check_int, check_list
+from qstore.common.validation import HIGHEST_INTEGER, check_int, check_list
 
 LOWEST_ID = -HIGHEST_INTEGER - 1
 """qstore's ids begin at 1, but another program can write any integer of 64 bits."""

@@ -13,8 +13,8 @@ from typing import Any
 from pydantic import BaseModel, Secret, SecretBytes, SecretStr
 from pydantic_core import to_json, to_jsonable_python
 
+from qstore.common.scalars import plain_number
 from qstore.errors import InvalidInput, short_repr
-from qstore.scalars import plain_number
 
 MASK = "**********"
 """The text that pydantic writes in place of a secret."""

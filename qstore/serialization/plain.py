@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import math
 
+from qstore.common.scalars import plain_number
 from qstore.errors import InvalidInput, InvalidType, PayloadTooLarge, short_repr
-from qstore.scalars import plain_number
 from qstore.serialization.losses import SURROGATE, Loss, has_surrogate, not_finite
 
 MOST_VALUES, MOST_BYTES = 1_000_000, 128 * 2**20

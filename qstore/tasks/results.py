@@ -11,12 +11,12 @@ from sqlalchemy.util import await_only
 
 from qstore.backends.aio.binds import is_async
 from qstore.backends.binds import Bind
+from qstore.common.validation import Seconds, seconds
 from qstore.errors import CallFailed, InvalidInput, NoResult, NotFinished, short_repr
 from qstore.tasks.binds import check_bind, has_own_transactions, on_bind
 from qstore.tasks.parameters import Parameters
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sent import AnyCall, ref_of
-from qstore.validation import Seconds, seconds
 
 FIRST_PAUSE, LONGEST_PAUSE = 0.01, 0.25
 """Seconds between two polls of the status. The pause doubles from the first value to the second."""

@@ -13,7 +13,7 @@ from contextlib import ExitStack
 
 from qstore.backends.urls import Target
 from qstore.discovery import choose_queue, open_stores
-from qstore.naming import Naming
+from qstore.formats.naming import Naming
 from qstore.transfer.activity import has_signals
 from qstore.transfer.contents import Source, Track, filter_by_prefix, prefixes_of
 from qstore.transfer.files import File, open_output, open_text

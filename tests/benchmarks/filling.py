@@ -7,7 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository, migrate, open_engine
-from qstore.naming import NATIVE, Naming
+from qstore.formats.naming import NATIVE, Naming
 from tests.benchmarks.raw import EVENT
 
 __all__ = ["fill", "fill_raw_queue", "filled_kv", "filled_queue", "filled_transport", "numbers", "transport_rows"]

@@ -13,7 +13,7 @@ from sqlalchemy import Connection, text
 
 from qstore import FormatError, open_async_engine, open_engine
 from qstore.formats import FORMATS
-from qstore.naming import NATIVE
+from qstore.formats.naming import NATIVE
 from tests.awaiting import EventLoop
 from tests.backends import STORES
 from tests.concurrency.processes import CONTEXT

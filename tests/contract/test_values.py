@@ -31,7 +31,7 @@ from pydantic import (
 )
 
 from qstore import Event, InvalidInput, InvalidType, LocalQueueRepository, PayloadTooLarge, TransportRepository
-from qstore.validation import seconds
+from qstore.common.validation import seconds
 from tests.contract.events import claim
 
 

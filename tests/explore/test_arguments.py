@@ -3,7 +3,7 @@
 import pytest
 
 from qstore import Event, InvalidInput, LocalKvRepository, LocalQueueRepository, TransportRepository, open_view
-from qstore.validation import parse_duration
+from qstore.common.validation import parse_duration
 from tests.explore.test_operators import run
 
 

@@ -18,7 +18,7 @@ from qstore.calls.schedules.in_code import KEY_PREFIX, State
 from qstore.explore.browse import Page
 from qstore.explore.rows import limits
 from qstore.formats import TRANSPORT
-from qstore.naming import NATIVE
+from qstore.formats.naming import NATIVE
 from tests import postgres
 from tests.backends import ManualClock, parameters
 from tests.explore.looking import NOW, filled, view_of

@@ -25,7 +25,7 @@ from qstore import (
     open_view,
 )
 from qstore.cli import app
-from qstore.queue_names import stores_in_tables
+from qstore.discovery.queue_names import stores_in_tables
 from tests import postgres
 from tests.explore.test_operators import run
 

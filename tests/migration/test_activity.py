@@ -25,9 +25,9 @@ from qstore import (
 )
 from qstore.cli import app
 from qstore.discovery import find_stores
+from qstore.discovery.queue_names import mounts_of
 from qstore.formats import ACTIVITY
 from qstore.models import ActivityPause
-from qstore.queue_names import mounts_of
 from tests.integration.situations import disposed
 from tests.migration.file_state import opened, table_names
 

@@ -12,9 +12,9 @@ from sqlalchemy import MetaData
 
 from qstore import migrate
 from qstore.formats import FORMATS
+from qstore.formats.naming import NATIVE
 from qstore.localkv.models import KvBase
 from qstore.localqueue.models import QueueBase
-from qstore.naming import NATIVE
 from qstore.transport.models import TransportBase
 from tests.backends import MOUNTED
 from tests.migration.file_state import Schema, opened, schema, table_names

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session
 
 import qstore
-from qstore import commit_writes
+from qstore.backends import commit_writes
 from tests.tasks.application import Application, Note
 
 

@@ -12,7 +12,7 @@ from qstore.backends.postgresql.parameters import inherited_options
 from qstore.errors import FormatError
 from qstore.formats import FORMATS
 from qstore.formats.format import DEAD_LETTERS
-from qstore.naming import SERVER
+from qstore.formats.naming import SERVER
 
 _WITH_DATA = "|".join(f"{store}_({fmt.tables[-1]}|{DEAD_LETTERS})" for store, fmt in FORMATS.items())
 

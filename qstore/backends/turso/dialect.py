@@ -8,7 +8,7 @@ from sqlalchemy import URL, QueuePool
 from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
 
 from qstore.backends.turso.dbapi import Connection
-from qstore.naming import TURSO_INTERNAL
+from qstore.formats.naming import TURSO_INTERNAL
 
 
 class Turso:

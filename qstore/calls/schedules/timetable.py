@@ -8,8 +8,8 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from cronsim import CronSim, CronSimError
 
+from qstore.common.validation import Seconds, check_text, seconds
 from qstore.errors import InvalidInput, short_repr
-from qstore.validation import Seconds, check_text, seconds
 
 EPOCH = datetime.fromtimestamp(0, UTC)
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from qstore.common.validation import check_text
 from qstore.dashboard.rendering import render
 from qstore.dashboard.visit import Visit
 from qstore.explore.activity.signals import awaited_signals, kept_signals
 from qstore.explore.charts.task_figures import records_calls
-from qstore.validation import check_text
 
 MOST_SIGNALS = 50
 

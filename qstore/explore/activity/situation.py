@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import func
 
-from qstore.escaping import escape
+from qstore.common.escaping import escape
 from qstore.explore.activity import attempts_with
 from qstore.explore.activity.tables import ATTEMPTS, PAUSES, Source, sources_of, utc
 from qstore.explore.activity.workers import workers_of

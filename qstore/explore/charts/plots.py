@@ -9,7 +9,7 @@ import matplotlib.pyplot as plt
 from matplotlib.axes import Axes
 from matplotlib.ticker import MaxNLocator
 
-from qstore.escaping import escape
+from qstore.common.escaping import escape
 from qstore.explore.rows.aggregates import EDGES
 from qstore.explore.summary import Summary
 

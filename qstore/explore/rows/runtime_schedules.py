@@ -11,13 +11,13 @@ from typing import Any, NamedTuple
 from qstore.calls.schedules import paging
 from qstore.calls.schedules.keys import DUE, RECORDS, ScheduleId, due_prefix, parse_due_key, time_text
 from qstore.calls.schedules.stored import Record
+from qstore.common.validation import check_text
 from qstore.errors import QstoreError
 from qstore.explore.rows.columns import Column
 from qstore.explore.rows.limits import Page
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.statements import PAGE_OF_VALUES, fetch
 from qstore.localkv.interface import first_after
-from qstore.validation import check_text
 
 COLUMNS = (
     Column("task", "text"),

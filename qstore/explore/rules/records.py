@@ -7,8 +7,8 @@ from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
 from typing import Any
 
+from qstore.common.escaping import escape
 from qstore.discovery import StoreLocation
-from qstore.escaping import escape
 from qstore.explore.activity.situation import Situation
 from qstore.explore.browse import Browse, Counts
 from qstore.explore.durations import format_duration

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from qstore.clock import milliseconds
+from qstore.common.clock import milliseconds
 from tests.concurrency.harness.clients import BATCH
 from tests.concurrency.harness.history import Call
 

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 from sqlalchemy import text
 
-from qstore import commit_writes
+from qstore.backends import commit_writes
 from qstore.tasks.changes import unseen
 from tests.tasks.application import Note
 from tests.tasks.changes.shop import Order, OrderLine, in_shop, line, order
@@ -66,7 +66,9 @@ def executed_lines(work):
 
     def trace(frame, *_):
         nonlocal lines
-        if not frame.f_globals.get("__name__", "").startswith(("qstore.commit_writes", "qstore.tasks.changes")):
+        if not frame.f_globals.get("__name__", "").startswith(
+            ("qstore.backends.commit_writes", "qstore.tasks.changes")
+        ):
             return None
         lines += 1
         return trace

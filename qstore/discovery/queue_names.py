@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from qstore.backends.database.inspection import mounted_prefixes
-from qstore.naming import NATIVE, QUEUE_NAME, SERVER, Naming
+from qstore.formats.naming import NATIVE, QUEUE_NAME, SERVER, Naming
 from qstore.stores import QUEUES, STORES
 
 _NAME = QUEUE_NAME.pattern

@@ -1,0 +1,1 @@
+"""Small helpers for all layers. They import nothing of qstore but its errors."""
