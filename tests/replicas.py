@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 import psycopg
 from sqlalchemy import make_url
 
-from tests.tasks.application import wait_until
+from tests.conditions import wait_until
 
 HOST = "127.0.0.1"
 USER = os.getuid() or "nobody"  # PostgreSQL refuses to run as root

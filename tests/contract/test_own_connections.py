@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -24,6 +23,7 @@ from qstore.repository import end_silent_calls, engine_behind, with_own_pool
 from tests import postgres
 from tests.awaiting import EventLoop
 from tests.backends import MOUNTED, HostBackend
+from tests.conditions import wait_until
 from tests.plans.proxy import Proxy, start_proxy
 
 ONE_CONNECTION = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.1}
@@ -92,13 +92,6 @@ def test_closing_the_copy_of_an_opened_file_does_nothing(tmp_path: Path, backend
         assert end_silent_calls(queue, 0) == 0
     with closing(EventLoop()) as loop:
         assert loop.run(run()) == 3
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 20
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def fill_pool(engine: Engine) -> None:

@@ -7,8 +7,7 @@ import logging
 import sqlite3
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -24,17 +23,11 @@ from qstore.backends.database.watcher import EndableWait, Watcher
 from qstore.backends.sqlite.watcher import DataVersionWatcher
 from tests.backends import MOUNTED
 from tests.concurrency.cancelling import GUARD, Tracing
+from tests.conditions import wait_until
 
 each_driver = pytest.mark.parametrize("driver", ["pysqlite", "aiosqlite"])
 
 Looks = list[list[str]]
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + GUARD
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.002)
 
 
 @pytest.fixture
@@ -80,7 +73,7 @@ def waiting_call(path: Path, driver: str, **connect_args: Any) -> Iterator[Looks
         received = thread.submit(receive if driver == "pysqlite" else lambda: asyncio.run(receive_async()))
         sender = create_engine(f"sqlite:///{path}")
         try:
-            until(lambda: looks)
+            wait_until(lambda: looks)
             yield looks
             LocalQueueRepository(sender, naming=MOUNTED).send("text")
             assert [message.payload for message in received.result()] == ["text"]
@@ -92,7 +85,7 @@ def waiting_call(path: Path, driver: str, **connect_args: Any) -> Iterator[Looks
 def next_look(looks: Looks) -> list[str]:
     """Return the statements of a look that begins after this call."""
     number = len(looks) + 1
-    until(lambda: len(looks) > number)
+    wait_until(lambda: len(looks) > number)
     return looks[number]
 
 
@@ -109,7 +102,7 @@ def test_polls_and_looks_pass_neither_sqlalchemy_nor_the_thread_of_aiosqlite(
     with waiting_call(path, driver) as looks, monkeypatch.context() as patch:
         patch.setattr("sqlalchemy.Connection.exec_driver_sql", lambda *args: detours.append(args))
         patch.setattr(aiosqlite.Connection, "_execute", lambda *args: detours.append(args))  # each trip passes it
-        until(lambda: detours or len(looks) > 5)
+        wait_until(lambda: detours or len(looks) > 5)
         next_look(looks)
         assert detours == []
 

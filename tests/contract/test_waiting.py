@@ -59,18 +59,20 @@ def test_each_waiting_call_gets_its_own_message(
 def test_waiting_call_gets_a_message_whose_lease_expires(shared_backend: Backend, store: str) -> None:
     queue = Queue(shared_backend, store)
     sent = queue.send()
+    began = time.time()
     assert queue.receive(0.3) == sent
-    assert queue.receive(wait=0) is None
     assert queue.receive() == sent
+    assert time.time() - began > 0.29
 
 
 @each_queue
 def test_waiting_call_gets_a_message_whose_delay_ends(shared_backend: Backend, store: str) -> None:
     queue = Queue(shared_backend, store)
     sent = queue.send()
+    began = time.time()
     queue.repository.nack(queue.take(), delay=0.3)
-    assert queue.receive(wait=0) is None
     assert queue.receive() == sent
+    assert time.time() - began > 0.29
 
 
 @each_queue
@@ -112,8 +114,7 @@ def test_close_ends_all_calls_of_the_repository_and_no_others(
 ) -> None:
     closed, other = Queue(shared_backend, "localqueue"), Queue(shared_backend, "localqueue")
     waiting = waits(other.receive, threads)
-    ending = [threads.submit(closed.receive) for _ in range(7)]
-    time.sleep(0.1)
+    ending = [waits(closed.receive, threads) for _ in range(7)]
     closed.repository.close()
     assert [each.result() for each in ending] == [None] * 7
     assert waiting.running()

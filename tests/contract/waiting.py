@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from qstore import Event
+from qstore.backends.database.watcher import WaitingCall, Watcher
 from tests.backends import Backend
+from tests.conditions import wait_until
 
 LONG = 60
 """Seconds that a call waits in tests where a message ends the wait. A test that fails reaches its time limit first."""
@@ -46,8 +48,15 @@ class Queue:
 
 
 def waits(call: Callable[[], Any], threads: ThreadPoolExecutor) -> Future[Any]:
-    """Start a call in another thread, and give it the time to find nothing and wait."""
-    waiting = threads.submit(call)
-    time.sleep(0.1)
+    """Start a call in another thread, and return when it has found nothing and waits."""
+    added, add = [], Watcher.add
+
+    def note(watcher: Watcher, call: WaitingCall) -> None:
+        added.append(not call.is_known)
+        add(watcher, call)
+
+    with patch.object(Watcher, "add", note):
+        waiting = threads.submit(call)
+        wait_until(lambda: any(added) or waiting.done())
     assert not waiting.done()
     return waiting

@@ -1,7 +1,6 @@
 """What the page of a call, `qstore calls REF`, `explain` and `doctor` say about a call that does not move."""
 
 import json
-import time
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
 
@@ -14,6 +13,7 @@ import qstore
 from qstore import Limit, steps
 from qstore.cli import app
 from qstore.explore import doctor
+from tests.conditions import wait_until
 from tests.dashboard.reading import browsing
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
@@ -192,10 +192,7 @@ def test_a_cancelled_call_says_why(engine):
 
 def test_a_call_behind_a_limit_leads_to_the_step_that_hangs(engine):
     def wait_for(call, key):
-        deadline = time.monotonic() + 60
-        while not json.loads(run(engine, "calls", call.ref, "--json"))[key]:
-            assert time.monotonic() < deadline
-            time.sleep(0.1)
+        wait_until(lambda: json.loads(run(engine, "calls", call.ref, "--json"))[key])
 
     uploaded.clear()
     running = export.send(engine)

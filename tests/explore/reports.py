@@ -14,8 +14,8 @@ import qstore
 from qstore.calls.schedules.keys import ScheduleId
 from qstore.calls.schedules.stored import StoredSchedules
 from qstore.cli import app
+from tests.conditions import wait_until
 from tests.explore.test_calls import SEPARATE_STDERR
-from tests.explore.test_rules import until
 
 BACKUP = "qstore:schedule:my backup"
 
@@ -72,7 +72,7 @@ class Reports:
 
     def work_until(self, condition):
         with self.working():
-            until(condition)
+            wait_until(condition)
 
     def store_backup(self):
         self.work_until(lambda: self.keys("qstore:schedule-message:"))

@@ -16,6 +16,7 @@ from qstore.dashboard.pages.status import read_statuses
 from qstore.dashboard.visit import Checkup, Visit
 from qstore.explore.doctor import examine
 from tests import postgres
+from tests.conditions import wait_until
 from tests.explore.findings import USUAL_HINTS
 
 HOUR = 3600
@@ -31,13 +32,6 @@ def found(target):
         (each.queue, each.command, each.is_hint) for each in problems
     )
     return {each.kind: each for each in problems}
-
-
-def until(condition):
-    end = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.05)
 
 
 class App:
@@ -64,7 +58,7 @@ class App:
         thread.start()
         try:
             with qstore.open_view(self.engine) as self.view:
-                until(self.view.browse.schedules)
+                wait_until(self.view.browse.schedules)
                 yield
         finally:
             worker.stop()
@@ -72,7 +66,7 @@ class App:
 
     def tick(self, now):
         self.now = now
-        until(lambda: (tick := self.view.browse.schedules()[0]["last_tick"]) and now - tick.timestamp() < HOUR)
+        wait_until(lambda: (tick := self.view.browse.schedules()[0]["last_tick"]) and now - tick.timestamp() < HOUR)
 
 
 @pytest.fixture
@@ -91,7 +85,7 @@ def test_a_schedule_without_a_worker_is_a_problem_until_a_worker_catches_up(engi
     assert not missed.is_hint
     with app.working():
         app.tick(time.time())
-        until(lambda: app.view.browse.message("reports", 1) is None)
+        wait_until(lambda: app.view.browse.message("reports", 1) is None)
     assert "missed schedule" not in found(engine)
 
 
@@ -111,7 +105,7 @@ def test_a_schedule_whose_call_is_not_done_is_a_problem(engine, error, why):
     with app.working():
         app.tick(time.time() - (0 if isinstance(error, qstore.Reject) else 2 * HOUR))
         if error:
-            until(lambda: app.view.activity.attempts(failed=True))
+            wait_until(lambda: app.view.activity.attempts(failed=True))
         app.tick(time.time())
     unfinished = found(engine)["unfinished schedule"]
     assert why in unfinished.sentence
@@ -127,10 +121,10 @@ def test_schedules_are_checked_on_postgres_with_the_clock_of_the_server(monkeypa
         app = App(engine, has_clock=False, every=0.2)
         app.tasks.repository(engine, "reports").pause()
         with app.working():
-            until(lambda: any(each["last_tick"] != each["last_sent"] for each in app.view.browse.schedules()))
+            wait_until(lambda: any(each["last_tick"] != each["last_sent"] for each in app.view.browse.schedules()))
         assert "because the queue is paused" in found(engine)["unfinished schedule"].sentence
         monkeypatch.setattr("qstore.explore.rules.schedules.LATE", 0.01)
-        until(lambda: "missed schedule" in found(engine))
+        wait_until(lambda: "missed schedule" in found(engine))
 
 
 @pytest.mark.parametrize("store", [qstore.LocalQueueRepository, qstore.TransportRepository])

@@ -11,7 +11,8 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore import StoreBusy
 from qstore.worker.store.queue import Queue
-from tests.tasks.application import BOTH_KINDS, Note, wait_until
+from tests.conditions import wait_until
+from tests.tasks.application import BOTH_KINDS, Note
 
 
 @pytest.fixture

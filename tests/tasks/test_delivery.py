@@ -162,7 +162,7 @@ def test_retry_on_names_the_errors_that_get_another_attempt(app: Application, qu
 
 
 def test_the_timeout_of_a_task_replaces_that_of_the_worker_and_is_always_retried(app: Application) -> None:
-    @app.task(timeout=0.05, retry_on=KeyError, retry_delay=0)
+    @app.task(timeout=1, retry_on=KeyError, retry_delay=0)
     async def hanging() -> None:
         if attempt() == 1:
             await asyncio.Event().wait()

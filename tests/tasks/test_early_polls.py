@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 from qstore import steps
 from qstore.tasks import early_polls
 from qstore.tasks.waking import Waker
-from tests.tasks.application import wait_until
+from tests.conditions import wait_until
 
 
 @contextmanager

@@ -18,9 +18,10 @@ from qstore.tasks.schedules.in_code import Ticker
 from qstore.worker.store.pauses import ActivityStatus
 from qstore.worker.store.queue import Queue
 from tests import postgres
+from tests.conditions import wait_until
 from tests.plans.proxy import start_proxy
 from tests.replicas import replicas
-from tests.tasks.application import Application, Note, wait_until
+from tests.tasks.application import Application, Note
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import weakref
 import pytest
 from sqlalchemy import select
 
-from tests.tasks.application import wait_until
+from tests.conditions import wait_until
 from tests.tasks.test_origins import reader
 from tests.tasks.workflows import step_with, workflow
 
@@ -46,7 +46,7 @@ def test_the_running_step_or_undo_is_known_and_is_no_progress(each_app):
 
 
 @pytest.mark.parametrize("has_steps", [False, True])
-def test_a_timeout_has_the_stack_of_the_task_without_its_variables(each_app, caplog, has_steps):
+def test_a_timeout_has_the_stack_of_the_task_without_its_variables(each_app, caplog, has_steps, time_out):
     app, ended, events, alive = each_app, threading.Event(), [], weakref.WeakSet()
 
     async def with_steps(flow):
@@ -57,15 +57,17 @@ def test_a_timeout_has_the_stack_of_the_task_without_its_variables(each_app, cap
         alive.add(variable := threading.Event())
         waiting_for(ended, is_async=False)(variable)
 
-    options = {"timeout": 1.5, "max_attempts": 1}
+    options = {"timeout": 600, "max_attempts": 1}
     (workflow(app, **options)(with_steps) if has_steps else app.task(**options)(plain)).send(app.engine)
     with app.running(concurrency=2, on_event=events.append):
+        wait_until(lambda: ended._cond._waiters)  # type: ignore[attr-defined]  # the task hangs
+        time_out()
         wait_until(lambda: any(each.error for each in events))
         ended.set()
 
     with app.sessions() as session:
         attempt = session.scalars(select(app.tasks.stores.ActivityAttempt)).one()
-    assert attempt.error == "TimeoutError: the handler ran longer than its timeout of 1.5 s"
+    assert attempt.error == "TimeoutError: the handler ran longer than its timeout of 600 s"
     for text in (attempt.traceback, caplog.text):
         assert text.index("in with_steps" if has_steps else "in plain") < text.index("in ask_bank")
         assert "event.wait" in text

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 import qstore
+from tests.conditions import wait_until
 from tests.tasks.application import message
 from tests.tasks.workflows import pass_sleeps, step_with, workflow
 
@@ -125,24 +126,26 @@ def test_a_run_frees_its_variables_however_it_ends(each_app, videos, middleware)
     assert [name for name, video in videos if video()] == []
 
 
-def test_a_run_that_times_out_frees_its_variables(each_app, videos):
+def test_a_run_that_times_out_frees_its_variables(each_app, videos, time_out):
     app = each_app
 
     def work_until_stopped():
+        time_out()
         while True:
             message().raise_if_stopped()
             time.sleep(0.01)
 
-    @workflow(app, max_attempts=1, timeout=1)
+    async def hang():
+        time_out()
+        await asyncio.Event().wait()
+
+    @workflow(app, max_attempts=1)
     async def publish(flow):
         video = Video()
         videos.append(weakref.ref(video))
-        await flow.run("upload", asyncio.Event().wait if app.is_async else work_until_stopped)
+        await flow.run("upload", hang if app.is_async else work_until_stopped)
 
     publish.send(app.engine)
     pass_sleeps(app)
 
-    deadline = time.monotonic() + 3  # the worker does not wait for a thread that it has abandoned
-    while videos[0]() and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert videos[0]() is None
+    wait_until(lambda: videos[0]() is None)  # the worker does not wait for a thread that it has abandoned

@@ -13,7 +13,8 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore.tasks.schedules.in_code import Ticker
-from tests.tasks.application import BOTH_KINDS, Note, message, notes_in, wait_until
+from tests.conditions import wait_until
+from tests.tasks.application import BOTH_KINDS, Note, message, notes_in
 from tests.tasks.test_context import in_test
 from tests.tasks.workflows import pass_sleeps, state_of, workflow
 
@@ -208,12 +209,13 @@ def test_on_failure_follows_each_stored_failure_with_the_variables_of_the_run(ea
     assert app.calls == [(1, False), (2, True)]
 
 
-def test_on_failure_follows_a_timeout_while_the_task_still_runs(each_app):
+def test_on_failure_follows_a_timeout_while_the_task_still_runs(each_app, time_out):
     app, ended = each_app, threading.Event()
     tenants = with_tenants(app)
 
-    @app.task(timeout=0.5, max_attempts=1)
+    @app.task(max_attempts=1)
     def hang() -> None:
+        time_out()
         ended.wait(60)
 
     with tenant_set("ada"):

@@ -6,7 +6,8 @@ import pytest
 from sqlalchemy import text
 
 import qstore
-from tests.tasks.application import BOTH_KINDS, message, wait_until
+from tests.conditions import wait_until
+from tests.tasks.application import BOTH_KINDS, message
 
 pytestmark = pytest.mark.parametrize("queue", BOTH_KINDS)
 

@@ -12,7 +12,8 @@ from sqlalchemy.orm import Session, sessionmaker
 import qstore
 from qstore import Limit
 from qstore.worker.store.queue import Queue
-from tests.tasks.application import BOTH_KINDS, message, wait_until
+from tests.conditions import wait_until
+from tests.tasks.application import BOTH_KINDS, message
 
 CONFLICT = text("DO $$ BEGIN RAISE 'conflict' USING errcode = '40001'; END $$")
 

@@ -19,7 +19,8 @@ from qstore import FormatError, InvalidInput, QstoreError, StoreBusy
 from qstore.queues.watching import seconds_until_messages
 from qstore.worker.process import Quota
 from qstore.worker.store.queue import Queue
-from tests.tasks.application import BOTH_KINDS, QUEUES, Application, message, wait_until
+from tests.conditions import wait_until
+from tests.tasks.application import BOTH_KINDS, QUEUES, Application, message
 
 PRIORITIES = {"orders": 1, "reports": -1}
 """The ordered queue is the highest, and `default` is in the middle."""
@@ -413,12 +414,12 @@ def test_a_stop_leaves_no_call_in_flight(app: Application, gate: Gate, monkeypat
 
 @pytest.mark.parametrize("reason", ["cancel", "timeout"])
 def test_the_thread_of_a_call_that_was_ended_serves_the_next_queue(
-    app: Application, send: Any, reason: str, monkeypatch: pytest.MonkeyPatch
+    app: Application, send: Any, reason: str, monkeypatch: pytest.MonkeyPatch, time_out
 ) -> None:
     monkeypatch.setattr("qstore.worker.store.pauses.PAUSES_INTERVAL", 0.02)
     has_started = threading.Event()
 
-    @app.task(queue="orders", max_attempts=1, timeout=0.05 if reason == "timeout" else 100)
+    @app.task(queue="orders", max_attempts=1)
     def endless() -> None:
         has_started.set()
         wait_until(lambda: message().should_stop or app.calls)
@@ -426,8 +427,10 @@ def test_the_thread_of_a_call_that_was_ended_serves_the_next_queue(
     call = endless.send(app.engine)
     send("reports")
     with running(app, **ONE_THREAD):
-        if reason == "cancel":
-            assert has_started.wait(60)
+        assert has_started.wait(60)
+        if reason == "timeout":
+            time_out()
+        else:
             assert app.tasks.cancel(app.engine, call)
         wait_until(lambda: app.calls)
     assert states(app) == {"cancelled" if reason == "cancel" else "dead": 1, "succeeded": 1}

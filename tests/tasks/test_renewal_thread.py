@@ -7,7 +7,8 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore.worker.run import Run
-from tests.tasks.application import BOTH_KINDS, Note, message, wait_until
+from tests.conditions import wait_until
+from tests.tasks.application import BOTH_KINDS, Note, message
 
 
 def test_a_callback_that_hangs_after_a_timeout_delays_no_other_timeout(app):

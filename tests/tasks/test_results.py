@@ -11,7 +11,8 @@ from sqlalchemy import event, insert
 from sqlalchemy.orm import Session
 
 import qstore
-from tests.tasks.application import BOTH_KINDS, Note, message, wait_until
+from tests.conditions import wait_until
+from tests.tasks.application import BOTH_KINDS, Note, message
 
 
 class File(BaseModel):

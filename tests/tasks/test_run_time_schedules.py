@@ -13,7 +13,8 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import InvalidInput
-from tests.tasks.application import BOTH_KINDS, Note, message, refusing, wait_until
+from tests.conditions import wait_until
+from tests.tasks.application import BOTH_KINDS, Note, message, refusing
 from tests.tasks.scheduling import Bound, at, scheduled, send_ticks, set_clock
 
 

@@ -14,7 +14,8 @@ from sqlalchemy.util import await_only
 
 import qstore
 from qstore import steps
-from tests.tasks.application import BOTH_KINDS, Note, message, notes_in, wait_until
+from tests.conditions import wait_until
+from tests.tasks.application import BOTH_KINDS, Note, message, notes_in
 
 
 class Payment(BaseModel):

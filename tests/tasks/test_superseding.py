@@ -7,7 +7,8 @@ import qstore
 from qstore import steps
 from qstore.calls.causes import Cause
 from qstore.tasks.admission import Admission
-from tests.tasks.application import BOTH_KINDS, message, wait_until
+from tests.conditions import wait_until
+from tests.tasks.application import BOTH_KINDS, message
 
 
 def edit(app, task, title, **options):

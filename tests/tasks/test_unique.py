@@ -12,7 +12,8 @@ from sqlalchemy.orm import Session
 import qstore
 from tests import postgres
 from tests.backends import ManualClock
-from tests.tasks.application import BOTH_KINDS, Application, Note, notes_in, refusing, wait_until
+from tests.conditions import wait_until
+from tests.tasks.application import BOTH_KINDS, Application, Note, notes_in, refusing
 
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 

@@ -15,7 +15,8 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 import qstore
 from qstore import InvalidInput
 from tests import programs
-from tests.tasks.application import QUEUES, Application, Note, wait_until
+from tests.conditions import wait_until
+from tests.tasks.application import QUEUES, Application, Note
 from tests.tasks.conftest import no_statements
 
 

@@ -6,8 +6,6 @@ import os
 import re
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from contextlib import nullcontext
 from ctypes import c_int
 from pathlib import Path
@@ -20,6 +18,7 @@ from qstore import open_view
 from qstore.cli import app
 from qstore.demo import killing
 from qstore.demo.orders import Charge, Tracking
+from tests.conditions import wait_until
 from tests.docs.dashboards import get
 
 
@@ -80,11 +79,6 @@ def test_worker_ends_abruptly_on_a_system_without_sigkill(monkeypatch):
     monkeypatch.setattr("os._exit", sys.exit)
     with pytest.raises(SystemExit, match="1"):
         killing._kill_once(c_int())
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    while not condition():  # the timeout of the tests ends this
-        time.sleep(0.1)
 
 
 @pytest.mark.slow

@@ -13,8 +13,9 @@ from sqlalchemy import Engine
 
 from qstore import LocalQueueRepository
 from tests.command import refused
+from tests.conditions import wait_until
 from tests.programs import run
-from tests.worker.test_leases import PATIENCE, until
+from tests.worker.test_leases import PATIENCE
 
 JOBS = """
 import time
@@ -205,7 +206,7 @@ def test_worker_whose_handlers_all_hang_exits_with_an_error(directory: Path, pla
         done = run("-m", "qstore", "work", "jobs:hanging", cwd=directory, timeout=PATIENCE)
         assert done.returncode == 2, done.stderr
         assert "run longer than the timeout of 0.1 s" in done.stderr
-        until(queue.receive)  # it was returned to the queue, with a delay
+        wait_until(queue.receive)  # it was returned to the queue, with a delay
 
 
 @pytest.mark.parametrize("name", ["worker", "async_worker"])

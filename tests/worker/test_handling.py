@@ -73,17 +73,18 @@ def test_message_becomes_a_dead_letter_after_max_attempts_and_its_group_continue
     assert shop.dead_letters() == [(3, "ValueError: no such order")]
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_handler_that_reads_works_for_long_and_then_writes_succeeds_at_the_first_attempt(shop: Shop) -> None:
     attempts: list[int] = []
 
     def work(session: Session, message: Any) -> None:
         attempts.append(message.attempt)
         session.scalars(select(Effect)).all()
-        time.sleep(0.9)
+        time.sleep(0.4)
         add_effect(session, message)
 
     sent = shop.send("a")
-    assert shop.worker(work, visibility=1.5).drain() == 1
+    assert shop.worker(work).drain() == 1
     assert (attempts, shop.effects()) == ([1], sent)
 
 

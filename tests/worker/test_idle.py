@@ -14,8 +14,8 @@ from sqlalchemy import URL, Engine, create_engine, event, make_url
 
 from qstore.backends.database.watcher import Watcher
 from tests import postgres
+from tests.conditions import wait_until
 from tests.worker.idle import create_queues, idle_worker, queue_on
-from tests.worker.test_leases import until
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])
@@ -58,16 +58,16 @@ def test_ten_idle_queues_need_one_statement_for_each_look_and_one_for_their_paus
     for name in ("PRESENCE_INTERVAL", "IDLE_PRUNING_INTERVAL"):
         monkeypatch.setattr(f"qstore.worker.background.heartbeat.{name}", 3600)
     with idle_worker(url, 10, awaited=awaited) as worker:
-        until(lambda: all(lane.consumer.is_idle for lane in worker._run.lanes))
+        wait_until(lambda: all(lane.consumer.is_idle for lane in worker._run.lanes))
         activity = worker._run.lanes[0].history.activity
         for _ in range(2):  # the first round writes the backlog of each queue
             polled_at = activity.polled_at
-            until(lambda: activity.polled_at > polled_at)  # noqa: B023  it is called at once
-        until(lambda: len(looks) > 1)
+            wait_until(lambda: activity.polled_at > polled_at)  # noqa: B023  it is called at once
+        wait_until(lambda: len(looks) > 1)
         began = time.monotonic()
         first, answered_at = len(looks) - 1, worker._run.lanes[-1].consumer.answered_at
         time.sleep(1.2)
-        until(lambda: len(looks) > first + 5)
+        wait_until(lambda: len(looks) > first + 5)
         last = len(looks) - 1
         seen = statements[looks[first] : looks[last]]
         assert list(Counter(each for each in seen if "activity_pauses" not in each[1]).values()) == [last - first]
@@ -89,7 +89,7 @@ def test_worker_claims_by_itself_while_the_watcher_gets_no_answer(
     try:
         with idle_worker(url, 1, awaited=awaited, handled=handled):
             queue_on(engine, "q0").send("now")
-            until(lambda: handled)
+            wait_until(lambda: handled)
     finally:
         answers.set()
         engine.dispose()

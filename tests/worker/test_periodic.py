@@ -14,8 +14,9 @@ import pytest
 from sqlalchemy import Engine, QueuePool
 
 from qstore import AsyncLocalQueueRepository, AsyncWorker, InvalidInput, write_session
+from tests.conditions import wait_until
 from tests.worker.shop import STORES, Shop, also_on_server, shop_on
-from tests.worker.test_leases import PATIENCE, lock_ends, until
+from tests.worker.test_leases import PATIENCE, lock_ends
 
 
 @pytest.fixture(params=also_on_server("open_engine"))
@@ -55,14 +56,15 @@ def test_function_is_called_when_due_while_all_handlers_are_busy(tmp_path: Path,
 
 
 @pytest.mark.parametrize("database", also_on_server("open_engine"))
+@pytest.mark.usefixtures("frequent_renewals")
 def test_slow_function_does_not_delay_the_renewal_of_leases(tmp_path: Path, database: str) -> None:
     renewed, ends = threading.Event(), set[str]()
 
     def wait_for_renewal(_engine: Engine) -> float:
         try:
-            until(shop.leased)
+            wait_until(shop.leased)
             first = lock_ends(shop)
-            until(lambda: lock_ends(shop) != first)
+            wait_until(lambda: lock_ends(shop) != first)
             ends.add(str(lock_ends(shop)))
         finally:
             renewed.set()
@@ -71,7 +73,7 @@ def test_slow_function_does_not_delay_the_renewal_of_leases(tmp_path: Path, data
 
     with shop_on(database, tmp_path, "localqueue") as shop:
         shop.send("a")
-        worker = shop.worker(lambda _: renewed.wait(), in_session=False, visibility=0.6, periodic=[wait_for_renewal])
+        worker = shop.worker(lambda _: renewed.wait(), in_session=False, periodic=[wait_for_renewal])
         worker.run()
     assert ends
 

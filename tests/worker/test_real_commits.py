@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 import qstore
 from qstore import QstoreError, Retry, StoreBusy, Worker
 from qstore.worker.store.queue import Queue
-from tests.tasks.application import wait_until
+from tests.conditions import wait_until
 from tests.worker.shop import STORES, Base, Effect, id_of, shop_on
 from tests.write_lock import is_free
 
@@ -148,13 +148,14 @@ def test_commits_and_renewals_do_not_get_in_each_others_way(shop, monkeypatch):
     assert (drain(shop, handle), shop.effects()) == (["succeeded"], list(range(30)))
 
 
-def test_after_its_timeout_a_handler_holds_no_lock_and_commits_nothing(tmp_path, database, store):
+def test_after_its_timeout_a_handler_holds_no_lock_and_commits_nothing(tmp_path, database, store, time_out):
     errors = []
 
     def handle(session, message):
         add(session, message.attempt)
         session.flush()
         if message.attempt == 1:
+            time_out()
             wait_until(lambda: shop.effects() == [2])
             try:
                 session.commit()
@@ -163,7 +164,7 @@ def test_after_its_timeout_a_handler_holds_no_lock_and_commits_nothing(tmp_path,
 
     with shop_on(database, tmp_path, store) as shop:
         with pytest.raises(QstoreError, match="longer than the timeout"):
-            drain(shop, handle, timeout=0.5)
+            drain(shop, handle)
         shop.worker(handle, atomic=False).drain()
         wait_until(lambda: errors)
         assert shop.effects() == [2]

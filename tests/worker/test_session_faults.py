@@ -11,7 +11,7 @@ from sqlalchemy.orm import SessionTransaction, sessionmaker
 import qstore
 from qstore import Worker
 from qstore.worker.sessions.private_api import check_private_api
-from tests.tasks.application import wait_until
+from tests.conditions import wait_until
 from tests.worker.shop import STORES, Effect, id_of
 from tests.worker.test_real_commits import add, drain, server_shop, sync_shop
 

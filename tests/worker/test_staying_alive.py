@@ -14,8 +14,9 @@ from sqlalchemy.orm import Session
 
 from qstore import AsyncLocalQueueRepository, AsyncWorker
 from qstore.worker.runtime import Greenlets, Threads
+from tests.conditions import wait_until
 from tests.worker.shop import Shop, id_of, shop_on
-from tests.worker.test_leases import PATIENCE, lock_ends, until
+from tests.worker.test_leases import PATIENCE, lock_ends
 from tests.worker.test_shutdown import Running
 
 
@@ -33,7 +34,7 @@ def test_an_unknown_error_does_not_end_a_worker_that_has_started(
         monkeypatch.setattr(kind, "claim", claim)
     file_shop.send("a", "a")
     running = Running(file_shop.worker(lambda _: errors.append(RuntimeError("no primary")), in_session=False))
-    until(lambda: "no primary" in caplog.text and not file_shop.waiting())
+    wait_until(lambda: "no primary" in caplog.text and not file_shop.waiting())
     running.stop()
 
 
@@ -63,9 +64,10 @@ def wait_for_renewals(shop: Shop, count: int = 2) -> None:
         seen.add(str(lock_ends(shop)[0]))
         return len(seen) > count
 
-    until(has_enough)
+    wait_until(has_enough)
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_leases_are_renewed_although_the_handlers_have_all_connections(tmp_path: Path, store: str) -> None:
     with shop_on("postgresql", tmp_path, store) as shop:
         small = Shop(create_engine(shop.engine.url, pool_size=1, max_overflow=0), "postgresql", store, awaited=False)
@@ -75,11 +77,12 @@ def test_leases_are_renewed_although_the_handlers_have_all_connections(tmp_path:
             wait_for_renewals(shop)
 
         shop.send("a")
-        assert small.worker(handle, visibility=1, max_attempts=1).drain() == 1
+        assert small.worker(handle, max_attempts=1).drain() == 1
         assert shop.dead_letters() == []
         small.engine.dispose()
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_leases_are_renewed_after_a_rollback_and_while_other_sessions_write(
     tmp_path: Path, database: str, store: str
 ) -> None:
@@ -98,7 +101,7 @@ def test_leases_are_renewed_after_a_rollback_and_while_other_sessions_write(
 
     with shop_on(database, tmp_path, store) as shop:
         first, *_ = shop.send("a", "b", "c", "d")
-        shop.worker(handle, visibility=1.5, concurrency=4, max_attempts=1).drain()
+        shop.worker(handle, concurrency=4, max_attempts=1).drain()
         assert (has_ended.is_set(), shop.dead_letters()) == (True, [])
 
 
@@ -120,7 +123,7 @@ def test_a_busy_worker_stays_healthy(tmp_path: Path, database: str, monkeypatch:
 
     def handle(_message: Any) -> None:
         claimed_at = worker._run.lanes[0].consumer.reached_at
-        until(lambda: worker._run.lanes[0].consumer.reached_at > claimed_at)
+        wait_until(lambda: worker._run.lanes[0].consumer.reached_at > claimed_at)
         assert worker.is_healthy
 
     with shop_on(database, tmp_path, "localqueue") as shop:

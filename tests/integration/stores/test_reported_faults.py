@@ -48,11 +48,11 @@ def test_a_cancelled_write_session_does_not_wait_for_the_write_lock(tmp_path: Pa
             pytest.fail("another program has the write lock")
 
     async def cancel() -> bool:
-        engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path / 'shop.sqlite'}")
+        engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path / 'shop.sqlite'}?timeout=60")
         writing = asyncio.create_task(write(engine))
         await asyncio.sleep(0.2)
         writing.cancel()
-        done, _ = await asyncio.wait([writing], timeout=3)  # the write lock would be awaited for 5 s
+        done, _ = await asyncio.wait([writing], timeout=30)
         await asyncio.gather(writing, return_exceptions=True)
         await engine.dispose()
         return bool(done)
