@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 
+from qstore.backends.database.dialects import Dialect
 from qstore.backends.sql import Statement
 from qstore.common.validation import HIGHEST_INTEGER, check_int, check_list
 
@@ -45,20 +46,13 @@ def listed(ids: Sequence[int] | None) -> dict[str, object]:
     return {"first": LOWEST_ID, "last": HIGHEST_INTEGER} if ids is None else {"ids": json.dumps(list(ids))}
 
 
-def is_chosen(column: str) -> str:
-    """Return the condition, in SQL for PostgreSQL, for the rows that `chosen` describes.
-
-    With any plan, it reads each row at most once and looks it up in a hash table. For `= ANY`, a plan from the time
-    when the table was small compares each row with each id. The ids are in a SELECT, so that the server casts them once
-    and not for each row, and so that the planner does not see their number: it uses no hash table for very many.
-    """
-    ids = "(SELECT CAST(:ids AS bigint[]))"
-    return f"""{column} BETWEEN CAST(:first AS bigint) AND CAST(:last AS bigint)
-       AND ({ids} IS NULL OR ({column} IN (SELECT unnest({ids}))) IS TRUE)"""
-
-
 def chosen(ids: Sequence[int] | None) -> dict[str, object]:
     """Return the parameters of `is_chosen` for some ids, or for all (None)."""
     if ids is None:
         return {"ids": None, "first": LOWEST_ID, "last": HIGHEST_INTEGER}
     return {"ids": list(ids), "first": min(ids, default=0), "last": max(ids, default=0)}
+
+
+def listed_in(sql: Dialect, ids: Sequence[int]) -> dict[str, object]:
+    """Return the parameters of `<listed column>`."""
+    return chosen(ids) if sql.is_server else listed(ids)

@@ -1,7 +1,6 @@
 """The SQL statements for dead letters on PostgreSQL."""
 
-from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_NOW, Statement
-from qstore.queues.ids import is_chosen
+from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_NOW, Statement, is_chosen
 from qstore.transport.postgresql_leases import HAS_LEASE
 
 # `dead_letter`: like ACK, but it moves the message. Its attempts are forgotten. If another program has copied a dead

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from qstore import FormatError, InvalidInput, LocalQueueRepository, migrate, mount, open_engine
 from qstore.activity import Attempt, EndedCall, revision
-from qstore.activity.dialects import read_time
+from qstore.backends.database.dialects import read_time
 from qstore.mounting import MountedStores
 from tests.backends import Backend
 from tests.contract.activity import Watched
