@@ -34,10 +34,10 @@ def words_of(page: Path) -> int:
 def test_the_manual_is_short() -> None:
     """A rule about one argument belongs in its docstring, and a rule about one flag in `--help`."""
     manual = [page for page in DOCS.rglob("*.md") if page.name != "contributing.md"]
-    limits = {README: 1100, **dict.fromkeys(manual, 2500), DOCS / "upgrading.md": 3500}
+    limits = {README: 1100, **dict.fromkeys(manual, 2500)}
     assert {page.name: words_of(page) for page, limit in limits.items() if words_of(page) > limit} == {}
     assert len(manual) <= 33
-    assert sum(map(words_of, manual)) <= 36_000
+    assert sum(map(words_of, manual)) <= 31_000
 
 
 @pytest.mark.parametrize("overview", [README, DOCS / "index.md"], ids=lambda page: page.stem)
