@@ -17,6 +17,7 @@ from qstore.calls.stores import CallStores
 from qstore.calls.superseding import note_latest
 from qstore.localkv.repository import LONGEST_KEY
 from qstore.localqueue import LocalQueueRepository
+from qstore.queues.internals import internals
 from qstore.tasks.message import OutgoingMessage
 from qstore.tasks.sent import Sent
 
@@ -103,11 +104,11 @@ def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> b
 def _debounce(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> float:
     """Postpone a waiting call if the message has `max_delay`. Returns when the call is due, at the earliest now."""
     queue = stores.queue(old.queue)
-    rows, now = queue._lock([old.id]), stores.now()
+    rows, now = internals(queue).lock([old.id]), stores.now()
     if not (isinstance(queue, LocalQueueRepository) and rows and (due_at := rows[0].due_at) and due_at > now):
         return now
     delay = message.debounced(due_at - now, age=now - (rows[0].enqueued_at or 0) / 1000)
     if delay > due_at - now:
-        queue._delay_until(old.id, now + delay)
+        internals(queue).delay_until(old.id, now + delay)
         stores.localkv.put(message.key, b"%d" % old.id, ttl=delay + KEY_LIFETIME)  # the key must outlast the new delay
     return now + delay

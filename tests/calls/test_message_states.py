@@ -8,6 +8,7 @@ from sqlalchemy import select, text
 
 from qstore import open_view
 from qstore.calls.filter import CallFilter
+from qstore.queues.internals import internals
 from tests.calls.scene import Scene, id_of
 
 HOUR = 3600
@@ -107,5 +108,5 @@ def test_all_readers_agree_about_a_message(each_database, name, case):
             assert connection.execute(text("SELECT state, attempts FROM qstore_calls_view")).all() == [as_call]
 
     # The dashboard changes a message only if it still has the state that the page has shown.
-    assert scene.queue._change_if("delete", id, ("another state", 0)) == (state, case.attempts)
+    assert internals(scene.queue).change_if("delete", id, ("another state", 0)) == (state, case.attempts)
     assert scene.queue.make_due([id]) == (state == "delayed")

@@ -11,6 +11,7 @@ from sqlalchemy import Engine, MetaData, create_engine
 
 from qstore import LocalQueueRepository, StoreBusy, TransportRepository, migrate, mount
 from qstore.dashboard import actions
+from qstore.queues.internals import QueueInternals
 from tests.dashboard.calling import FORM, SAME_ORIGIN, act, add, call, contents, text_of
 
 
@@ -116,15 +117,15 @@ def test_a_bulk_action_that_fails_midway_says_how_many_it_has_changed(
     create: Any, queue: LocalQueueRepository, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     *_, last = (add(queue, dead="timeout") for _ in range(3))
-    change = LocalQueueRepository._change_dead
+    change = QueueInternals.change_dead
 
-    def failing(self: LocalQueueRepository, name: Any, ids: list[int], dead_by: float) -> int:
+    def failing(self: Any, name: Any, ids: list[int], dead_by: float) -> int:
         if last in ids:
             raise StoreBusy("locked")
         return change(self, name, ids, dead_by)
 
     monkeypatch.setattr(actions, "BATCH", 2)
-    monkeypatch.setattr(LocalQueueRepository, "_change_dead", failing)
+    monkeypatch.setattr(QueueInternals, "change_dead", failing)
     response = act(create(), "redrive", "localqueue", up_to=last)
     assert response.status_code == 503
     assert "Stopped after 2 were returned to the queue" in text_of(response)

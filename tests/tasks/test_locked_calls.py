@@ -5,6 +5,7 @@ import pytest
 from qstore import Limit
 from qstore.calls import parking
 from qstore.calls.parking import Parked
+from qstore.queues.internals import internals
 from qstore.tasks import patience
 from qstore.tasks.schedules.in_code import Ticker
 from tests.tasks.application import BOTH_KINDS
@@ -80,7 +81,7 @@ def test_locked_calls_do_not_fill_the_poll_of_dependencies(app):
     app.queue("default").delete(first.id)
     parked = Parked(app.tasks.call_stores(app.engine))
     with app.sessions() as session:
-        app.tasks.repository(session, "default")._lock(locked)
+        internals(app.tasks.repository(session, "default")).lock(locked)
         [found] = parked.poll().dependency_ended
         assert found.id == free.id
         assert not parked.wake([found._replace(id=locked[0])])

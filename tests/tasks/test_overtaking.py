@@ -3,6 +3,7 @@
 import pytest
 from sqlalchemy.orm import Session
 
+from qstore.queues.internals import internals
 from tests.tasks.application import message
 from tests.tasks.workflows import failing, state_of, workflow
 
@@ -31,7 +32,7 @@ async def ship_when_paid(flow):
 WAYS = {
     "retry_all": lambda app, call: app.tasks.retry_all(app.engine, state="dead"),
     "redrive": lambda app, call: orders(app).redrive(),
-    "dashboard": lambda app, call: orders(app)._change_dead("redrive", [call.id], app.clock() + 1),
+    "dashboard": lambda app, call: internals(orders(app)).change_dead("redrive", [call.id], app.clock() + 1),
 }
 
 

@@ -10,6 +10,7 @@ from sqlalchemy.orm import Session
 
 from qstore import steps
 from qstore.calls.steps import Checkpoint, Steps
+from qstore.queues.internals import internals
 from qstore.queues.locks import RowLocked
 from tests.tasks.application import BOTH_KINDS, message
 from tests.tasks.test_steps import note, steps_of
@@ -49,7 +50,9 @@ def claim(app, queue):
 
 
 def save(app, queue, held):
-    return app.queue(queue)._renew_and_insert(held, 100, Steps.save_in_renewal(queue, 1, Checkpoint("a", "step")))
+    return internals(app.queue(queue)).renew_and_insert(
+        held, 100, Steps.save_in_renewal(queue, 1, Checkpoint("a", "step"))
+    )
 
 
 @with_psycopg
