@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, Engine
 
+from qstore.backends.database.errors import opened_path, translating_errors
 from qstore.backends.database.inspection import StoreState, inspect_activity, inspect_store
-from qstore.backends.sqlite.probe import probe
+from qstore.backends.postgresql.engine import connected
+from qstore.backends.sqlite.probe import on_turso, probe
 from qstore.backends.turso.engine import probe_shared
 from qstore.common.validation import check_text
 from qstore.errors import FormatError
@@ -23,6 +25,16 @@ def inspect_file(path: str, naming: Naming, store: str, *, turso: bool = False) 
     return (probe_shared if turso else probe)(
         path, lambda connection: inspect_store(connection, naming, store, target=path)
     )
+
+
+def marker_of(engine: Engine, naming: Naming, store: str) -> str | None:
+    """Return the marker of a store's format, in a file or on a server. None if the store does not exist."""
+    if (path := opened_path(engine)) is not None:  # a connection would change the journal mode of a foreign file
+        state = inspect_file(path, naming, store, turso=on_turso(engine.url))
+    else:
+        with translating_errors(engine), connected(engine) as connection:
+            state = inspect_store(connection, naming, store)
+    return state.format.marker if state is not None and state.exists else None
 
 
 def lacks_activity(path: str, *, turso: bool = False) -> bool:

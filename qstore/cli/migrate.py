@@ -11,11 +11,8 @@ import typer
 from sqlalchemy import Engine
 
 from qstore import migrate as migrations
-from qstore.backends.database.errors import display_name, opened_path, translating_errors
-from qstore.backends.database.inspection import inspect_store
-from qstore.backends.files import inspect_file
-from qstore.backends.postgresql.engine import connected
-from qstore.backends.sqlite.probe import on_turso
+from qstore.backends.database.errors import display_name
+from qstore.backends.files import marker_of
 from qstore.backends.urls import is_directory
 from qstore.cli.databases import Options, open_databases
 from qstore.cli.output import Json, Place, Prefix, Queue, Schema, naming_of, print_json
@@ -42,8 +39,8 @@ class Store(StrEnum):
 class Dialect(StrEnum):
     """The SQL dialects for which `sql` can print a script."""
 
-    sqlite = "sqlite"
-    postgresql = "postgresql"
+    sqlite = auto()
+    postgresql = auto()
 
 
 Stores = Annotated[list[Store] | None, typer.Option("--store", help="Only this store. You can repeat the option.")]
@@ -225,21 +222,12 @@ def _reporting_format(engine: Engine, naming: Naming, to: str | None, json: bool
     if to is None or len(formats_of(store := revisions_by_id()[to].store)) == 1:
         yield
         return
-    before = _marker(engine, naming, store)
+    before = marker_of(engine, naming, store)
     yield
-    after = _marker(engine, naming, store)
+    after = marker_of(engine, naming, store)
     if before != after and (before or after != ALL_FORMATS[store].marker):
         done = f"converted the {store} from {before} to {after}" if before else f"created the {store} as {after}"
         typer.echo(f"{display_name(engine)}: {done}", err=json)
-
-
-def _marker(engine: Engine, naming: Naming, store: str) -> str | None:
-    if (path := opened_path(engine)) is not None:  # a connection would change the journal mode of a foreign file
-        state = inspect_file(path, naming, store, turso=on_turso(engine.url))
-    else:
-        with translating_errors(engine), connected(engine) as connection:
-            state = inspect_store(connection, naming, store)
-    return state.format.marker if state is not None and state.exists else None
 
 
 def _store_names(stores: list[Store] | None) -> list[str] | None:

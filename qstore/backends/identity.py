@@ -6,7 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from sqlalchemy import Connection, text
+from sqlalchemy import Connection, Engine, text
+
+from qstore.backends.postgresql.engine import connected
 
 READ = "SELECT current_setting('role'), current_setting('search_path')"
 
@@ -23,6 +25,12 @@ class Identity(NamedTuple):
 def identity_of(connection: Connection) -> Identity:
     """Read the present role and `search_path` of a connection."""
     return Identity(*connection.exec_driver_sql(READ).one())
+
+
+def default_identity(engine: Engine) -> Identity:
+    """Read the role and `search_path` with which the transactions of an engine begin."""
+    with connected(engine) as connection:
+        return identity_of(connection)
 
 
 @contextmanager
