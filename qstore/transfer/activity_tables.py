@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import cached_property
 from typing import Any
 
@@ -11,6 +11,7 @@ from sqlalchemy import Column, DateTime, Table, TableClause, Text, column, table
 from sqlalchemy.orm import DeclarativeBase
 
 from qstore.activity.models import UtcDateTime
+from qstore.common.clock import utc
 from qstore.discovery import StoreLocation
 from qstore.errors import InvalidInput, short_repr
 from qstore.formats.activity import V1_1
@@ -78,7 +79,7 @@ class ActivityTable:
             expected = datetime if name in self.times else self.fields[name].type.python_type
             try:
                 if expected is datetime and type(value) is str:
-                    row[name] = _in_utc(datetime.fromisoformat(value))
+                    row[name] = utc(datetime.fromisoformat(value))
                 elif expected is float and type(value) is int:  # jq writes 1.0 as 1
                     row[name] = float(value)
             except (ValueError, OverflowError):
@@ -87,10 +88,6 @@ class ActivityTable:
                 found = f"expected {expected.__name__} in {name}, found {short_repr(value)}"
                 raise InvalidInput("source", f"cannot store the row {line}: {found}")
         return row
-
-
-def _in_utc(time: datetime) -> datetime:
-    return time.replace(tzinfo=UTC) if time.tzinfo is None else time.astimezone(UTC)
 
 
 def _mapped(mapped: type[DeclarativeBase], *identity: str) -> ActivityTable:

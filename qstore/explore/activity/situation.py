@@ -8,9 +8,10 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import func
 
+from qstore.common.clock import utc
 from qstore.common.escaping import escape
 from qstore.explore.activity import attempts_with
-from qstore.explore.activity.tables import ATTEMPTS, PAUSES, Source, sources_of, utc
+from qstore.explore.activity.tables import ATTEMPTS, PAUSES, Source, sources_of
 from qstore.explore.activity.workers import workers_of
 from qstore.explore.durations import format_duration
 from qstore.explore.rows.reading import Reader

@@ -10,7 +10,8 @@ from typing import Any
 
 from sqlalchemy import ColumnElement, and_
 
-from qstore.explore.activity.tables import WORKERS, Record, Source, utc
+from qstore.common.clock import utc
+from qstore.explore.activity.tables import WORKERS, Record, Source
 
 ALIVE_FOR = 60
 """Seconds after its last heartbeat for which a worker counts as alive."""
