@@ -11,7 +11,7 @@ from typing import Any, TypeVar, TypeVarTuple
 from sqlalchemy import Connection, Engine, NullPool
 from typing_extensions import override
 
-from qstore.backends.database.database import EngineDatabase
+from qstore.backends.database.database import EngineDatabase, Undo
 from qstore.backends.database.errors import ERRORS, is_busy
 from qstore.backends.database.transaction import StoreContext, Transaction
 from qstore.backends.database.watcher import Watcher
@@ -84,12 +84,7 @@ class SQLiteDatabase(EngineDatabase):
         return result
 
     @override
-    def write(
-        self,
-        operation: Callable[[Transaction, *Ts], R],
-        *args: *Ts,
-        undo: Callable[[Transaction, R], object] | None = None,
-    ) -> R:
+    def write(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: Undo[R] | None = None) -> R:
         write = PendingWrite(self.context, operation, args, undo)
         try:
             self.writer.write(write)
