@@ -11,7 +11,7 @@ from sqlalchemy.orm import sessionmaker
 
 import qstore
 from qstore import steps
-from qstore.calls.recovery import Recovery
+from qstore.calls.steps.recovery import Recovery
 from qstore.dashboard.pages.timeline import timeline
 from qstore.explore import doctor
 from tests.dashboard.reading import browsing
