@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from qstore import FormatError, InvalidInput, LocalQueueRepository, migrate, mount, open_engine
 from qstore.activity import Attempt, EndedCall, revision
-from qstore.backends.database.dialects import read_time
+from qstore.common.clock import utc
 from qstore.mounting import MountedStores
 from tests.backends import Backend
 from tests.contract.activity import Watched
@@ -25,7 +25,7 @@ CALL = EndedCall("mails", 1, "send", "g", "cancelled", DATA, 2, SENT_AT, keep=60
 
 
 def epoch(stored: Any) -> float | None:
-    return stored and read_time(stored).timestamp()
+    return stored and utc(stored).timestamp()
 
 
 def statements_of(engine: Engine) -> list[str]:
