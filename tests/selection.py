@@ -1,4 +1,4 @@
-"""Which cases a plain `pytest` runs, and which ones `--rest` and `--ci` add. A test that is not mentioned here runs."""
+"""Which cases a plain `pytest` runs, and which ones `--ci` adds. A test that is not mentioned here runs."""
 
 from __future__ import annotations
 
@@ -29,11 +29,17 @@ NEEDS_TEST_ALL = {
 EXHAUSTIVE = {"test_each_message_takes_effect_once_although_workers_are_killed_200_times"}
 """Longer runs of other tests. Only `--all` runs them."""
 
-THINNED = ("concurrency/", "contract/", "dashboard/", "explore/", "integration/", "migration/", "transfer/")
-"""Folders with the tests of the stores and their tools, which take most of the time. Most runs take a share."""
+STORES = ("concurrency/", "contract/", "dashboard/", "explore/", "integration/", "migration/", "transfer/")
+"""Folders in which a test has its turn in every fourth rotation."""
+
+TASKS = ("calls/", "life_cycle/", "tasks/", "worker/")
+"""Folders in which a test has its turn in every second rotation. CI runs each on PostgreSQL, if it has such a case."""
+
+PLAIN_RUNS = 3
+"""How often `.ci/run` runs a plain `pytest`, each time with the next rotation."""
 
 WHOLE = re.compile(
-    r"(applications|benchmarks|fuzz|life_cycle|plans|setups|unit)/|docs/test_(?!types)"
+    r"(applications|benchmarks|fuzz|plans|unit)/|docs/test_(?!types)"
     rf"|releases/test_(programs\.py.*\[{RELEASES[-1]}]|running_worker)"
     rf"|releases/test_stored_data\.py.*\[{RELEASES[-1]}-(postgresql calls|sqlite workflows)]"
 )
@@ -43,23 +49,10 @@ SAMPLE_SIZES = {
     "concurrency/test_harness.py::test_stores_lose_and_repeat_nothing_during_random_faults": 1,
     "docs/test_types.py::test_code_blocks_pass_mypy_strict": 10,
     "open_transactions/test_writes.py::test_an_open_transaction_holds_back_only_the_calls_that_it_has_touched": 5,
+    "life_cycle/test_histories.py::test_long_histories_agree_with_the_model": 3,
+    "setups/test_tour.py::test_each_feature_works": 15,
 }
 """Tests whose cases are too long to run them all, and how many of them `--ci` runs."""
-
-ON_POSTGRESQL = ("calls/", "tasks/", "worker/")
-"""Folders in which CI runs each test on PostgreSQL, if it has such a case."""
-
-NEW_PYTHON = (
-    "tasks/test_arguments.py",
-    "tasks/test_definitions.py",
-    "tasks/test_signatures.py",
-    "unit/",
-    "worker/test_arg",
-)
-"""Tests of annotations and signatures, which differ between versions of Python. `--rest` repeats all their cases."""
-
-SHARE = 4
-"""Of the other tests, `--rest` repeats one in so many. `thin` keeps as few of those in `THINNED`."""
 
 
 def name_of(item: pytest.Item) -> str:
@@ -79,65 +72,56 @@ def guaranteed() -> set[str]:
     return names
 
 
-class Selection:
-    """Chooses cases. They are the same in each run with one `rotation`, and differ from test to test."""
+def plain(items: list[pytest.Item], rotation: int) -> set[pytest.Item]:
+    """Return one quick case of each test that has its turn, and all quick cases of a guarantee."""
+    named, quick = guaranteed(), list(filter(_is_quick, items))
+    return _sample(_in_turn(quick, rotation), rotation) | {item for item in quick if name_of(item) in named}
 
-    def __init__(self, rotation: str) -> None:
-        self._rotation = rotation
 
-    def sample(self, items: Iterable[pytest.Item], size: int = 1) -> set[pytest.Item]:
-        """Return some cases of each test."""
-        cases = defaultdict(list)
-        for item in sorted(items, key=lambda item: self._rank(item.nodeid)):
-            cases[name_of(item)].append(item)
-        return {item for of_test in cases.values() for item in of_test[:size]}
+def for_ci(items: list[pytest.Item], rotation: int) -> set[pytest.Item]:
+    """Return the cases that CI adds to its plain runs."""
+    items = [item for item in items if name_of(item).split("::")[-1] not in EXHAUSTIVE]
+    done = {item for run in range(PLAIN_RUNS) for item in plain(items, rotation + run)}
+    named, slow = guaranteed() - SAMPLE_SIZES.keys(), [item for item in items if not _is_quick(item)]
 
-    def thin(self, items: Iterable[pytest.Item]) -> set[pytest.Item]:
-        """Leave out most tests in `THINNED`, but no guarantee and no file."""
-        ranked = sorted(items, key=lambda item: self._rank(name_of(item)))
-        one_of_each_file = {item.path: name_of(item) for item in reversed(ranked)}
-        named = guaranteed() | set(one_of_each_file.values())
-        return {
-            item
-            for item in ranked
-            if name_of(item) in named or not name_of(item).startswith(THINNED) or self._has_turn(item)
-        }
+    def missing(cases: Iterable[pytest.Item], covered: set[pytest.Item]) -> set[pytest.Item]:
+        """Return one of the cases for each test of which none is covered."""
+        cases = set(cases)
+        names = set(map(name_of, cases & covered))
+        return _sample((item for item in cases if name_of(item) not in names), rotation)
 
-    def quick(self, items: list[pytest.Item]) -> set[pytest.Item]:
-        """Return the cases of a `pytest` without a path: one of each test after `thin`, and all of a guarantee."""
-        named, default = guaranteed(), list(filter(_runs_by_default, items))
-        return self.sample(self.thin(default)) | {item for item in default if name_of(item) in named}
+    chosen = {item for item in slow if name_of(item) in named or WHOLE.match(item.nodeid.removeprefix("tests/"))}
+    chosen |= _sample((item for item in slow if name_of(item).startswith("releases/") and item not in chosen), rotation)
+    for name, size in SAMPLE_SIZES.items():
+        chosen |= _sample((item for item in slow if name_of(item) == name), rotation, size)
+    of_tasks = {item for item in items if name_of(item).startswith(TASKS)}
+    chosen |= missing((item for item in of_tasks if is_on_postgresql(item.nodeid)), done | chosen)
+    chosen |= missing(_in_turn(slow, rotation) | of_tasks.intersection(slow), chosen)
+    return chosen | missing(filter(_is_quick, items), done | chosen)
 
-    def rest(self, items: list[pytest.Item]) -> set[pytest.Item]:
-        """Return one case of each test that `quick` leaves out, and some to repeat on another version of Python."""
-        default = list(filter(_runs_by_default, items))
-        quick = self.quick(default)
-        others = self.sample(item for item in default if item not in quick)
-        has_other = set(map(name_of, others))
-        repeated = self.sample(item for item in quick if self._has_turn(item) and name_of(item) not in has_other)
-        return others | repeated | {item for item in default if name_of(item).startswith(NEW_PYTHON)}
 
-    def for_ci(self, items: list[pytest.Item]) -> set[pytest.Item]:
-        """Return the slow cases that CI runs, and one on PostgreSQL for each test of tasks that would have none."""
-        named = guaranteed() - SAMPLE_SIZES.keys()
-        slow = self.thin(
-            item for item in items if not _runs_by_default(item) and name_of(item).split("::")[-1] not in EXHAUSTIVE
-        )
-        whole = {item for item in slow if name_of(item) in named or WHOLE.match(item.nodeid.removeprefix("tests/"))}
-        for name, size in SAMPLE_SIZES.items():
-            whole |= self.sample((item for item in slow if name_of(item) == name), size)
-        on_server = {name_of(item) for item in self.quick(items) | self.rest(items) if is_on_postgresql(item.nodeid)}
-        unrun = slow | set(filter(_runs_by_default, items))
-        lacking = [item for item in unrun if name_of(item).startswith(ON_POSTGRESQL) and name_of(item) not in on_server]
-        added = self.sample(item for item in lacking if is_on_postgresql(item.nodeid))
-        covered = {name_of(item) for item in whole | added if not name_of(item).startswith("releases/")}
-        return whole | added | self.sample(item for item in slow - whole if name_of(item) not in covered)
+def _sample(items: Iterable[pytest.Item], rotation: int, size: int = 1) -> set[pytest.Item]:
+    """Return some cases of each test."""
+    cases = defaultdict(list)
+    for item in sorted(items, key=lambda item: _hash(f"{rotation} {item.nodeid}")):
+        cases[name_of(item)].append(item)
+    return {item for of_test in cases.values() for item in of_test[:size]}
 
-    def _has_turn(self, item: pytest.Item) -> bool:
-        return self._rank(name_of(item))[0] % SHARE == 0
 
-    def _rank(self, text: str) -> bytes:
-        return sha256(f"{self._rotation} {text}".encode()).digest()
+def _in_turn(items: list[pytest.Item], rotation: int) -> set[pytest.Item]:
+    """Return the cases of the tests that have their turn. In each file, at least one has."""
+    files, names = defaultdict(set), set()
+    for item in items:
+        files[item.path].add(name_of(item))
+    for of_file in files.values():
+        tests = sorted(of_file, key=_hash)
+        period = min(len(tests), 4 if tests[0].startswith(STORES) else 2 if tests[0].startswith(TASKS) else 1)
+        names.update(tests[(rotation + _hash(tests[0])) % period :: period])
+    return {item for item in items if name_of(item) in names}
+
+
+def _hash(text: str) -> int:
+    return int.from_bytes(sha256(text.encode()).digest())
 
 
 def is_on_postgresql(case: str) -> bool:
@@ -145,6 +129,6 @@ def is_on_postgresql(case: str) -> bool:
     return re.search(r"\[.*(postgres|asyncpg|psycopg)", case) is not None
 
 
-def _runs_by_default(item: pytest.Item) -> bool:
+def _is_quick(item: pytest.Item) -> bool:
     parts = name_of(item).partition("::")[0].split("/")
     return not item.get_closest_marker("slow") and (SLOW | NEEDS_TEST_ALL).isdisjoint(parts)

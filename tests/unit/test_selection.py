@@ -1,24 +1,24 @@
-"""CI runs `pytest`, `pytest --rest` and `pytest --ci`. Together they leave out no file and no guarantee."""
+"""CI runs `pytest` and `pytest --ci`. Together they leave out no file and no guarantee."""
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
 
 import pytest
 
-from tests.selection import EXHAUSTIVE, ON_POSTGRESQL, TESTS, guaranteed, is_on_postgresql
+from tests.selection import EXHAUSTIVE, PLAIN_RUNS, TASKS, TESTS, guaranteed, is_on_postgresql
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]  # collects all tests
 
 
-def collected(*arguments: str) -> set[str]:
+def collected(*arguments: str, rotation: int = 0) -> set[str]:
     """In a new interpreter: pytest refuses plugins that a prepared process has imported already."""
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-p", "no:cacheprovider", "--rotation=a"]
-    done = subprocess.run(
-        [*command, *arguments], cwd=TESTS.parent, timeout=300, capture_output=True, text=True, check=False
-    )
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-p", "no:cacheprovider", *arguments]
+    env = {**os.environ, "QSTORE_TEST_ROTATION": str(rotation)}
+    done = subprocess.run(command, env=env, cwd=TESTS.parent, timeout=300, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return set(re.findall(r"^tests/(\S+::.+)$", done.stdout, re.MULTILINE))
 
@@ -29,8 +29,9 @@ def names(cases):
 
 def test_ci_selects_every_guarantee_and_every_file_and_each_test_of_tasks_on_postgresql() -> None:
     """One test, because each process of a parallel run would collect again."""
-    quick, rest, slow = collected(), collected("--rest"), collected("--ci")
-    selected = quick | rest | slow
+    runs = [collected(rotation=each) for each in range(PLAIN_RUNS)]
+    quick, slow = set[str]().union(*runs), collected("--ci")
+    selected = quick | slow
 
     assert len(guaranteed()) > 10
     assert guaranteed() - names(selected) == set()
@@ -40,16 +41,11 @@ def test_ci_selects_every_guarantee_and_every_file_and_each_test_of_tasks_on_pos
     files.remove("applications/test_zope.py")  # it has cases only with the extra `applications`
     assert files - {case.partition("::")[0] for case in selected} == set()
 
-    on_server = set(filter(is_on_postgresql, collected("--all", *(f"tests/{each}" for each in ON_POSTGRESQL))))
+    of_tasks = collected("--all", *(f"tests/{each}" for each in TASKS))
+    on_server = set(filter(is_on_postgresql, of_tasks))
     assert len(names(on_server)) > 200
     assert {name.split("::")[-1] for name in names(on_server) - names(selected & on_server)} <= EXHAUSTIVE
 
-    assert slow & (quick | rest) == set()
-    assert len(quick & rest) < len(quick) / 3
-
-
-def test_the_sample_changes_with_the_rotation() -> None:
-    first, again, other = (collected("--sample", f"--rotation={each}", "tests/calls") for each in "aab")
-
-    assert first == again != other
-    assert names(first) == names(other)
+    assert {name.split("::")[-1] for name in names(of_tasks) - names(selected)} <= EXHAUSTIVE
+    assert slow & quick == set()
+    assert len(runs[0] & runs[1]) < len(runs[0]) / 3
