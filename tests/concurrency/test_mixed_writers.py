@@ -18,6 +18,7 @@ from tests.concurrency.ledger import Entry, Holding
 from tests.concurrency.processes import CONTEXT, children
 from tests.concurrency.reference import ReferenceLocalKv, ReferenceLocalQueue, ReferenceTransport, rows
 from tests.concurrency.workers import ENOUGH, LEASE, put_worker, queue_worker, transport_worker
+from tests.conditions import wait_until
 from tests.integration.situations import disposed
 
 SECONDS = float(os.environ.get("QSTORE_TEST_SECONDS", "10"))
@@ -108,10 +109,7 @@ def _run(calls: Sequence[tuple[Any, ...]], ledgers: list[Path]) -> None:
         for child in running:
             child.go()
         time.sleep(SECONDS / 4)
-        deadline = time.monotonic() + 60
-        while min(path.read_bytes().count(b"acked") for path in ledgers) < ENOUGH:
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
+        wait_until(lambda: min(path.read_bytes().count(b"acked") for path in ledgers) >= ENOUGH)
         for child in running[:KILLED]:
             child.kill()
         for child in running[KILLED:]:

@@ -24,6 +24,7 @@ from tests import postgres
 from tests.backends import MOUNTED
 from tests.concurrency.broken_statements import broken
 from tests.concurrency.postgres_checks import wrong_states
+from tests.conditions import wait_until
 
 LEVELS = ("read committed", "repeatable read", "serializable")
 
@@ -47,12 +48,9 @@ class Server:
     def started(self, call: Callable[[], Any]) -> Future[Any]:
         """Call it in a thread, and return once it waits for a lock."""
         future = self.begin(call)
-        deadline = time.monotonic() + 10
         with postgres.connect(self.url) as connection:
             waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted"
-            while connection.execute(waiting).fetchone() == (0,) and not future.done():
-                assert time.monotonic() < deadline
-                time.sleep(0.005)
+            wait_until(lambda: connection.execute(waiting).fetchone() != (0,) or future.done())
         return future
 
     def events(self) -> list[str]:

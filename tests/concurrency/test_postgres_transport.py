@@ -24,6 +24,7 @@ from tests.concurrency.broken_statements import broken
 from tests.concurrency.postgres_checks import Note, deadlocks, drained, faults, wrong_states
 from tests.concurrency.postgres_load import Plan, end_a_session, run_workers
 from tests.concurrency.processes import children
+from tests.conditions import wait_until
 
 ISOLATIONS = ("repeatable read", "serializable")
 
@@ -217,10 +218,7 @@ def test_workers_sometimes_vacuum_the_groups(url: URL, monkeypatch: pytest.Monke
         transport.ack(lease)
         engine.dispose()
         count = f"SELECT pg_stat_get_vacuum_count('{MOUNTED.of('transport')['groups']}'::regclass)".encode()
-        deadline = time.monotonic() + 20
-        while is_owner and connection.execute(count).fetchone() == (0,):  # PostgreSQL 14 counts with a delay
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
+        wait_until(lambda: not is_owner or connection.execute(count).fetchone() != (0,))  # PostgreSQL 14 counts late
     assert "permission denied to vacuum" not in postgres.logged()
 
 

@@ -22,6 +22,7 @@ from qstore import AsyncTransportRepository, Event, FormatError, TransportReposi
 from qstore.backends.database.watcher import WaitingCall, Watcher
 from tests import postgres
 from tests.backends import MOUNTED, Backend, HostBackend, backend_of, parameters
+from tests.conditions import wait_until
 from tests.contract.waiting import LONG, Queue, each_queue, waits
 
 EVENT = Event(kind="placed")
@@ -238,5 +239,4 @@ def test_close_also_closes_the_connection_that_listened(url: URL) -> None:
         transport.claim("worker", wait=0.01)
     with postgres.connect(url) as connection:
         connections = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
-        while connection.execute(connections).fetchall():
-            time.sleep(0.01)
+        wait_until(lambda: not connection.execute(connections).fetchall())

@@ -24,6 +24,7 @@ import qstore
 from qstore import Lease, Tasks, TransportRepository
 from qstore.mounting import mount
 from qstore.write_session import write_session
+from tests.conditions import wait_until
 from tests.integration.example_shop import DEADLINE, Shop
 
 SERVERS = ("shop.api:app", "shop.async_api:app")
@@ -53,13 +54,6 @@ def engine(shop: Shop) -> Iterator[Engine]:
     engine = create_engine(f"sqlite:///{shop.path}")
     yield engine
     engine.dispose()
-
-
-def _until(holds: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + DEADLINE
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def _ask(client: HTTPConnection, method: str, path: str, body: object = None, key: str = "") -> tuple[int, Any]:
@@ -131,7 +125,7 @@ def _kill_in_mid_work(shop: Shop, process: subprocess.Popen[bytes], at_work: Cal
         process.send_signal(signal.SIGCONT)
         return False
 
-    _until(killed)
+    wait_until(killed)
 
 
 def _kill_server(shop: Shop, server: subprocess.Popen[bytes], customers: dict[Customer, Future[None]]) -> None:
@@ -175,7 +169,7 @@ def test_orders_are_charged_exactly_once_although_server_and_worker_are_killed(s
             enough.set()
         for shopping in customers.values():
             shopping.result(DEADLINE)
-        _until(shop.drained)
+        wait_until(shop.drained)
 
     assert sum(customer.cut for customer in customers) >= KILLS // 2
     orders = shop.rows("SELECT id, cents FROM orders ORDER BY id")
@@ -214,12 +208,12 @@ def test_a_worker_that_has_lost_its_lease_charges_nothing(shop: Shop, engine: En
         return False
 
     shop.start_worker()
-    _until(took_one)
+    wait_until(took_one)
     [(lease, order_id)] = taken
-    _until(lambda: "was lost" in shop.log.read_text())
+    wait_until(lambda: "was lost" in shop.log.read_text())
     assert shop.rows(f"SELECT * FROM charges WHERE order_id = '{order_id}'") == []
     STORES.transport(engine, name="orders").nack(lease)
-    _until(shop.drained)
+    wait_until(shop.drained)
     assert shop.rows("SELECT order_id FROM charges ORDER BY 1") == shop.rows("SELECT id FROM orders ORDER BY 1")
 
 
@@ -230,7 +224,7 @@ def test_the_balance_is_the_sum_of_the_charges(shop: Shop, engine: Engine) -> No
         connection.execute(text("INSERT INTO charges (order_id, cents) SELECT id, cents FROM orders"))
         STORES.localqueue(connection, name="reports").send({"kind": "record_balance", "data": {}})
     shop.start_worker()
-    _until(lambda: shop.count("balances") > 0)
+    wait_until(lambda: shop.count("balances") > 0)
     assert shop.rows("SELECT DISTINCT cents FROM balances") == [(42,)]
 
 
@@ -274,7 +268,7 @@ def test_an_export_shows_its_progress_and_can_be_cancelled(shop: Shop, engine: E
     _, long = _visit(shop, "POST", "/exports")
     assert "is queued" in _visit(shop, "GET", long)[1]
     shop.start_worker()
-    _until(lambda: 'max="1000"' in _visit(shop, "GET", long)[1])
+    wait_until(lambda: 'max="1000"' in _visit(shop, "GET", long)[1])
     assert f'action="{long}/cancel"' in _visit(shop, "GET", long)[1]
     assert _visit(shop, "POST", f"{long}/cancel") == (303, long)
     assert "is cancelled" in _visit(shop, "GET", long)[1]
@@ -283,7 +277,7 @@ def test_an_export_shows_its_progress_and_can_be_cancelled(shop: Shop, engine: E
     with engine.begin() as connection:
         connection.execute(text("DELETE FROM orders WHERE id <> '7'"))
     _, short = _visit(shop, "POST", "/exports")
-    _until(lambda: "is ready" in _visit(shop, "GET", short)[1])  # the only thread of the queue is free again
+    wait_until(lambda: "is ready" in _visit(shop, "GET", short)[1])  # the only thread of the queue is free again
     _visit(shop, "POST", f"{short}/cancel")
     exported = json.loads(_visit(shop, "GET", f"{short}/orders.json")[1])
     assert exported == [{"id": "7", "customer": "ada", "cents": 1, "charged": False}]
@@ -295,14 +289,14 @@ def test_an_order_waits_for_its_transfer_although_the_worker_is_killed(shop: Sho
     worker = shop.start_worker()
     with closing(shop.client()) as client:
         _, order = _ask(client, "POST", "/transfers", {"customer": "ada", "cents": 4000})
-    _until(lambda: shop.count("qstore_activity_parked") == 1)
+    wait_until(lambda: shop.count("qstore_activity_parked") == 1)
     shop.kill(worker)
     assert shop.count("charges") == 0
     assert _visit(shop, "POST", "/transfers/unknown/paid")[0] == 404
     for _ in range(2):
         assert _visit(shop, "POST", f"/transfers/{order['id']}/paid")[0] == 204
     shop.start_worker()
-    _until(lambda: shop.count("qstore_reports_localqueue_messages") == 0)
+    wait_until(lambda: shop.count("qstore_reports_localqueue_messages") == 0)
     assert shop.rows("SELECT order_id, cents FROM charges") == [(order["id"], 4000)]
 
 
@@ -314,12 +308,12 @@ def test_one_workflow_compensates_and_another_waits_for_its_children(shop: Shop,
 
         def run(path: str) -> Any:
             ref = _ask(client, "POST", f"/workflows/{path}")[1]["ref"]
-            _until(lambda: _ask(client, "GET", f"/workflows/{ref}")[1]["state"] not in ("queued", "running"))
+            wait_until(lambda: _ask(client, "GET", f"/workflows/{ref}")[1]["state"] not in ("queued", "running"))
             return _ask(client, "GET", f"/workflows/{ref}")[1]
 
         for customer in ("ada", "bob"):
             _ask(client, "POST", "/orders", {"customer": customer, "cents": 1000}, customer)
-        _until(lambda: shop.count("charges") == 2)
+        wait_until(lambda: shop.count("charges") == 2)
         shipped, refunded, closed = map(run, ("express/ada?city=Berlin", "express/bob?city=Ulm", "close-month"))
 
     assert (shipped["state"], refunded["state"], closed["state"]) == ("succeeded", "dead", "succeeded")
@@ -328,7 +322,7 @@ def test_one_workflow_compensates_and_another_waits_for_its_children(shop: Shop,
     assert shop.rows("SELECT order_id, sum(cents) FROM charges GROUP BY 1 ORDER BY 1") == [("ada", 1900), ("bob", 1000)]
     assert shop.rows("SELECT cents FROM balances") == [(2900,)]
     tasks = Tasks(MetaData(), queues=["reports"])
-    _until(lambda: bool(tasks.find(engine, task="announce_refund", state="succeeded")))
+    wait_until(lambda: bool(tasks.find(engine, task="announce_refund", state="succeeded")))
     assert [call.arguments for call in tasks.find(engine, task="announce_refund")] == [
         {"order_id": "bob", "cents": -900}
     ]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -12,6 +11,7 @@ from sqlalchemy.orm import Session
 from qstore import Lease, TransportRepository, migrate
 from qstore.backends.postgresql.listener import Listener
 from tests.backends import MOUNTED, ManualClock
+from tests.conditions import wait_until
 
 
 @pytest.fixture
@@ -145,8 +145,7 @@ def test_a_waiting_call_gets_a_message_while_a_publisher_has_locked_another_grou
         transport.within(session).publish("locked", "1")
         execute(engine, """INSERT INTO qstore_transport_messages (group_id, event) VALUES ('locked', '"by hand"')""")
         waiting = threads.submit(transport.claim, "w", 60, wait=5)
-        while not Listener.of(engine).has_calls:
-            time.sleep(0.01)
+        wait_until(lambda: Listener.of(engine).has_calls)
         transport.publish("free", "2")
         lease = waiting.result(60)
     assert lease is not None
