@@ -316,7 +316,7 @@ def check_attempts(shop: Shop) -> None:
 def check_deliveries(log: Path, messages: Iterable[int]) -> None:
     """Check that each message was delivered once, and once more each time that a stopping worker returned it."""
     text = log.read_text()
-    returned = Counter(re.findall(r"^message (\d+) .* was returned to the queue", text, re.MULTILINE))
+    returned = Counter(re.findall(r"^message (\d+) .* did not end within the grace period", text, re.MULTILINE))
     delivered = Counter(re.findall(r"^delivery (\d+) of message (\d+)$", text, re.MULTILINE))
     allowed = Counter((str(1 + times), str(seq)) for seq in messages for times in range(1 + returned[str(seq)]))
     repeated = delivered - allowed
