@@ -63,6 +63,7 @@ def application(database: Path) -> Iterator[dict[str, Any]]:
     names = {"qstore": qstore, "steps": qstore.steps, "Session": Session, "Base": Base, "Order": Order}
     with sessions() as session:
         yield names | {"tasks": tasks, "charge": charge, "engine": engine, "sessions": sessions, "session": session}
+        session.rollback()  # an example leaves the commit to its request
     engine.dispose()
 
 
