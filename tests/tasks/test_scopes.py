@@ -1,0 +1,69 @@
+"""A task that opens a scope of its own, as Flask's application context is, while it handles an error."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
+from sqlalchemy.orm import scoped_session
+
+from qstore.worker.sessions.scoped import LOST_CHANGES
+from tests.tasks.application import Note
+
+
+def call_service():
+    raise ConnectionError("no answer")
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_changes_that_an_error_handler_leaves_in_its_scope_make_a_dead_letter(app, atomic):
+    scopes = ["worker"]
+    scoped = scoped_session(app.sessions, lambda: scopes[-1])
+
+    @app.tasks.task(atomic=atomic, max_attempts=1)
+    def work(end: str) -> None:
+        with suppress(KeyError):
+            try:
+                call_service()
+            except ConnectionError:
+                scopes.append("own")
+                try:
+                    scoped.add(Note(text=end))
+                    if end == "commit":
+                        scoped.commit()
+                    elif end == "raise":
+                        raise
+                    elif end == "other error":
+                        raise KeyError from None
+                finally:
+                    scoped.remove()
+                    scopes.pop()
+
+    calls = [work.send(app.engine, end) for end in ("forget", "raise", "commit", "other error")]
+    app.tasks.worker(scoped).drain()
+    errors = [app.tasks.status(app.engine, call).error for call in calls]
+    assert errors == [LOST_CHANGES, "ConnectionError: no answer", None, None]
+
+
+def test_changes_that_an_async_error_handler_leaves_in_its_scope_make_a_dead_letter(app):
+    async def run():
+        async with app.async_engine() as engine:
+            scopes = ["worker"]
+            scoped = async_scoped_session(async_sessionmaker(engine), lambda: scopes[-1])
+
+            @app.tasks.task(atomic=False)
+            async def work() -> None:
+                try:
+                    call_service()
+                except ConnectionError:
+                    scopes.append("own")
+                    scoped.add(Note(text="failed"))
+                    await scoped.flush()
+                    await scoped.remove()
+                    scopes.pop()
+
+            call = await work.send(engine)
+            await app.tasks.worker(scoped).drain()
+            return call
+
+    assert app.tasks.status(app.engine, asyncio.run(run())).error == LOST_CHANGES
