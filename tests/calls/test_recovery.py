@@ -126,7 +126,9 @@ def test_a_wait_that_a_cancellation_has_ended_is_not_shown_as_done(app, kind):
     sent = order.send(app.engine)
     app.drain()
     with browsing(app.engine) as visit:
-        assert "Deleting it runs none" in visit(visit(f"call?ref={sent.ref}").link("Delete")).text
+        confirmation = visit(visit(f"call?ref={sent.ref}").link("Delete")).text
+        assert "A deletion runs none of these pending undos" in confirmation
+        assert f"'reserve' of {sent.ref}" in confirmation
     app.tasks.cancel(app.engine, sent)
     app.drain()
     printed = run(app, "calls", sent.ref)
