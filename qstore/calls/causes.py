@@ -14,7 +14,7 @@ _SENTENCES = {
 
 
 class Cause(NamedTuple):
-    """What has cancelled a call. `ref` is the dependency, or the newer call if that is known. `str` is a sentence."""
+    """The cause of a cancellation. `ref` is the dependency, or the newer call if that is known. `str` is a sentence."""
 
     by: Literal["cancel", "dependency", "newer call", "deletion"]
     ref: str | None = None

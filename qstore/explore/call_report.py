@@ -54,7 +54,7 @@ class Relation(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CallReport:
-    """What an operator needs to know about a call besides its status, its steps and its attempts."""
+    """The details of a call for an operator, besides its status, its steps and its attempts."""
 
     why_queued: str | None
     signal: str | None

@@ -32,16 +32,16 @@ def test_a_watched_task_keeps_its_signature() -> None:
         def receipt(session: Session, order_id: int) -> None: ...
 
         with pytest.raises(InvalidInput):
-            receipt.send(Session(), "one")  # type: ignore[call-overload]
+            receipt.send(Session(), "one")  # type: ignore[call-overload]  # mypy must refuse it
 
 
 def test_muted_needs_the_statement_that_fits_the_session() -> None:
     async def work() -> None:
         with tasks.muted(Session()), pytest.raises(TypeError):
-            async with tasks.muted(Session()):  # type: ignore[attr-defined]
+            async with tasks.muted(Session()):  # type: ignore[attr-defined]  # mypy must refuse it
                 pass
         async with tasks.muted(AsyncSession()):
-            with pytest.raises(TypeError), tasks.muted(AsyncSession()):  # type: ignore[attr-defined]
+            with pytest.raises(TypeError), tasks.muted(AsyncSession()):  # type: ignore[attr-defined]  # mypy must refuse it
                 pass
 
     asyncio.run(work())

@@ -16,7 +16,7 @@ from qstore.transport import TransportRepository
 
 
 class TickMessage(BaseModel):
-    """What a schedule sends at each tick."""
+    """The call that a schedule sends at each tick."""
 
     queue: str
     group: str | None = None

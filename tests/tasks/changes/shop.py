@@ -27,7 +27,7 @@ class Order(Base):
     next: Mapped["Order | None"] = relationship(remote_side="Order.id", post_update=True)
     lines: Mapped[list["OrderLine"]] = relationship(cascade="all, delete-orphan")
 
-    __mapper_args__ = {"polymorphic_on": kind, "polymorphic_identity": "order"}  # noqa: RUF012
+    __mapper_args__ = {"polymorphic_on": kind, "polymorphic_identity": "order"}  # noqa: RUF012  for SQLAlchemy
 
 
 class Gift(Order):
@@ -36,7 +36,7 @@ class Gift(Order):
     id: Mapped[int] = mapped_column(ForeignKey(Order.id), primary_key=True)
     greeting: Mapped[str] = mapped_column(default="")
 
-    __mapper_args__ = {"polymorphic_identity": "gift"}  # noqa: RUF012
+    __mapper_args__ = {"polymorphic_identity": "gift"}  # noqa: RUF012  for SQLAlchemy
 
 
 class OrderLine(Base):
