@@ -160,7 +160,7 @@ def test_listeners_see_every_statement_even_if_they_are_added_later(url: URL) ->
     messages.publish("g", "e")
     assert messages.claim("w", 60) is not None
     engine.dispose()
-    seen = [statement for statement in seen if "pg_locks" not in statement]  # the check whether a process waits
+    seen = [each for each in seen if "EXISTS (SELECT FROM pg_locks" not in each]  # the check whether a process waits
     assert len(seen) == 2
     assert all("qstore_transport_messages" in statement for statement in seen)
 

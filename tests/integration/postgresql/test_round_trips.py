@@ -50,4 +50,4 @@ def test_an_operation_in_a_session_is_one_statement(engine: Engine, call: str) -
         CALLS[call](joined)
         session.commit()
     # Once a second, a process looks whether another one is waiting for messages.
-    assert len([each for each in statements if "pg_locks" not in each]) == 1, statements
+    assert len([each for each in statements if "EXISTS (SELECT FROM pg_locks" not in each]) == 1, statements
