@@ -37,6 +37,7 @@ class Cause(NamedTuple):
 
 
 BY_CANCEL = Cause("cancel")
+"""The cause of each cancelled call without a key. So `cancel_all` writes no key for each call."""
 
 
 def cause_key(ref: str) -> str:
