@@ -67,3 +67,23 @@ def test_changes_that_an_async_error_handler_leaves_in_its_scope_make_a_dead_let
             return call
 
     assert app.tasks.status(app.engine, asyncio.run(run())).error == LOST_CHANGES
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_rows_that_an_error_handler_adds_and_drops_with_remove_make_a_dead_letter(app, atomic):
+    scoped = scoped_session(app.sessions)
+
+    @app.tasks.task(atomic=atomic, max_attempts=1)
+    def work(end: str) -> None:
+        try:
+            scoped.add(Note(text="before the error"))
+            call_service()
+        except ConnectionError:
+            if end != "nothing":
+                scoped.add(Note(text="failed"))
+                getattr(scoped, end)()
+            scoped.remove()
+
+    calls = [work.send(app.engine, end) for end in ("connection", "flush", "commit", "rollback", "nothing")]
+    app.tasks.worker(scoped).drain()
+    assert [app.tasks.status(app.engine, call).error for call in calls] == [LOST_CHANGES] * 2 + [None] * 3
