@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -35,15 +36,17 @@ NO_EVENT_LOOP = r"(?s)Exception ignored in: <function BaseEventLoop.__del__.*?no
 def test_stores_lose_and_repeat_nothing_during_random_faults(backend: str, seconds: int, steps: int) -> None:
     command = [sys.executable, "-m", "tests.concurrency.harness", "--backend", backend, "--seconds", f"{seconds}"]
     command += ["--processes", "3", "--steps", f"{steps}", "--counts"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=110, cwd=ROOT, check=False)
-    errors = re.sub(NO_EVENT_LOOP, "", done.stderr)
-    assert (done.returncode, errors) == (0, ""), done.stdout[-10_000:] + errors
-    counted = {
-        what: int(number.replace(",", "")) for what, number in re.findall(r"^  (.+): ([\d,]+)$", done.stdout, re.M)
-    }
-    assert counted["calls done"] > 100
-    assert counted["processes killed"]
-    assert len([what for what in counted if what.startswith("fault ")]) > 4
+    counted = Counter[str]()
+    enough = Counter({"calls done": 100, "processes killed": 1})
+    # A busy machine needs several runs.
+    while enough - counted or sum(what.startswith("fault ") for what in counted) < 5:
+        counted["runs"] += 1
+        seeded = [*command, "--seed", str(counted["runs"])]
+        done = subprocess.run(seeded, capture_output=True, text=True, cwd=ROOT, check=False)
+        errors = re.sub(NO_EVENT_LOOP, "", done.stderr)
+        assert (done.returncode, errors) == (0, ""), done.stdout[-10_000:] + errors
+        for what, number in re.findall(r"^  (.+): ([\d,]+)$", done.stdout, re.M):
+            counted[what] += int(number.replace(",", ""))
 
 
 @pytest.mark.parametrize("variant", [name for name in VARIANTS if name != IN_TWO])

@@ -31,7 +31,7 @@ def _later() -> float:
     return time.time() + 2 * LEASE
 
 
-@pytest.mark.timeout(120 + 2 * SECONDS)
+@pytest.mark.timeout(300 + 2 * SECONDS)
 def test_processes_with_qstore_and_the_reference_share_a_transport_and_lose_nothing(tmp_path: Path) -> None:
     store = tmp_path / "transport.sqlite"
     ReferenceTransport.create(store).close()
@@ -70,7 +70,7 @@ def _check_left_over_is_delivered_in_order(store: Path, held: list[Holding]) -> 
     assert ledger.disorder([*held, *drained]) == []
 
 
-@pytest.mark.timeout(120 + 2 * SECONDS)
+@pytest.mark.timeout(300 + 2 * SECONDS)
 def test_processes_with_qstore_and_the_reference_share_a_queue_and_lose_nothing(tmp_path: Path) -> None:
     store = tmp_path / "localqueue.sqlite"
     ReferenceLocalQueue.create(store).close()

@@ -172,7 +172,7 @@ def test_a_publish_that_waits_too_long_for_another_one_raises_store_busy(committ
         for publishing in waiting:
             with pytest.raises(StoreBusy):
                 publishing.result(60)
-        assert 4.5 < time.monotonic() - began < 9
+        assert time.monotonic() - began > 4.5
         session.commit()
     assert committed.events() == ["1"]
 

@@ -5,19 +5,21 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from sqlalchemy import URL
 
 from tests import postgres
 from tests.concurrency.postgres_stress import LOADS, Load, run_stress_test
 
 
 @pytest.mark.parametrize("load", LOADS)
-def test_eight_processes_lose_nothing_while_processes_and_sessions_are_killed(url: URL, load: str) -> None:
-    outcome = run_stress_test(url, 10, LOADS[load])
-    assert outcome.faults == Counter()
-    assert min(outcome.counts[what] for what in ("published", "held", "acked")) > 100
-    assert outcome.counts["processes killed"]
-    assert outcome.counts["sessions ended"]
+def test_eight_processes_lose_nothing_while_processes_and_sessions_are_killed(load: str) -> None:
+    enough = Counter({"published": 100, "held": 100, "acked": 100, "processes killed": 1, "sessions ended": 1})
+    counts = Counter[str]()
+    while enough - counts:  # a busy machine needs several runs
+        url = postgres.database()
+        outcome = run_stress_test(url, 10, LOADS[load])
+        postgres.drop(url)
+        assert outcome.faults == Counter()
+        counts += outcome.counts
 
 
 def test_stress_test_detects_the_errors_of_the_obvious_claim() -> None:

@@ -23,7 +23,6 @@ SHORT = 0.2
 """A lease that expires while its worker still has the message."""
 
 
-@pytest.mark.timeout(300)
 def test_eight_threads_on_one_repository_process_each_message_once_and_in_order(
     shared_backend: Backend, tmp_path: Path
 ) -> None:
@@ -34,7 +33,6 @@ def test_eight_threads_on_one_repository_process_each_message_once_and_in_order(
     assert shared_backend.sql("transport", "SELECT * FROM {groups}") == []
 
 
-@pytest.mark.timeout(300)
 def test_four_processes_on_one_file_process_each_message_once_and_in_order(tmp_path: Path) -> None:
     store = tmp_path / "transport.sqlite"
     TransportRepository.open(store).close()

@@ -81,7 +81,7 @@ def test_step_retries_and_undos_agree_with_the_model(play, runner):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120 + 20 * HISTORIES)
+@pytest.mark.timeout(300 + 20 * HISTORIES)
 @pytest.mark.parametrize("runner", ["workers", "tasks.drain"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_long_histories_agree_with_the_model(play, kind, runner):

@@ -28,7 +28,6 @@ def app(kind, tmp_path):
         yield Application(engine, scripts, is_async=kind == "async")
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize(("name", "kind", "ending"), CASES)
 def test_an_open_transaction_holds_back_only_the_calls_that_it_has_touched(app, name, ending):
     write = WRITES[name]

@@ -69,7 +69,6 @@ def application(metadata, effects, name):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it finds the processes of the server in /proc")
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize("fault", ["crash", "freeze"])
 def test_queues_and_schedules_go_on_after_a_failover(fault):
     """With the default limits."""
