@@ -127,3 +127,24 @@ def test_a_workflow_learns_of_the_deletion_of_a_call_from_before_its_first_step(
     app.drain()
     [reason] = app.reasons()
     assert f"{sent[0].ref} was cancelled" in reason
+
+
+@pytest.mark.parametrize("queue", ["reports", "orders"])
+@pytest.mark.parametrize("period", [None, 3600])
+def test_a_workflow_learns_of_the_deletion_of_a_call_that_it_shares(app, queue, period):
+    charge = app.recorder(queue=queue).options(unique="order", unique_for=period)
+
+    @app.task(atomic=False, max_attempts=1)
+    def fulfil(session: Session) -> None:
+        ref = steps.run("charge", lambda: charge.send(session).ref)
+        steps.sleep("pack", 60)
+        steps.wait_for("charged", ref)
+
+    shared = charge.send(app.engine)
+    fulfil.send(app.engine)
+    app.drain(queues=["default"])
+    delete(app, "delete {id}", shared)
+    app.clock.advance(61)
+    app.drain()
+    [reason] = app.reasons()
+    assert f"{shared.ref} was cancelled" in reason
