@@ -38,11 +38,13 @@ def take_key(stores: CallStores, message: OutgoingMessage) -> Sent | None:
     localkv, period = stores.localkv, message.options.unique_for
     if period is None:
         id = localkv.increment(message.key, 0)
+        for key in _former_keys(message):  # old code must not give newer arguments to a call that this send supersedes
+            localkv.increment(key, 0)  # takes the lock, also of a missing key
+            localkv.delete(key)
         holder = _holder(stores, message, id) if id else None
         if holder is None or (message.options.replace and not _replace(stores, holder, message)):
             return None
-        if message.options.replace:
-            note_latest(stores, message.key, CallId(holder.queue, holder.id), message.delay)
+        _supersede(stores, message, CallId(holder.queue, holder.id), message.delay)
         return Sent(holder.queue, holder.id, is_new=False)
     while not localkv.put(message.key, b"", ttl=period, if_not_exists=True):
         if (earlier := localkv.get(message.key)) is not None:  # otherwise, it has just expired
@@ -53,12 +55,27 @@ def take_key(stores: CallStores, message: OutgoingMessage) -> Sent | None:
 
 def save_key(stores: CallStores, message: OutgoingMessage, sent: Sent, delay: float) -> None:
     """Let the key point to the call that was sent."""
-    if message.options.replace:
-        note_latest(stores, message.key, CallId(sent.queue, sent.id), delay)
+    _supersede(stores, message, CallId(sent.queue, sent.id), delay)
     if (period := message.options.unique_for) is None:
         stores.localkv.put(message.key, b"%d" % sent.id, ttl=delay + KEY_LIFETIME)
     else:
         stores.localkv.put(message.key, sent.ref.encode(), ttl=period)
+
+
+def _supersede(stores: CallStores, message: OutgoingMessage, call: CallId, delay: float) -> None:
+    """With `replace`, let the older calls of a message's key give way to this call."""
+    if message.options.replace:
+        for key in (message.key, *_former_keys(message)):
+            note_latest(stores, key, call, delay)
+
+
+def _former_keys(message: OutgoingMessage) -> list[str]:
+    """With `replace`, return the keys that a message would have under the former names of its task."""
+    tasks, name, unique = message.tasks, message.fields["kind"], message.options.unique
+    if unique is None or not message.options.replace:
+        return []
+    names = sorted(set(tasks._former_names(name)) - {name})
+    return [key_of(tasks.all_queues[0], each, unique, has_period=False) for each in names]
 
 
 def _holder(stores: CallStores, message: OutgoingMessage, id: int) -> StoredCall | None:

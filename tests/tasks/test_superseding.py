@@ -139,3 +139,20 @@ def test_a_send_without_replace_neither_cancels_nor_is_cancelled(app):
     app.clock.advance(100)
     app.drain()
     assert app.calls == [*BOTH_KINDS, "Draft"]
+
+
+@pytest.mark.parametrize("delay", [0, 30])
+def test_after_the_task_was_renamed(app, delay):
+    old = edit(app, indexer(app, fail), "Draft", delay=delay)
+    app.drain()
+    app = app.next_release()
+    check_gives_way(app, old, edit(app, indexer(app, list, name="reindex", former_names=["index"]), "Final"))
+
+
+def test_a_later_send_under_the_former_name_is_a_new_call(app):
+    old = edit(app, index := indexer(app, list), "Draft")
+    renamed = app.next_release()
+    edit(renamed, indexer(renamed, list, name="reindex", former_names=["index"]), "Better")
+    assert edit(app, index, "Final").ref != old.ref
+    renamed.drain(concurrency=1)
+    assert renamed.calls == ["Better", "Final"]
