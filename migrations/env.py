@@ -83,7 +83,7 @@ class Command:
         if data_dir := place.get("data_dir"):
             data_dir = read_file_name(data_dir, "data_dir")
             for store in FORMATS:
-                self.run_on(of_file(os.path.join(data_dir, f"{store}.sqlite")), [store])
+                self.run_on(of_file(os.path.join(data_dir, f"{store}.sqlite")), [store], is_one_of_several=True)
         elif target := place.get("url"):
             url = of_file(target)
             if url.get_backend_name() == "postgresql" and self.naming.native:
@@ -127,7 +127,7 @@ class Command:
         is_wanted = (self.names_activity or in_file) and any(ALL_FORMATS[store].is_queue for store in stores)
         return [*stores, ACTIVITY.store] if is_wanted else stores
 
-    def run_on(self, url: URL, stores: Iterable[str]) -> None:
+    def run_on(self, url: URL, stores: Iterable[str], *, is_one_of_several: bool = False) -> None:
         """Run the command on one database."""
         path = url.database or ""
         if context.is_offline_mode():
@@ -143,6 +143,8 @@ class Command:
                 context.config.print_stdout("%s: no file", path)
                 return
             os.makedirs(os.path.dirname(path), exist_ok=True)
+        if is_one_of_several and not self.writes and not self.checks:
+            context.config.print_stdout("%s:", path)
         own = self.naming.native or url.get_backend_name() == "postgresql"
         engine = open_engine(url, read_only=not self.writes) if own else create_engine(url)
         try:

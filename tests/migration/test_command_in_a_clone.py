@@ -26,7 +26,12 @@ def test_upgrade_head_creates_the_stores_in_a_directory_that_git_ignores(ini, tm
     assert str(tmp_path / "data") in output(ini, "upgrade", "head")
     assert {file.name for file in (tmp_path / "data").iterdir()} == {f"{store}.sqlite" for store in STORES}
     assert "data/" in (ROOT / ".gitignore").read_text().splitlines()
-    assert set(output(ini, "current").split()) == {*NEWEST.values(), "activity.v1.1", "(head)"}
+    listed = [each.split() for each in output(ini, "current").split(str(tmp_path / "data"))[1:]]
+    assert {file: set(words) - {"(head)"} for file, *words in listed} == {
+        "/transport.sqlite:": {NEWEST["transport"], "activity.v1.1"},
+        "/localqueue.sqlite:": {NEWEST["localqueue"], "activity.v1.1"},
+        "/localkv.sqlite:": {NEWEST["localkv"]},
+    }
     output(ini, "check")
 
 
