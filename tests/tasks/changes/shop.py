@@ -2,7 +2,7 @@
 
 from inspect import Signature, signature
 
-from sqlalchemy import JSON, Computed, ForeignKey, event, select
+from sqlalchemy import JSON, Computed, ForeignKey, event, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, column_property, mapped_column, relationship
 
 from tests.tasks.test_send_on_commit import in_session
@@ -44,6 +44,21 @@ class OrderLine(Base):
 
     order_id: Mapped[int] = mapped_column(ForeignKey(Order.id, ondelete="CASCADE"), primary_key=True)
     number: Mapped[int] = mapped_column(primary_key=True)
+
+
+class Page(Base):
+    """SQLAlchemy reloads `edits` during each flush."""
+
+    __tablename__ = "watched_pages"
+    __table_args__ = ({"implicit_returning": False},)
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    edits: Mapped[int | None] = mapped_column(onupdate=func.abs(1))
+
+    __mapper_args__ = {"eager_defaults": True}  # noqa: RUF012  for SQLAlchemy
+
+
+def page(page_id: int) -> None: ...
 
 
 def order(order_id: int) -> None: ...

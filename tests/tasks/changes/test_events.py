@@ -5,7 +5,7 @@ from sqlalchemy import event, update
 from sqlalchemy.orm import Session
 
 import qstore
-from tests.tasks.changes.shop import Gift, Order, OrderLine, in_shop, line, state
+from tests.tasks.changes.shop import Gift, Order, OrderLine, Page, in_shop, line, page, state
 
 
 @pytest.mark.parametrize(
@@ -149,4 +149,39 @@ def test_changed_composite_keys_orphans_and_cascades_count(shop):
     assert shop.commit() == [("line", 1, 7)]
     shop.session.delete(row)
     assert shop.commit() == [("line", 1, 2)]
+    assert shop.warnings() == []
+
+
+@in_shop
+def test_eager_defaults_hide_no_event(shop):
+    for name in ("created", "changed"):
+        shop.on(page, Page, name=name, **{name: True})
+    row = Page(id=1)
+    assert shop.commit(row) == [("created", 1)]
+    row.id = 2
+    assert shop.commit() == [("changed", 2)]
+    assert shop.warnings() == []
+
+
+@pytest.mark.filterwarnings("ignore:New instance .* conflicts with persistent instance")
+@in_shop
+def test_a_new_row_can_take_the_former_key_of_another_in_one_flush(shop):
+    shop.commit(row := Order(id=1))
+    for name in ("created", "changed", "deleted"):
+        shop.on(name=name, **{name: True})
+    shop.session.refresh(row)
+    row.id = 2
+    assert sorted(shop.commit(Order(id=1))) == [("changed", 2), ("created", 1)]
+
+
+@in_shop
+def test_an_integer_key_can_be_given_as_text(shop):
+    if shop.session.get_bind().driver == "asyncpg":
+        pytest.skip("asyncpg refuses text for an integer")
+    for name in ("created", "changed"):
+        shop.on(name=name, **{name: True})
+    shop.session.add(Order(id="30"))
+    shop.session.flush()
+    shop.session.get_one(Order, 30).total = 1
+    assert shop.commit() == [("created", 30)]
     assert shop.warnings() == []
