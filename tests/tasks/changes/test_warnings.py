@@ -121,6 +121,45 @@ def test_muted_outlasts_commits_and_covers_only_its_session(shop):
         shop.tasks.muted(shop.app.engine)
 
 
+@in_shop
+def test_earlier_changes_follow_their_rows_through_muted(shop):
+    shop.commit(moved := Order(id=1), gone := Order(id=2), other := Order(id=3))
+    shop.on(created=True, changed="state", deleted=True)
+    moved.state = gone.state = "paid"
+    with shop.tasks.muted(shop.session):
+        shop.session.delete(gone)
+        moved.id, other.state = 5, "paid"
+        shop.session.add(Order(id=4))
+    assert shop.commit() == [("order", 5)]
+    assert shop.warnings() == []
+
+
+@pytest.mark.parametrize("rolls_back", [False, True])
+@in_shop
+def test_changes_stay_muted_after_an_exception(shop, rolls_back):
+    def change():
+        shop.session.delete(rows[0])
+        rows[1].state = rows[2].state = "paid"
+        shop.session.add(rows[3])
+
+    rows = [Order(id=key) for key in range(1, 5)]
+    shop.commit(*rows[:3])
+    shop.on(created=True, changed=True, deleted=True)
+    with suppress(KeyError), shop.tasks.muted(shop.session):
+        change()
+        statements = shop.statements()
+        raise KeyError
+    assert statements == []
+    if rolls_back:
+        shop.session.rollback()
+        change()
+    rows[2].state = "shipped"
+    assert [key for _, key in shop.commit(Order(id=5))] == ([1, 2, 3, 4, 5] if rolls_back else [3, 5])
+    assert shop.stored(Order.state) == ["paid", "shipped", "new", "new"]
+    rows[3].state = "paid"
+    assert shop.commit() == [("order", 4)]
+
+
 def test_muted_takes_async_sessions(app):
     def note(text: str) -> None: ...
 
