@@ -262,3 +262,15 @@ def test_sent_and_drain_need_no_flush(shop):
     shop.tasks.drain(shop.session)
     assert shop.app.calls == ["first", "second"]
     assert shop.commit() == []
+
+
+def test_a_write_session_sends_one_call_after_its_last_flush(watched):
+    def number(*_):
+        if row.state == "new":
+            row.state = f"number {row.id}"
+
+    watched.tasks.on(Order, created=True, changed=True)(watched.task()(state))
+    with qstore.write_session(watched.sessions) as session:
+        event.listen(session, "after_flush_postexec", number)
+        session.add(row := Order(id=1, state="new"))
+    assert [each.payload["data"]["state"] for each in watched.waiting()] == ["number 1"]
