@@ -94,6 +94,20 @@ def test_the_arguments_are_checked_and_encoded_at_once(app: Application) -> None
     ]
 
 
+def test_a_call_that_replace_moves_goes_to_the_end_of_its_new_group(each_app: Application) -> None:
+    record = each_app.recorder()
+
+    def work(session: Session) -> None:
+        record.options(queue="orders", group="a", unique="key").send_on_commit(session, "old")
+        record.options(queue="orders", group="b").send_on_commit(session, "first")
+        record.options(queue="orders", group="b", unique="key", replace=True).send_on_commit(session, "second")
+        session.commit()
+
+    in_session(each_app, work)
+    each_app.drain()
+    assert each_app.calls == ["first", "second"]
+
+
 def test_the_options_apply_at_the_commit(each_app: Application) -> None:
     app = each_app
     record = app.recorder()
