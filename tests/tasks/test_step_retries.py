@@ -254,3 +254,14 @@ def test_drain_replays_only_at_the_first_sleep_after_a_caught_error(app):
         assert app.tasks.drain(session) == 1
 
     assert app.calls == ["run", "card", "run", "awake"]
+
+
+def test_the_log_of_a_retry_ends_with_its_step(app, caplog):
+    @workflow(app)
+    async def pay(flow):
+        await step_with(flow)("card", failing([], "card", ConnectionError("down")))
+
+    pay.send(app.engine)
+    app.drain()
+
+    assert "Retry: the step 'card' has failed at its attempt 1, and is tried again" in caplog.text
