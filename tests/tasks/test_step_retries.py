@@ -265,3 +265,33 @@ def test_the_log_of_a_retry_ends_with_its_step(app, caplog):
     app.drain()
 
     assert "Retry: the step 'card' has failed at its attempt 1, and is tried again" in caplog.text
+
+
+@pytest.mark.parametrize("has_options", [False, True])
+@pytest.mark.parametrize("in_task", [False, True])
+@pytest.mark.parametrize("is_unrelated", [False, True])
+def test_only_its_own_timeout_counts_as_the_error_of_a_step(app, has_options, in_task, is_unrelated):
+    app.is_async, notify = True, failing([], "notify", TimeoutError())
+
+    async def charge(scope):
+        app.calls.append("card")
+        scope.reschedule(0)
+        await asyncio.Event().wait()
+
+    @workflow(app, max_attempts=2)
+    async def pay(flow):
+        try:
+            async with asyncio.timeout(None) as timeout:
+                step = (step_with(flow, max_attempts=1) if has_options else flow.run)("card", charge, timeout)
+                await (asyncio.gather(step) if in_task else step)
+        except TimeoutError:
+            await flow.run("invoice", app.calls.append, "invoice")
+            if not is_unrelated:
+                raise
+        notify()
+
+    call = pay.send(app.engine)
+    app.drain()
+
+    assert app.calls == ["card", "invoice"] + ([] if is_unrelated or has_options else ["card"])
+    assert state_of(app, call) == ("succeeded" if is_unrelated else "dead")
