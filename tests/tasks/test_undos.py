@@ -298,3 +298,23 @@ def test_drain_undoes_a_cancelled_call(app):
 
         assert app.tasks.drain(session) == 0
         assert (notes_in(session), app.tasks.status(session, call).state) == (UNDONE, "cancelled")
+
+
+def test_the_replay_for_undos_ends_at_an_unfinished_sleep(app):
+    hotel = failing([], "hotel", LookupError())
+
+    async def then(flow):
+        try:
+            await flow.run("hotel", hotel)
+        except LookupError:
+            await flow.run("notify", int)  # no later run reaches this step
+            raise
+        await sleeps(flow)
+        app.calls.append("awake")
+
+    call = trip(app, then)
+    app.drain()
+    app.tasks.cancel(app.engine, call)
+    app.drain()
+
+    assert (app.calls, app.notes(), state_of(app, call)) == ([], UNDONE, "cancelled")
