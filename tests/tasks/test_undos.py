@@ -318,3 +318,38 @@ def test_the_replay_for_undos_ends_at_an_unfinished_sleep(app):
     app.drain()
 
     assert (app.calls, app.notes(), state_of(app, call)) == ([], UNDONE, "cancelled")
+
+
+def test_a_call_that_is_cancelled_in_its_last_step_commits_nothing_more(each_app):
+    app = each_app
+
+    async def then(flow):
+        await flow.run("hotel", cancel_from_task, app, call)
+        flow.note("confirmed")
+        await flow.commit()
+
+    call = trip(app, then)
+    app.drain()
+
+    assert (app.notes(), state_of(app, call)) == (UNDONE, "cancelled")
+
+
+@pytest.mark.parametrize("in_test", [False, True])
+def test_the_replay_of_an_undone_call_commits_nothing(app, in_test):
+    check = failing([], "check", qstore.Reject("no visa"))
+
+    async def then(flow):
+        check()
+        with flow.session.begin():
+            flow.note("confirmed")
+            flow.session.flush()
+
+    call = trip(app, then)
+    app.drain()
+    app.tasks.retry(app.engine, call)
+    if in_test:
+        with app.sessions.begin() as session, pytest.raises(qstore.Reject, match="no visa"):
+            app.tasks.drain(session)
+    app.drain()
+
+    assert (app.notes(), app.reasons()) == (UNDONE, ["no visa"])
