@@ -353,3 +353,27 @@ def test_the_replay_of_an_undone_call_commits_nothing(app, in_test):
     app.drain()
 
     assert (app.notes(), app.reasons()) == (UNDONE, ["no visa"])
+
+
+def test_an_async_undo_can_read_the_objects_that_the_task_has_loaded(app):
+    app.is_async = True
+    with app.sessions.begin() as session:
+        session.add(Note(id=7, text="order"))
+
+    @workflow(app, max_attempts=1)
+    async def travel(flow):
+        flow.session.sync_session.expire_on_commit = False
+        order = await flow.session.get_one(Note, 7)
+
+        async def undo(_):
+            app.calls.append((order.text, flow.session.in_transaction()))
+
+        await step_with(flow, undo=undo)("flight", int)
+        await sleeps(flow)
+
+    call = travel.send(app.engine)
+    app.drain()
+    app.tasks.cancel(app.engine, call)
+    app.drain()
+
+    assert (app.calls, state_of(app, call)) == ([("order", False)], "cancelled")
