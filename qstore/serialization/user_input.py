@@ -7,6 +7,8 @@ from typing import Any
 
 from qstore.errors import InvalidInput
 
+ADVICE = {"Extra data": ". Pass one value for each call", "Expecting value": '. Put text in double quotes: "yes"'}
+
 
 def parse_json(field: str, text: str) -> Any:
     """Parse one JSON value. InvalidInput if the text is something else."""
@@ -18,7 +20,6 @@ def parse_json(field: str, text: str) -> Any:
     except json.JSONDecodeError as error:
         if not text.strip():
             raise InvalidInput(field, "expected JSON, found nothing") from error
-        advice = ". Pass one value for each call" if error.msg == "Extra data" else ""
-        raise InvalidInput(field, f"expected JSON: {error}{advice}") from error
+        raise InvalidInput(field, f"expected JSON: {error}{ADVICE.get(error.msg, '')}") from error
     except ValueError as error:
         raise InvalidInput(field, "expected JSON, found a number with thousands of digits. Pass it as text") from error
