@@ -320,11 +320,17 @@ def test_the_replay_for_undos_ends_at_an_unfinished_sleep(app):
     assert (app.calls, app.notes(), state_of(app, call)) == ([], UNDONE, "cancelled")
 
 
-def test_a_call_that_is_cancelled_in_its_last_step_commits_nothing_more(each_app):
+@pytest.mark.parametrize("in_step", [True, False])
+def test_a_call_that_is_cancelled_in_or_after_its_last_step_commits_nothing_more(each_app, in_step):
     app = each_app
 
     async def then(flow):
-        await flow.run("hotel", cancel_from_task, app, call)
+        if in_step:
+            await flow.run("hotel", cancel_from_task, app, call)
+        elif app.is_async:
+            await asyncio.to_thread(app.tasks.cancel, app.engine, call)
+        else:
+            app.tasks.cancel(app.engine, call)
         flow.note("confirmed")
         await flow.commit()
 
