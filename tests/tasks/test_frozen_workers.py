@@ -1,0 +1,134 @@
+"""On PostgreSQL, a worker that freezes in its own transaction holds back few calls, and not for long."""
+
+import asyncio
+from contextlib import closing, nullcontext, suppress
+
+import pytest
+from sqlalchemy import NullPool, create_engine, text
+from sqlalchemy.exc import DBAPIError
+
+from qstore import Limit
+from qstore.backends.database import lock_waits
+from qstore.backends.sql import Statement
+from qstore.calls import limit_locks
+from qstore.calls.limit_locks import LimitLocks
+from qstore.errors import StoreBusy
+from qstore.localqueue import LocalQueueRepository
+from qstore.tasks import waking
+from qstore.tasks.admission import Admission
+from tests.conditions import wait_until
+from tests.databases import empty_database
+from tests.pgbouncer import pgbouncer
+
+no_worker = pytest.mark.parametrize("on_server", ["postgresql"], indirect=True)
+
+SHOW = "SHOW idle_in_transaction_session_timeout"
+
+
+@pytest.fixture
+def app(on_server, monkeypatch):
+    monkeypatch.setattr(limit_locks, "WAIT", 0.02)
+    monkeypatch.setattr(limit_locks, "WARN_AFTER", 0)
+    monkeypatch.setattr(limit_locks, "NO_WAIT_FOR", 3600)
+    monkeypatch.setattr(limit_locks, "_timed_out_at", {})
+    return on_server
+
+
+def idle_timeouts(tx):
+    """Return the setting in a transaction, after that has freed its locks, and after its end."""
+    with tx.atomic():
+        found = [*tx.rows(Statement(SHOW))]
+        tx.free_locks()
+        found += tx.rows(Statement(SHOW))
+    return [value for (value,) in (*found, *tx.rows(Statement(SHOW)))]
+
+
+@no_worker
+@pytest.mark.parametrize(
+    ("driver", "options"), [("psycopg", {}), ("psycopg", {"prepare_threshold": 0}), ("psycopg2", {})]
+)
+def test_own_transactions_have_an_idle_timeout_unless_a_shorter_one_is_set(app, driver, options):
+    for given, expected in {"0": "30s", "20s": "20s", "2min": "30s", "1d": "30s"}.items():
+        arguments = {**options, "options": f"-c idle_in_transaction_session_timeout={given}"}
+        engine = create_engine(app.engine.url.set(drivername=f"postgresql+{driver}"), connect_args=arguments)
+        for _ in range(7):  # psycopg prepares a statement that has run five times
+            assert app.tasks.repository(engine, "default")._database.write(idle_timeouts) == [expected, expected, given]
+        engine.dispose()
+
+
+@no_worker
+def test_asyncpg_opened_stores_and_ticks_have_the_idle_timeout_but_not_the_applications_session(app, tmp_path):
+    async def with_asyncpg():
+        async with app.async_engine() as engine:
+            return await app.tasks.repository(engine, "default")._sync._database.write(idle_timeouts)
+
+    assert asyncio.run(with_asyncpg()) == ["30s", "30s", "0"]
+    with empty_database("postgresql", tmp_path) as empty, closing(LocalQueueRepository.open(empty.url)) as queue:
+        assert queue._database.write(idle_timeouts) == ["30s", "30s", "0"]
+    with app.sessions() as session:
+        assert app.tasks.repository(session, "default")._database.write(idle_timeouts) == ["0"] * 3
+        lock_waits.limit_lock_waits(session, 1, may_idle=True)
+        assert session.scalar(text(SHOW)) == "0"
+        lock_waits.limit_lock_waits(session, 1)
+        assert session.scalar(text(SHOW)) == "30s"
+
+
+@no_worker
+@pytest.mark.parametrize("route", [nullcontext, pgbouncer])
+def test_the_server_frees_the_lock_of_a_frozen_worker(app, monkeypatch, route):
+    monkeypatch.setattr(lock_waits, "IDLE_TIMEOUT", 1)
+
+    def is_free():
+        with suppress(StoreBusy), app.sessions() as session:
+            return LimitLocks(app.tasks.call_stores(session)).take("key")
+
+    def freeze_once(stores):
+        if not app.calls:
+            app.calls.append(LimitLocks(stores).take("key"))
+            wait_until(is_free)
+
+    with route(app.engine.url) as url, suppress(DBAPIError):
+        engine = create_engine(url, poolclass=NullPool, connect_args={"prepare_threshold": None})
+        app.tasks.call_stores(engine).transaction(freeze_once)
+    assert app.calls == [True]
+
+
+@pytest.mark.parametrize("limit", [Limit(at_once=1), Limit(rate=100, period=1)])
+def test_a_locked_limit_holds_back_only_its_own_calls_and_keeps_their_order(app, caplog, limit):
+    limited, other = (app.recorder(name=name, limit=limit) for name in ("limited", "other"))
+    limited.send_many(app.engine, [{"value": value} for value in range(4)])
+    other.send(app.engine, "other")
+    with app.sessions() as frozen:
+        LimitLocks(app.tasks.call_stores(frozen)).take(limited.task_limits[0].prefix)
+        assert frozen.scalar(text("SHOW lock_timeout")) != "20ms"
+        app.drain(concurrency=1)
+        assert app.calls == ["other"]
+    app.drain(concurrency=1)
+    assert app.calls == ["other", 0, 1, 2, 3]
+    assert caplog.text.count("has locked their limit") == 1
+
+
+@no_worker
+def test_a_lock_timeout_in_a_poll_holds_back_neither_the_sweep_nor_ticks(app, monkeypatch):
+    monkeypatch.setattr(waking, "wake_due", lambda stores, _: stores.transaction(lambda it: LimitLocks(it).take("key")))
+    monkeypatch.setattr(waking.Waker, "sweep", lambda *_, **__: app.calls.append("sweep"))
+    monkeypatch.setattr(waking.DueTicks, "send", lambda *_: app.calls.append("ticks") or 0)
+    with app.sessions() as frozen:
+        LimitLocks(app.tasks.call_stores(frozen)).take("key")
+        waking.Waker(app.tasks)(app.engine)
+    assert app.calls == ["sweep", "ticks"]
+
+
+@no_worker
+def test_the_log_names_a_lost_connection_plainly(app, monkeypatch, caplog):
+    def fail(*_):
+        raise DBAPIError("SELECT something", None, OSError("closed"))
+
+    monkeypatch.setattr(Admission, "enter", fail)
+    monkeypatch.setattr(waking.Waker, "__call__", fail)
+    app.recorder(limit=Limit(at_once=1)).send(app.engine)
+    with app.running():
+        wait_until(lambda: "is postponed" in caplog.text and "parked calls failed" in caplog.text)
+    assert "the store has failed before its task 'record' began: closed" in caplog.text
+    assert "SELECT something" not in caplog.text
+    assert "periodic function" not in caplog.text
