@@ -1,0 +1,70 @@
+"""On PostgreSQL, the commit of a task waits for as long as an open transaction has locked its call."""
+
+import threading
+import time
+
+import pytest
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+
+from qstore.backends.checkouts import Checkouts
+from qstore.worker.store.long_locks import LongLocks
+from tests.conditions import wait_until
+from tests.tasks.application import BOTH_KINDS, Note
+
+pytestmark = pytest.mark.slow
+
+WAITING = text(
+    "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'transactionid'"
+    " AND query_start < pg_catalog.clock_timestamp() - interval '0.3 s'"
+)
+
+
+def commit_during_open_cancel(app, queue, *, atomic, lock_timeout=0, meanwhile=lambda: None):
+    is_locked = threading.Event()
+
+    @app.task(queue=queue, atomic=atomic, max_attempts=1)
+    def write(session: Session) -> None:
+        session.execute(text(f"SET LOCAL lock_timeout = {lock_timeout}"))
+        app.calls.append("started")
+        is_locked.wait(60)
+        session.add(Note(text="written"))
+        session.commit()
+
+    def is_waiting():
+        with app.engine.connect() as connection:
+            return connection.scalar(WAITING)
+
+    call = write.send(app.engine)
+    with app.running(visibility=1000), app.sessions() as request:
+        wait_until(lambda: app.calls)
+        app.tasks.cancel(request, call)
+        is_locked.set()
+        wait_until(is_waiting)
+        meanwhile()
+        request.rollback()
+        wait_until(lambda: not app.waiting(queue))
+    assert (app.reasons(queue), app.calls, app.notes()) == ([], ["started"], ["written"])
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+@pytest.mark.parametrize("atomic", [True, False])
+def test_a_commit_outlasts_the_lock_timeout(on_server, queue, atomic):
+    commit_during_open_cancel(on_server, queue, atomic=atomic, lock_timeout=20)
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+@pytest.mark.parametrize("atomic", [True, False])
+def test_a_wait_for_a_lock_is_no_silence_of_the_server(on_server, monkeypatch, queue, atomic):
+    monkeypatch.setattr("qstore.worker.store.long_locks.SLOW_COMMIT", 0.01)
+    rounds, ended, end_silent, watch = [], [], Checkouts.end_silent, LongLocks.watch
+    monkeypatch.setattr(LongLocks, "watch", lambda self: rounds.append(watch(self)))
+
+    def reach_the_limit():
+        began = time.monotonic()
+        rounds.clear()
+        wait_until(lambda: len(rounds) > 3)
+        monkeypatch.setattr(Checkouts, "end_silent", lambda self, _: ended.append(end_silent(self, began)) or 0)
+        wait_until(lambda: ended)
+
+    commit_during_open_cancel(on_server, queue, atomic=atomic, meanwhile=reach_the_limit)
