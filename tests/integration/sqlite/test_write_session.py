@@ -265,12 +265,15 @@ def test_unsupported_binds_are_refused(host: HostDatabase, mode: str) -> None:
 
 @each_mode
 @pytest.mark.parametrize("lazy", [False, True])
-def test_a_listener_of_before_commit_sees_the_new_objects(host, mode, lazy):
+def test_a_listener_of_before_commit_runs_after_the_flush(host, mode, lazy):
     sessions = sessionmaker(host.engine)
+
+    flushed = []
+    event.listen(sessions, "after_flush", lambda session, _: flushed.extend(session.new))
 
     @event.listens_for(sessions, "before_commit")
     def audit(session):
-        session.add_all([Order(name=f"saw {each.name}") for each in session.new])
+        session.add_all([Order(name=f"saw {each.name}") for each in flushed])
 
     with write_session(sessions, lazy=lazy) as session:
         session.add(Order(name="order"))
