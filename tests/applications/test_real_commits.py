@@ -255,7 +255,7 @@ def test_flask_middleware_gets_the_session_of_its_task(site, atomic, has_context
 
 @pytest.mark.parametrize("habit", ["context", "remove first", "remove last"])
 @pytest.mark.parametrize("atomic", [True, False])
-def test_flask_rows_are_committed_or_the_call_fails(site, atomic, habit):
+def test_flask_rows_are_committed_or_reported(site, atomic, habit, caplog):
     session = site.db.session
     actions = [
         lambda: (session.add(site.Note(id=0)), session.commit()),
@@ -279,7 +279,10 @@ def test_flask_rows_are_committed_or_the_call_fails(site, atomic, habit):
     drain_flask(site)
     dead = {it.arguments["id"]: "uncommitted changes" in it.error for it in site.tasks.find(site.engine, state="dead")}
     is_kept = habit == ("remove last" if atomic else "remove first")
-    assert (site.notes(), dead) == (([0, 1, 2], {}) if is_kept else ([0], {1: True, 2: True}))
+    is_dropped = habit == "remove last" and not atomic
+    assert site.notes() == ([0, 1, 2] if is_kept else [0])
+    assert dead == ({} if is_kept or is_dropped else {1: True, 2: True})
+    assert ("has dropped uncommitted changes" in caplog.text) == is_dropped
 
 
 def test_flask_rows_are_not_lost_in_silence_at_a_sleep(site):

@@ -70,7 +70,7 @@ def test_changes_that_an_async_error_handler_leaves_in_its_scope_make_a_dead_let
 
 
 @pytest.mark.parametrize("atomic", [True, False])
-def test_rows_that_an_error_handler_adds_and_drops_with_remove_make_a_dead_letter(app, atomic):
+def test_rows_that_an_error_handler_adds_and_drops_with_remove_get_a_warning(app, atomic, caplog):
     scoped = scoped_session(app.sessions)
 
     @app.tasks.task(atomic=atomic, max_attempts=1)
@@ -84,6 +84,25 @@ def test_rows_that_an_error_handler_adds_and_drops_with_remove_make_a_dead_lette
                 getattr(scoped, end)()
             scoped.remove()
 
-    calls = [work.send(app.engine, end) for end in ("connection", "flush", "commit", "rollback", "nothing")]
+    for end in ("connection", "flush", "commit", "rollback", "nothing"):
+        caplog.clear()
+        work.send(app.engine, end)
+        assert app.tasks.worker(scoped).drain() == 1
+        assert ("has dropped uncommitted changes" in caplog.text) == (end in ("connection", "flush"))
+
+
+def test_a_task_can_skip_a_bad_row_with_remove(app):
+    scoped = scoped_session(app.sessions)
+
+    @app.tasks.task(atomic=False)
+    def work() -> None:
+        for text in "1x2":
+            with suppress(ValueError):
+                scoped.add(note := Note())
+                note.text = str(int(text))
+                scoped.commit()
+            scoped.remove()
+
+    work.send(app.engine)
     app.tasks.worker(scoped).drain()
-    assert [app.tasks.status(app.engine, call).error for call in calls] == [LOST_CHANGES] * 2 + [None] * 3
+    assert (app.notes(), app.reasons()) == (["1", "2"], [])

@@ -104,7 +104,7 @@ def test_an_atomic_task_with_a_second_scoped_session_gets_a_warning(app, caplog,
     assert ("the task job has got a second session" in caplog.text) == (habit in ("scope", "remove"))
 
 
-def test_removing_an_async_scoped_session_with_changes_fails_the_call(app):
+def test_removing_an_async_scoped_session_with_changes_gets_a_warning(app, caplog):
     async def drain():
         async with app.async_engine() as engine:
             scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
@@ -119,4 +119,4 @@ def test_removing_an_async_scoped_session_with_changes_fails_the_call(app):
             await app.tasks.worker(scoped, queues=["default"]).drain()
 
     asyncio.run(drain())
-    assert (app.notes(), ["uncommitted changes" in each for each in app.reasons()]) == (["commit"], [True])
+    assert (app.notes(), app.reasons(), caplog.text.count("dropped uncommitted changes")) == (["commit"], [], 1)
