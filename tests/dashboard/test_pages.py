@@ -261,3 +261,8 @@ def test_backticks_in_a_finding_do_not_reveal_hidden_values(shop):
     assert "[parameters: (hidden)" in hidden.text
     assert "visa" not in hidden.source
     assert "4111" not in hidden.source
+
+
+def test_a_finding_about_the_database_has_its_short_name(shop):
+    page = shop.overview([Problem("write lock", "the file is locked", subject=shop.engine.url.database)])
+    assert "<strong>shop.sqlite</strong>" in page.source

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from datetime import datetime
 
+from qstore.backends.database.errors import display_name
 from qstore.dashboard.pages.status import Status, read_statuses
 from qstore.dashboard.rendering import render, url
 from qstore.dashboard.visit import Visit
@@ -53,6 +55,8 @@ def find_concerns(visit: Visit, statuses: list[Status], now: datetime) -> list[C
         held = [each for each in earlier if each.queue == status.name and _holds(visit, each, facts)]
         concerns += [_in_words(each, status.name) for each in quick_problems(facts) + held]
     names = {str(place): place.name for place in visit.view.places}
+    for engine in {place.engine for place in visit.view.places}:
+        names[display_name(engine)] = os.path.basename(engine.url.database or "database")
     return concerns + [_in_words(each, names.get(each.subject, each.subject)) for each in earlier if not each.queue]
 
 
