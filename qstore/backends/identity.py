@@ -34,13 +34,15 @@ def default_identity(engine: Engine) -> Identity:
 
 
 @contextmanager
-def acting_as(connection: Connection, wanted: Identity, *, keeps_path: bool = False) -> Iterator[bool]:
+def acting_as(
+    connection: Connection, wanted: Identity, *, keeps_path: bool = False, found: Identity | None = None
+) -> Iterator[bool]:
     """Switch to the role and `search_path` of `wanted` for a block. Yields whether they differ from the present ones.
 
     Afterwards the earlier settings are restored, so that deferred triggers see them. After an error, the caller has to
-    roll back. `keeps_path`: append the wanted `search_path` to the present one.
+    roll back. `keeps_path`: append the wanted `search_path` to the present one. `found`: the present settings.
     """
-    if (found := identity_of(connection)) == wanted:
+    if (found := found or identity_of(connection)) == wanted:
         yield False
         return
     if keeps_path:

@@ -7,20 +7,23 @@ from contextlib import contextmanager
 
 from sqlalchemy import Connection, text
 
-READ = "SELECT current_setting('lock_timeout'), current_setting('statement_timeout')"
+from qstore.backends import identity
+
+TIMEOUTS = "current_setting('lock_timeout'), current_setting('statement_timeout')"
 
 SET_LOCAL = text("SELECT set_config('lock_timeout', :lock, true), set_config('statement_timeout', :statement, true)")
 
 
-def has_timeouts(connection: Connection) -> bool:
-    """Whether PostgreSQL would end a long wait for a lock on this connection."""
-    return any(each != "0" for each in connection.exec_driver_sql(READ).one())
+def identity_and_timeouts(connection: Connection) -> tuple[identity.Identity, bool]:
+    """Read a connection's identity, and whether PostgreSQL would end a long wait for a lock, in one round trip."""
+    role, search_path, *timeouts = connection.exec_driver_sql(f"{identity.READ}, {TIMEOUTS}").one()
+    return identity.Identity(role, search_path), any(each != "0" for each in timeouts)
 
 
 @contextmanager
 def without_timeouts(connection: Connection) -> Iterator[None]:
     """Turn both timeouts off for a block. After an error, the caller has to roll back."""
-    lock, statement = connection.exec_driver_sql(READ).one()
+    lock, statement = connection.exec_driver_sql(f"SELECT {TIMEOUTS}").one()
     connection.execute(SET_LOCAL, {"lock": "0", "statement": "0"})
     yield
     connection.execute(SET_LOCAL, {"lock": lock, "statement": statement})

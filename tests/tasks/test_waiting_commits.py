@@ -25,6 +25,8 @@ def commit_during_open_cancel(app, queue, *, atomic, lock_timeout=0, meanwhile=l
 
     @app.task(queue=queue, atomic=atomic, max_attempts=1)
     def write(session: Session) -> None:
+        session.add(Note(text="without a timeout"))
+        session.commit()
         session.execute(text(f"SET LOCAL lock_timeout = {lock_timeout}"))
         app.calls.append("started")
         is_locked.wait(60)
@@ -44,7 +46,7 @@ def commit_during_open_cancel(app, queue, *, atomic, lock_timeout=0, meanwhile=l
         meanwhile()
         request.rollback()
         wait_until(lambda: not app.waiting(queue))
-    assert (app.reasons(queue), app.calls, app.notes()) == ([], ["started"], ["written"])
+    assert (app.reasons(queue), app.calls, app.notes()) == ([], ["started"], ["without a timeout", "written"])
 
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)
