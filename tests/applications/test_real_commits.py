@@ -290,12 +290,13 @@ def test_flask_rows_are_not_lost_in_silence_at_a_sleep(site):
     def write():
         with site.app.app_context():
             steps.run("add", lambda: site.db.session.add(site.Note(id=1)))
+            site.db.session.add(site.Note(id=2))
             steps.sleep("pause", 3600)
 
     sent = write.send(site.engine)
     drain_flask(site)
     status = site.tasks.status(site.engine, sent)
-    assert status.state == "dead"
+    assert (status.state, site.notes()) == ("dead", [1])
     assert "uncommitted changes" in status.error
 
 
