@@ -313,3 +313,20 @@ def test_flask_view_is_warned_of_a_lost_send_unless_it_fails(site, caplog, monke
         with site.app.app_context():
             site.app.test_client().get(f"/{divisor}")
         assert caplog.text.count("the call of deliver") == divisor
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_a_test_keeps_its_flask_session_if_a_drained_task_removes_it(site, atomic):
+    session = site.db.session
+
+    @site.tasks.task(atomic=atomic)
+    def write():
+        session.add(site.Note(id=1))
+        session.commit()
+        session.remove()
+
+    with session():
+        write.send(session)
+        site.tasks.drain(session)
+        session.commit()
+    assert site.notes() == [1]
