@@ -173,6 +173,28 @@ def test_a_replay_that_misses_an_undo_names_its_step(each_app):
     assert (app.notes(), state_of(app, call)) == (UNDONE, "cancelled")
 
 
+def test_a_new_step_that_hides_an_undo_is_named(app):
+    names = ["flight"]
+
+    @app.tasks.task(atomic=False)
+    def book() -> None:
+        for name in names:
+            steps.options(undo=app.calls.append).run(name, str, name)
+        steps.sleep("pause", 60)
+
+    call = book.send(app.engine)
+    app.drain()
+    names.insert(0, "visa")
+    app.tasks.cancel(app.engine, call)
+    app.drain()
+    assert "ended at 'visa'" in app.reasons()[0]
+
+    names.reverse()
+    app.tasks.retry(app.engine, call)
+    app.drain()
+    assert (app.calls, state_of(app, call)) == (["flight"], "cancelled")
+
+
 def test_a_call_that_dies_before_its_stored_steps_can_go_on(app):
     call = trip(app, sleeps, first=lambda: app.calls and no_rooms())
     app.drain()
