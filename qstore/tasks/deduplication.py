@@ -39,7 +39,8 @@ def take_key(stores: CallStores, message: OutgoingMessage) -> Sent | None:
     if period is None:
         id = localkv.increment(message.key, 0)
         for key in _former_keys(message):  # old code must not give newer arguments to a call that this send supersedes
-            localkv.increment(key, 0)  # takes the lock, also of a missing key
+            if localkv.increment(key, 0):  # takes the lock, also of a missing key
+                id = 0  # old code has sent a call since, which only a call with a higher id can supersede
             localkv.delete(key)
         holder = _holder(stores, message, id) if id else None
         if holder is None or (message.options.replace and not _replace(stores, holder, message)):

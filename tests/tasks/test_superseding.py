@@ -156,3 +156,13 @@ def test_a_later_send_under_the_former_name_is_a_new_call(app):
     assert edit(app, index, "Final").ref != old.ref
     renamed.drain(concurrency=1)
     assert renamed.calls == ["Better", "Final"]
+
+
+def test_old_and_new_code_send_in_turn_after_a_renaming(app):
+    index, renamed = indexer(app, list), app.next_release()
+    reindex = indexer(renamed, list, name="reindex", former_names=["index"])
+    edit(renamed, reindex, "Draft")
+    edit(app, index, "Better")
+    edit(renamed, reindex, "Final")
+    renamed.drain(concurrency=1)
+    assert renamed.calls == ["Draft", "Final"]
