@@ -112,7 +112,7 @@ def test_a_locked_limit_holds_back_only_its_own_calls_and_keeps_their_order(app,
 def test_a_lock_timeout_in_a_poll_holds_back_neither_the_sweep_nor_ticks(app, monkeypatch):
     monkeypatch.setattr(waking, "wake_due", lambda stores, _: stores.transaction(lambda it: LimitLocks(it).take("key")))
     monkeypatch.setattr(waking.Waker, "sweep", lambda *_, **__: app.calls.append("sweep"))
-    monkeypatch.setattr(waking.DueTicks, "send", lambda *_: app.calls.append("ticks") or 0)
+    monkeypatch.setattr("qstore.tasks.waking.DueTicks.send", lambda *_: app.calls.append("ticks") or 0)
     with app.sessions() as frozen:
         LimitLocks(app.tasks.call_stores(frozen)).take("key")
         waking.Waker(app.tasks)(app.engine)

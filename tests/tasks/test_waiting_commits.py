@@ -66,7 +66,7 @@ def test_a_wait_for_a_lock_is_no_silence_of_the_server(on_server, monkeypatch, q
         began = time.monotonic()
         rounds.clear()
         wait_until(lambda: len(rounds) > 3)
-        monkeypatch.setattr(Checkouts, "end_silent", lambda self, _: ended.append(end_silent(self, began)) or 0)
+        monkeypatch.setattr(Checkouts, "end_silent", lambda self, _: ended.append(end_silent(self, began)) or 0)  # type: ignore[func-returns-value]  # a spy
         wait_until(lambda: ended)
 
     commit_during_open_cancel(on_server, queue, atomic=atomic, meanwhile=reach_the_limit)

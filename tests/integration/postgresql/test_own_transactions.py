@@ -44,7 +44,9 @@ def test_a_cancelled_begin_waits_for_no_further_statement(server, monkeypatch):
     statements = []
 
     async def stay_silent(*_):
-        asyncio.current_task().cancel()
+        task = asyncio.current_task()
+        assert task is not None
+        task.cancel()
         await asyncio.Event().wait()
 
     async def use(engine):
