@@ -1,11 +1,13 @@
 """`tasks.sent` and `tasks.drain`, for the tests of applications."""
 
 import asyncio
+from contextlib import nullcontext, suppress
 from decimal import Decimal
 from uuid import UUID
 
 import pytest
-from sqlalchemy import create_engine, update
+from sqlalchemy import create_engine, text, update
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
@@ -107,6 +109,32 @@ def test_commit_and_rollback_of_a_task_stay_inside_the_test(each_database: Appli
             app.tasks.drain(session)
             assert notes_in(session) == ["of the test", "committed", "left"]
     assert (app.notes(), app.waiting()) == ([], [])
+
+
+@pytest.mark.parametrize("kind", ["atomic", "not atomic", "step"])
+def test_the_session_stays_usable_after_a_task_has_swallowed_a_sql_error(each_database: Application, kind: str) -> None:
+    app, aborts = each_database, each_database.engine.name == "postgresql"
+
+    def swallow(session: Session) -> None:
+        session.add(Note(text="of the task"))
+        session.flush()
+        with suppress(DBAPIError):
+            session.execute(text("SELECT missing"))
+
+    @app.task(atomic=kind == "atomic")
+    def write(session: Session) -> None:
+        if kind == "step":
+            qstore.steps.run("swallow", swallow, session)
+        else:
+            swallow(session)
+
+    with app.sessions.begin() as session:
+        write.send(session)
+        session.add(Note(text="of the test"))
+        with pytest.raises(DBAPIError, match="aborted") if aborts else nullcontext():
+            app.tasks.drain(session)
+    expected = (["of the test"], 1) if aborts else (["of the test", "of the task"], 0)
+    assert (app.notes(), len(app.waiting())) == expected
 
 
 @pytest.mark.parametrize("atomic", [True, False])
