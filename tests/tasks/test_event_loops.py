@@ -1,0 +1,33 @@
+"""Async tasks with eager asyncio tasks, and under the cancellations of anyio and of an event loop that ends."""
+
+import asyncio
+
+import pytest
+from sqlalchemy.ext.asyncio import async_sessionmaker
+
+from qstore import steps
+from tests.tasks.workflows import state_of
+
+
+@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
+def test_a_worker_runs_and_cancels_tasks_with_the_eager_task_factory(app, time_out):
+    @app.tasks.task(atomic=False, max_attempts=1)
+    async def hang() -> None:
+        await asyncio.sleep(0)
+        await steps.run_async("note", app.calls.append, "step")
+        time_out()
+        try:
+            await asyncio.sleep(30)
+        except asyncio.CancelledError:
+            app.calls.append("cancelled")
+            raise
+
+    async def run():
+        asyncio.get_running_loop().set_task_factory(vars(asyncio)["eager_task_factory"])
+        async with app.async_engine() as engine:
+            await app.tasks.worker(async_sessionmaker(engine)).drain()
+
+    sent = hang.send(app.engine)
+    asyncio.run(run())
+
+    assert (app.calls, state_of(app, sent)) == (["step", "cancelled"], "dead")
