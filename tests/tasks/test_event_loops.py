@@ -2,9 +2,12 @@
 
 import asyncio
 
+import anyio
 import pytest
+from sqlalchemy import select
 from sqlalchemy.ext.asyncio import async_sessionmaker
 
+import qstore
 from qstore import steps
 from tests.tasks.workflows import state_of
 
@@ -31,3 +34,28 @@ def test_a_worker_runs_and_cancels_tasks_with_the_eager_task_factory(app, time_o
     asyncio.run(run())
 
     assert (app.calls, state_of(app, sent)) == (["step", "cancelled"], "dead")
+
+
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_a_step_that_anyio_times_out_is_rolled_back_and_counted(app, attempts):
+    app.is_async = True
+    run = steps.run_async if attempts == 1 else steps.options(max_attempts=attempts).run_async
+
+    async def slow(scope):
+        await qstore.current_session().execute(select(1))
+        app.calls.append("slow")
+        scope.deadline = 0
+        await asyncio.Event().wait()
+
+    @app.tasks.task(atomic=False, max_attempts=1, retry_delay=0)
+    async def ask() -> None:
+        try:
+            with anyio.fail_after(3600) as scope:
+                await run("slow", slow, scope)
+        except TimeoutError:
+            await steps.run_async("fallback", app.calls.append, "fallback")
+
+    sent = ask.send(app.engine)
+    app.drain()
+
+    assert (app.calls, state_of(app, sent)) == (["slow"] * attempts + ["fallback"], "succeeded")
