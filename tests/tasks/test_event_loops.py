@@ -59,3 +59,23 @@ def test_a_step_that_anyio_times_out_is_rolled_back_and_counted(app, attempts):
     app.drain()
 
     assert (app.calls, state_of(app, sent)) == (["slow"] * attempts + ["fallback"], "succeeded")
+
+
+def test_a_cancellation_of_the_workers_own_asyncio_tasks_is_no_error_of_a_step(app):
+    async def hotel():
+        app.calls.append("hotel")
+        if len(app.calls) == 1:
+            own = asyncio.current_task()
+            [parent] = [each for each in asyncio.all_tasks() if getattr(each, "_fut_waiter", None) is own]
+            parent.cancel()  # as the end of `asyncio.run` does
+            await asyncio.Event().wait()
+
+    @app.tasks.task(atomic=False, retry_on=ConnectionError)
+    async def book() -> None:
+        await steps.options(undo=app.calls.append).run_async("flight", lambda: "undone")
+        await steps.run_async("hotel", hotel)
+
+    app.is_async, sent = True, book.send(app.engine)
+    app.drain()
+
+    assert (app.calls, state_of(app, sent)) == (["hotel", "hotel"], "succeeded")
