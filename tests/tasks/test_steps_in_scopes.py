@@ -1,6 +1,7 @@
 """Steps of a task that opens scopes of its own, such as Flask's application contexts."""
 
 import asyncio
+import threading
 from contextlib import contextmanager, suppress
 
 import pytest
@@ -117,3 +118,27 @@ def test_a_step_that_has_lost_changes_in_its_scope_runs_again_whatever_the_task_
     app.tasks.retry(app.engine, call)
     app.tasks.worker(site.session).drain()
     assert (app.notes(), app.reasons()) == (["1", "2"], [])
+
+
+def test_a_call_does_not_close_the_session_of_another_call_in_a_shared_scope(app):
+    site, has_ended = Site(app), threading.Event()
+
+    @app.tasks.task(atomic=False)
+    def slow() -> None:
+        session = site.session()
+        session.connection()
+        quick.send(app.engine)
+        assert has_ended.wait(60)
+        app.calls.append(session.in_transaction())
+
+    @app.tasks.task
+    def quick() -> None:
+        app.calls.append("quick")
+
+    def on_event(event):
+        if event.name == "succeeded":
+            has_ended.set()
+
+    slow.send(app.engine)
+    app.tasks.worker(site.session, concurrency=2, on_event=on_event).drain()
+    assert app.calls == ["quick", True]
