@@ -112,7 +112,6 @@ ENDS: dict[str, Callable[[Store], Awaitable[None]]] = {
 
 
 async def main(end: str, store: str, directory: str) -> None:
-    asyncio.get_running_loop().slow_callback_duration = 60  # the machine may be busy
     it = await STORES[store](directory)
     KEPT.append(it)
     await ENDS[end](it)
@@ -122,4 +121,6 @@ if __name__ == "__main__":
     signal.signal(
         signal.SIGINT, signal.default_int_handler
     )  # Python does not install this handler in a background process
+    # On a busy machine, each event loop would warn of slow callbacks.
+    logging.getLogger("asyncio").addFilter(lambda record: not str(record.msg).startswith("Executing "))
     asyncio.run(main(*sys.argv[1:]))
