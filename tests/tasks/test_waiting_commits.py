@@ -9,6 +9,7 @@ from sqlalchemy.orm import Session
 
 from qstore.backends.checkouts import Checkouts
 from qstore.worker.store.long_locks import LongLocks
+from qstore.worker.store.queue import Queue
 from tests.conditions import wait_until
 from tests.tasks.application import BOTH_KINDS, Note
 
@@ -70,3 +71,31 @@ def test_a_wait_for_a_lock_is_no_silence_of_the_server(on_server, monkeypatch, q
         wait_until(lambda: ended)
 
     commit_during_open_cancel(on_server, queue, atomic=atomic, meanwhile=reach_the_limit)
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_one_statement_checks_all_waiting_commits(on_server, monkeypatch, queue):
+    """On an overloaded worker, a statement for each commit would delay the renewals until the leases expire."""
+    app, is_locked, found, locked_among = on_server, threading.Event(), [], Queue.locked_among
+
+    def spy(self, ids):
+        found.append(locked_among(self, ids))
+        return found[-1]
+
+    @app.task(queue=queue, **({"group": "name"} if queue == BOTH_KINDS[1] else {}))
+    def write(session: Session, name: str) -> None:
+        app.calls.append(name)
+        is_locked.wait(60)
+        session.add(Note(text=name))
+
+    monkeypatch.setattr("qstore.worker.store.long_locks.SLOW_COMMIT", 0.01)
+    monkeypatch.setattr(Queue, "locked_among", spy)
+    calls = [write.send(app.engine, name) for name in "abc"]
+    with app.running(visibility=1000, concurrency=3), app.sessions() as request:
+        wait_until(lambda: len(app.calls) == 3)
+        for call in calls[:2]:
+            app.tasks.cancel(request, call)
+        is_locked.set()
+        wait_until(lambda: {call.id for call in calls[:2]} in found)
+        request.rollback()
+        wait_until(lambda: sorted(app.notes()) == ["a", "b", "c"])
