@@ -1,11 +1,13 @@
 """On PostgreSQL, the commit of a task waits for as long as an open transaction has locked its call."""
 
+import asyncio
 import threading
 import time
 
 import pytest
 from sqlalchemy import text
 from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only
 
 from qstore.backends.checkouts import Checkouts
 from qstore.worker.store.long_locks import LongLocks
@@ -82,9 +84,11 @@ def test_one_statement_checks_all_waiting_commits(on_server, monkeypatch, queue)
         found.append(locked_among(self, ids))
         return found[-1]
 
-    @app.task(queue=queue, **({"group": "name"} if queue == BOTH_KINDS[1] else {}))
+    @app.task(queue=queue, **({"group": "name"} if queue == "orders" else {}))
     def write(session: Session, name: str) -> None:
         app.calls.append(name)
+        if app.is_async:
+            await_only(asyncio.to_thread(is_locked.wait, 60))
         is_locked.wait(60)
         session.add(Note(text=name))
 
