@@ -17,7 +17,7 @@ import qstore
 from qstore import steps
 
 QUEUES = ("plain", "ordered")
-LEASE = 6
+LEASE = 12
 PATIENCE = 60
 THREADS = 20
 """For each queue. A touched call keeps its thread while it commits, so there are more threads than such calls."""
