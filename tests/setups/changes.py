@@ -86,6 +86,7 @@ def changes_by_tasks(app):
     @app.task(atomic=False, max_attempts=1)
     def deliver(session: Session, parcel_id: int) -> None:
         def release(_: None) -> None:
+            app.work(session, "released the van")  # first: on SQLite, a write after a read can conflict
             move(app, session, parcel_id, "released")
 
         app.step("book", book, session, parcel_id, undo=release)
@@ -95,7 +96,7 @@ def changes_by_tasks(app):
         done(pack.schedule(session, "box", cron="@yearly"))
         done(pack.run_schedule(session, "box"))
     app.drain()
-    app.expect("packed", "booked a van", "noticed 3 booked", "noticed 3 released")
+    app.expect("packed", "booked a van", "released the van", "noticed 3 booked", "noticed 3 released")
     assert done(pack.unschedule(app.engine, "box"))
     [call] = app.find(task=deliver, state="dead")
     assert done(app.tasks.cancel(app.engine, call.ref))
