@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import subprocess
 import sys
@@ -25,13 +26,15 @@ def test_code_blocks_pass_mypy_strict(page: Path, tmp_path: Path) -> None:
     for file, code in files.items():
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(code, encoding="utf-8")
-    # From the root of the project, mypy uses its cache.
-    done = subprocess.run(
-        [sys.executable, "-m", "mypy", "--strict", "--explicit-package-bases", *files],
-        cwd=ROOT,
-        env={**os.environ, "MYPYPATH": str(tmp_path)},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    # From the root of the project, mypy uses its cache. The pages take turns, because their modules share names.
+    with (ROOT / "pyproject.toml").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        done = subprocess.run(
+            [sys.executable, "-m", "mypy", "--strict", "--explicit-package-bases", *files],
+            cwd=ROOT,
+            env={**os.environ, "MYPYPATH": str(tmp_path)},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
     assert done.returncode == 0, done.stdout + done.stderr
