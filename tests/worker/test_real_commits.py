@@ -45,8 +45,9 @@ def test_commits_stay_and_the_rest_commits_with_the_ack(shop):
 
     def handle(session, message):
         add(session, message.attempt)
+        connection = session.connection()
         session.commit()
-        seen.append((shop.effects(), session.get_bind().pool.checkedout()))
+        seen.append((shop.effects(), connection.closed))
         add(session, 30)
         session.close()
         with session.begin_nested():
@@ -55,7 +56,7 @@ def test_commits_stay_and_the_rest_commits_with_the_ack(shop):
             raise ConnectionError
 
     assert drain(shop, handle) == ["failed", "succeeded"]
-    assert (seen, shop.effects(), shop.waiting()) == ([([1], 0), ([1, 2], 0)], [1, 2, 12], 0)
+    assert (seen, shop.effects(), shop.waiting()) == ([([1], True), ([1, 2], True)], [1, 2, 12], 0)
 
 
 def test_slow_handlers_that_have_read_run_side_by_side_and_block_no_writer(tmp_path, store):
