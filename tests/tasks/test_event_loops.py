@@ -79,3 +79,36 @@ def test_a_cancellation_of_the_workers_own_asyncio_tasks_is_no_error_of_a_step(a
     app.drain()
 
     assert (app.calls, state_of(app, sent)) == (["hotel", "hotel"], "succeeded")
+
+
+@pytest.mark.parametrize("cleanup_fails", [False, True])
+def test_the_end_of_the_event_loop_returns_a_running_call_to_its_queue(app, monkeypatch, cleanup_fails):
+    monkeypatch.setattr("qstore.worker.async_worker.CANCELLATION_TIME", 60)
+    started = asyncio.Event()
+
+    async def hotel():
+        try:
+            started.set()
+            await asyncio.Event().wait()
+        finally:
+            if cleanup_fails:
+                raise OSError("the connection is closed")
+
+    @app.tasks.task(atomic=False, retry_on=ConnectionError)
+    async def book() -> None:
+        await steps.options(undo=app.calls.append).run_async("flight", lambda: "undone")
+        await steps.run_async("hotel", hotel)
+
+    async def work():
+        async with app.async_engine() as engine:
+            await app.tasks.worker(async_sessionmaker(engine), handle_signals=False).run()
+
+    async def main():
+        working = asyncio.create_task(work())
+        await asyncio.wait_for(started.wait(), 60)
+        assert not working.done()
+
+    sent = book.send(app.engine)
+    asyncio.run(main())
+
+    assert (app.calls, state_of(app, sent)) == ([], "queued")
