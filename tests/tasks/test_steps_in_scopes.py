@@ -5,12 +5,13 @@ import threading
 from contextlib import contextmanager, suppress
 
 import pytest
+from sqlalchemy import create_engine, event, select
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
-from sqlalchemy.orm import scoped_session
+from sqlalchemy.orm import scoped_session, sessionmaker
 
-from qstore import steps
+from qstore import current_session, steps
 from qstore.worker.sessions.scoped import LOST_CHANGES
-from tests.tasks.application import Note
+from tests.tasks.application import BOTH_KINDS, Note
 
 
 class Site:
@@ -56,6 +57,93 @@ def test_steps_commit_or_roll_back_the_session_of_a_scope_around_them(app, flush
     work.send(app.engine)
     app.tasks.worker(site.session).drain()
     assert (app.notes(), app.reasons()) == (["1", "2"], [])
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+@pytest.mark.parametrize("flushes", [True, False])
+def test_the_rows_of_a_scope_and_the_result_of_their_step_are_one_commit(app, queue, flushes):
+    site, seen = Site(app), []
+
+    def look(_session):
+        seen.append((app.notes(), [step.name for step in app.tasks.steps(app.engine, call) if step.finished_at]))
+
+    def add():
+        site.add("1")
+        event.listen(site.session(), "after_commit", look)
+        if flushes:
+            site.session.flush()
+
+    @app.task(atomic=False, queue=queue)
+    def work() -> None:
+        with site.context():
+            steps.run("add", add)
+
+    call = work.send(app.engine)
+    assert app.tasks.worker(site.session).drain() == 1
+    assert seen == [(["1"], ["add"])]
+
+
+def test_a_step_of_a_cancelled_call_commits_no_rows_of_a_scope(app):
+    site = Site(app)
+
+    def add():
+        assert app.tasks.cancel(app.engine, call)
+        site.add("1")
+
+    @app.tasks.task(atomic=False)
+    def work() -> None:
+        with site.context():
+            steps.run("add", add)
+
+    call = work.send(app.engine)
+    app.tasks.worker(site.session).drain()
+    assert (app.notes(), app.reasons(), app.tasks.status(app.engine, call).state) == ([], [], "cancelled")
+
+
+def test_a_step_runs_again_if_the_rows_of_its_scope_fail_to_commit_in_another_database(app, tmp_path):
+    other, failures = create_engine(f"sqlite:///{tmp_path}/other.sqlite"), [ConnectionError()] * 5
+    Note.metadata.tables[Note.__tablename__].create(other)
+    app.sessions = sessionmaker(app.engine, binds={Note: other})
+    site = Site(app)
+
+    @event.listens_for(other, "commit")
+    def fail(connection):
+        if failures:
+            connection.connection.rollback()
+            raise failures.pop()
+
+    def add():
+        site.session.execute(select(1))
+        site.add("1")
+        site.session.flush()
+
+    @app.tasks.task(atomic=False, retry_delay=0)
+    def work() -> None:
+        with site.context():
+            steps.run("add", add)
+
+    work.send(app.engine)
+    assert app.tasks.worker(site.session).drain() == 1
+    with other.connect() as connection:
+        found = list(connection.scalars(select(Note.text)))
+    other.dispose()
+    assert (found, failures) == (["1"], [])
+
+
+def test_a_step_commits_its_changes_in_both_sessions(app):
+    site = Site(app)
+
+    def add():
+        site.add("1")
+        current_session().add(Note(text="2"))
+
+    @app.tasks.task(atomic=False)
+    def work() -> None:
+        with site.context():
+            steps.run("add", add)
+
+    work.send(app.engine)
+    assert (app.tasks.worker(site.session).drain(), app.notes()) == (1, ["1", "2"])
 
 
 def test_an_async_step_commits_the_session_of_a_scope_around_it(app):
