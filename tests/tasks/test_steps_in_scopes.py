@@ -208,7 +208,7 @@ def test_a_step_that_has_lost_changes_in_its_scope_runs_again_whatever_the_task_
     assert (app.notes(), app.reasons()) == (["1", "2"], [])
 
 
-def test_a_call_does_not_close_the_session_of_another_call_in_a_shared_scope(app):
+def test_a_call_does_not_close_the_session_of_another_call_in_a_shared_scope(app, caplog):
     site, has_ended = Site(app), threading.Event()
 
     @app.tasks.task(atomic=False)
@@ -230,3 +230,4 @@ def test_a_call_does_not_close_the_session_of_another_call_in_a_shared_scope(app
     slow.send(app.engine)
     app.tasks.worker(site.session, concurrency=2, on_event=on_event).drain()
     assert app.calls == ["quick", True]
+    assert "Open a scope for each call with around=" in caplog.text
