@@ -3,13 +3,14 @@
 import asyncio
 import threading
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 
 import pytest
-from sqlalchemy import create_engine, event, select
+from sqlalchemy import create_engine, delete, event, select
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import scoped_session, sessionmaker
 
-from qstore import current_session, steps
+from qstore import Middleware, current_session, steps
 from qstore.worker.sessions.scoped import LOST_CHANGES
 from tests.tasks.application import BOTH_KINDS, Note
 
@@ -128,6 +129,99 @@ def test_a_step_runs_again_if_the_rows_of_its_scope_fail_to_commit_in_another_da
         found = list(connection.scalars(select(Note.text)))
     other.dispose()
     assert (found, failures) == (["1"], [])
+
+
+@pytest.mark.parametrize("reads_first", [True, False])
+def test_a_failed_step_rolls_back_a_savepoint_of_its_scope(app, reads_first):
+    site = Site(app)
+
+    def add(text):
+        with site.session.begin_nested():
+            site.add(text)
+        int(text)
+
+    @app.tasks.task(atomic=False)
+    def work() -> None:
+        with site.context():
+            if reads_first:
+                site.session.execute(select(1))
+            with suppress(ValueError):
+                steps.run("fail", add, "no number")
+            steps.run("add", add, "1")
+
+    work.send(app.engine)
+    assert (app.tasks.worker(site.session).drain(), app.notes()) == (1, ["1"])
+
+
+@pytest.mark.parametrize("reads_first", [True, False])
+def test_a_step_with_a_snapshot_in_its_scope_has_no_conflict_with_its_own_lease(app, reads_first):
+    site = Site(app)
+
+    def read():
+        if not site.session().in_transaction():
+            site.session.connection(execution_options={"isolation_level": "SERIALIZABLE"})
+        site.session.scalars(select(Note)).all()
+
+    def add():
+        read()
+        site.add("1")
+
+    @app.tasks.task(atomic=False, max_attempts=1)
+    def work() -> None:
+        with site.context():
+            if reads_first:
+                steps.run("read", read)
+            steps.run("add", add)
+
+    work.send(app.engine)
+    app.tasks.worker(site.session).drain()
+    assert (app.notes(), app.reasons()) == (["1"], [])
+
+
+def test_a_statement_of_a_scope_that_changes_no_row_does_not_block_the_result_of_its_step(app):
+    site = Site(app)
+
+    @app.tasks.task(atomic=False, max_attempts=1)
+    def work() -> None:
+        with site.context():
+            steps.run("clear", lambda: site.session.execute(delete(Note)).close())
+            steps.run("add", site.add, "1")
+
+    work.send(app.engine)
+    app.tasks.worker(site.session).drain()
+    assert (app.notes(), app.reasons()) == (["1"], [])
+
+
+def test_steps_commit_their_scope_while_another_call_has_the_session_of_the_middleware(app, caplog):
+    scope, both_run = ContextVar("scope", default=object()), threading.Barrier(2)  # noqa: B039  the shared scope
+    session = scoped_session(app.sessions, scope.get)
+
+    @contextmanager
+    def context(_message=None):
+        token = scope.set(object())
+        try:
+            yield
+            session.remove()
+        finally:
+            scope.reset(token)
+
+    class UsesSession(Middleware):
+        @contextmanager
+        def around_run(self, _message):
+            current_session()
+            both_run.wait(60)
+            yield
+
+    @app.tasks.task(atomic=False, max_attempts=1)
+    def work(text: str) -> None:
+        with context():
+            steps.run("add", lambda: session.add(Note(text=text)))
+
+    app.tasks.add_middleware(UsesSession())
+    work.send_many(app.engine, [{"text": "1"}, {"text": "2"}])
+    app.tasks.worker(session, around=context, concurrency=2).drain()
+    assert (sorted(app.notes()), app.reasons()) == (["1", "2"], [])
+    assert "shares its scoped session" not in caplog.text
 
 
 def test_a_step_commits_its_changes_in_both_sessions(app):
