@@ -229,6 +229,21 @@ def drain_flask(site, **options):
     site.tasks.worker(**framework("flask", site)[0], lifespan=site.app.app_context, **options).drain()
 
 
+@pytest.mark.parametrize("atomic", [True, False])
+def test_flask_calls_have_their_own_sessions_in_the_context_of_a_lifespan(site, atomic):
+    all_run = Barrier(3, timeout=30)
+
+    @site.tasks.task(atomic=atomic, max_attempts=1)
+    def write(id: int) -> None:
+        site.db.session.add(site.Note(id=id))
+        all_run.wait()
+        assert id
+
+    write.send_many(site.engine, [{"id": id} for id in range(3)])
+    site.tasks.worker(site.db.session, lifespan=site.app.app_context, concurrency=3).drain()
+    assert site.notes() == [1, 2]
+
+
 @pytest.mark.parametrize("has_context", [True, False])
 @pytest.mark.parametrize("atomic", [True, False])
 def test_flask_middleware_gets_the_session_of_its_task(site, atomic, has_context):

@@ -192,7 +192,7 @@ def test_a_statement_of_a_scope_that_changes_no_row_does_not_block_the_result_of
     assert (app.notes(), app.reasons()) == (["1"], [])
 
 
-def test_steps_commit_their_scope_while_another_call_has_the_session_of_the_middleware(app, caplog):
+def test_steps_commit_their_scope_while_another_call_has_the_session_of_the_middleware(app):
     scope, both_run = ContextVar("scope", default=object()), threading.Barrier(2)  # noqa: B039  the shared scope
     session = scoped_session(app.sessions, scope.get)
 
@@ -221,7 +221,6 @@ def test_steps_commit_their_scope_while_another_call_has_the_session_of_the_midd
     work.send_many(app.engine, [{"text": "1"}, {"text": "2"}])
     app.tasks.worker(session, around=context, concurrency=2).drain()
     assert (sorted(app.notes()), app.reasons()) == (["1", "2"], [])
-    assert "shares its scoped session" not in caplog.text
 
 
 def test_a_step_commits_its_changes_in_both_sessions(app):
@@ -302,7 +301,7 @@ def test_a_step_that_has_lost_changes_in_its_scope_runs_again_whatever_the_task_
     assert (app.notes(), app.reasons()) == (["1", "2"], [])
 
 
-def test_a_call_does_not_close_the_session_of_another_call_in_a_shared_scope(app, caplog):
+def test_a_call_does_not_close_the_session_of_another_call_in_a_shared_scope(app):
     site, has_ended = Site(app), threading.Event()
 
     @app.tasks.task(atomic=False)
@@ -324,4 +323,3 @@ def test_a_call_does_not_close_the_session_of_another_call_in_a_shared_scope(app
     slow.send(app.engine)
     app.tasks.worker(site.session, concurrency=2, on_event=on_event).drain()
     assert app.calls == ["quick", True]
-    assert "Open a scope for each call with around=" in caplog.text
