@@ -4,7 +4,7 @@ import asyncio
 
 import anyio
 import pytest
-from sqlalchemy import select
+from sqlalchemy import literal, select
 from sqlalchemy.ext.asyncio import async_sessionmaker
 
 import qstore
@@ -34,6 +34,38 @@ def test_a_worker_runs_and_cancels_tasks_with_the_eager_task_factory(app, time_o
     asyncio.run(run())
 
     assert (app.calls, state_of(app, sent)) == (["step", "cancelled"], "dead")
+
+
+@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
+def test_sync_functions_can_start_queries_in_eager_tasks(app):
+    async def run():
+        asyncio.get_running_loop().set_task_factory(vars(asyncio)["eager_task_factory"])
+        async with app.async_engine() as engine:
+
+            async def query(text):
+                async with engine.connect() as connection:
+                    app.calls.append(await connection.scalar(select(literal(text))))
+                return text
+
+            def queries(*texts):
+                return asyncio.gather(*map(query, texts))
+
+            class Report(qstore.Middleware):
+                def on_failure(self, message, error, *, is_dead):
+                    return queries("failure")
+
+            @app.tasks.task(atomic=False, max_attempts=1)
+            async def work() -> None:
+                undoable = steps.options(undo=lambda _: queries("undo"))
+                raise qstore.Reject("".join(await undoable.run_async("read", queries, "a", "b")))
+
+            app.tasks.add_middleware(Report())
+            await work.send(engine)
+            await app.tasks.worker(async_sessionmaker(engine), on_event=lambda event: queries(event.name)).drain()
+        assert asyncio.get_running_loop().get_task_factory() is vars(asyncio)["eager_task_factory"]
+
+    asyncio.run(run())
+    assert (sorted(app.calls), app.reasons()) == (["a", "b", "dead-lettered", "failure", "started", "undo"], ["ab"])
 
 
 @pytest.mark.parametrize("attempts", [1, 2])

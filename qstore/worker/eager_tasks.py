@@ -1,0 +1,42 @@
+"""Lets asyncio tasks that are created in a greenlet begin in the event loop, even with `asyncio.eager_task_factory`.
+
+Otherwise, the greenlets of such a task would hand their awaitables to the greenlet that has created the task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextvars import Context
+from typing import TypeVar
+
+R = TypeVar("R")
+
+EAGER_FACTORY = getattr(asyncio, "eager_task_factory", None)
+"""None before Python 3.12."""
+
+
+def start_task(work: Callable[[], Awaitable[R]], context: Context | None = None) -> asyncio.Task[R]:
+    """Create an asyncio task from a greenlet."""
+
+    async def run() -> R:
+        if is_eager:
+            await asyncio.sleep(0)
+        return await work()
+
+    is_eager = True
+    task = asyncio.create_task(run(), context=context)
+    is_eager = False
+    return task
+
+
+def call_application(function: Callable[[], R]) -> R:
+    """From a greenlet, call a function of the application that can create asyncio tasks, as with `asyncio.gather`."""
+    loop = asyncio.get_running_loop()
+    if EAGER_FACTORY is None or loop.get_task_factory() is not EAGER_FACTORY:
+        return function()
+    loop.set_task_factory(None)
+    try:
+        return function()
+    finally:
+        loop.set_task_factory(EAGER_FACTORY)
