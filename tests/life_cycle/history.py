@@ -271,7 +271,7 @@ class History:
                 self.workers.drain(self.releases[0], queue, is_calm=True)
                 self.rows.check()
         assert not model.having("queued", "running", "dead"), "calls do not end"
-        self._advance(max(DURATIONS))
+        self._advance(max(DURATIONS) + 3600)  # an expired signal stays for an hour
         self.model.in_test = False
         self.run_sweep()
         self.rows.check()

@@ -40,7 +40,7 @@ class Rows:
         """After a sweep, only rows that still count are left."""
         self.awaiting_sweep.clear()
         is_over = f"kept_until <= {self._model.now}"
-        assert not self._read(f"SELECT * FROM {self._table('signals')} WHERE {is_over}")
+        assert not self._read(f"SELECT * FROM {self._table('signals')} WHERE {is_over} - 3600")
         old = self._read(f"SELECT queue, message_id FROM {self._table('starts')} WHERE {is_over} AND NOT has_place")
         assert {f"{queue}:{id}" for queue, id in old} <= {run.call.ref for run in self._model.runs}
 

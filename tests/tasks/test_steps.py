@@ -104,7 +104,7 @@ def test_a_sleep_and_a_wait_use_no_attempt_and_the_group_waits(each_app, queue):
     app.drain()
 
     assert (app.notes(), app.calls, app.rows_of_waiting()) == (["ada"], ["next"], {"signals": 1})
-    app.clock.advance(7 * 86400 + 1)
+    app.clock.advance(7 * 86400 + 1 + 3600)
     app.drain()
     assert app.rows_of_waiting() == {}
 

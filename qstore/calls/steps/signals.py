@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from qstore.calls.parking import IS_ASLEEP, Parked
+from qstore.calls.parking import IS_ASLEEP, IS_OLD_SIGNAL, WAIT_START, Parked
 from qstore.calls.steps import Steps
 from qstore.calls.stored import CallId
 from qstore.calls.stores import CallStores, Table, by_queue
@@ -17,15 +17,20 @@ _ADD = """
 
 _GET = "SELECT value FROM {signals} WHERE name = CAST(:name AS text) AND kept_until > <now>"
 
+_GET_LATEST = """
+    SELECT value, CASE WHEN kept_until <= <now> THEN kept_until END FROM {signals} WHERE name = CAST(:name AS text)"""
+
 _TAKE_WAITING = f"""
     UPDATE {{parked}} SET key = '' WHERE <row id> <in> (
-      SELECT <row id> FROM {{parked}}
-       WHERE reason = 'signal' AND key = CAST(:name AS text) AND {IS_ASLEEP} <skip locked>)
+      SELECT <row id> FROM {{parked}} AS p
+       WHERE reason = 'signal' AND key = CAST(:name AS text) AND {IS_ASLEEP}
+         AND (CAST(:expired_at AS double precision) IS NULL OR CAST(:expired_at AS double precision) > {WAIT_START})
+      <skip locked>)
     RETURNING queue, message_id"""
 
-_DELETE_OLD = """
-    DELETE FROM {signals} WHERE <row id> <in> (
-      SELECT <row id> FROM {signals} WHERE kept_until <= <now> LIMIT 10000 <skip locked>)"""
+_DELETE_OLD = f"""
+    DELETE FROM {{signals}} WHERE <row id> <in> (
+      SELECT <row id> FROM {{signals}} WHERE {IS_OLD_SIGNAL} LIMIT 10000 <skip locked>)"""
 
 
 class Signals(Table):
@@ -42,12 +47,16 @@ class Signals(Table):
         rows = self._read(_GET, name=name)
         return str(rows[0][0]) if rows else None
 
-    def deliver(self, name: str, value: str) -> set[str]:
+    def latest(self, name: str) -> tuple[str, float | None] | None:
+        """Return the value of a stored signal, and the time of its expiry if that has passed."""
+        return next(((value, expired_at) for value, expired_at in self._read(_GET_LATEST, name=name)), None)
+
+    def deliver(self, name: str, value: str, expired_at: float | None = None) -> set[str]:
         """Store the value in each call that waits for it, and wake the calls. Returns their queues.
 
         So a call has the value however late it runs. A call of another `Tasks` is woken by its own worker.
         """
-        waiting = [CallId(*row) for row in self._returning(_TAKE_WAITING, name=name)]
+        waiting = [CallId(*row) for row in self._returning(_TAKE_WAITING, name=name, expired_at=expired_at)]
         for queue, ids in by_queue(waiting).items():
             Steps(self._stores).end_waits(queue, ids, value)
         return Parked(self._stores).wake(waiting)
@@ -68,6 +77,6 @@ def send_signal(stores: CallStores, name: str, value: str, keep: float) -> bool:
 
 
 def deliver_kept(stores: CallStores, name: str) -> set[str]:
-    """Deliver a stored signal that arrived while a call was being parked. Returns the queues of the woken calls."""
+    """Deliver a signal that arrived while a call was locked or being parked. Returns the queues of the woken calls."""
     signals = Signals(stores)
-    return set() if (value := signals.get(name)) is None else signals.deliver(name, value)
+    return set() if (found := signals.latest(name)) is None else signals.deliver(name, *found)
