@@ -31,12 +31,19 @@ def start_task(work: Callable[[], Awaitable[R]], context: Context | None = None)
 
 
 def call_application(function: Callable[[], R]) -> R:
-    """From a greenlet, call a function of the application that can create asyncio tasks, as with `asyncio.gather`."""
-    loop = asyncio.get_running_loop()
-    if EAGER_FACTORY is None or loop.get_task_factory() is not EAGER_FACTORY:
+    """Call a function of the application that can create asyncio tasks, as with `asyncio.gather`."""
+    if (loop := _eager_loop()) is None:
         return function()
     loop.set_task_factory(None)
     try:
         return function()
     finally:
         loop.set_task_factory(EAGER_FACTORY)
+
+
+def _eager_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        loop = asyncio.get_running_loop()
+    except RuntimeError:  # this thread has no event loop
+        return None
+    return loop if EAGER_FACTORY is not None and loop.get_task_factory() is EAGER_FACTORY else None

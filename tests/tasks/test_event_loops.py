@@ -1,6 +1,7 @@
 """Async tasks with eager asyncio tasks, and under the cancellations of anyio and of an event loop that ends."""
 
 import asyncio
+from contextlib import contextmanager
 
 import anyio
 import pytest
@@ -38,6 +39,8 @@ def test_a_worker_runs_and_cancels_tasks_with_the_eager_task_factory(app, time_o
 
 @pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
 def test_sync_functions_can_start_queries_in_eager_tasks(app):
+    started = []
+
     async def run():
         asyncio.get_running_loop().set_task_factory(vars(asyncio)["eager_task_factory"])
         async with app.async_engine() as engine:
@@ -51,6 +54,14 @@ def test_sync_functions_can_start_queries_in_eager_tasks(app):
                 return asyncio.gather(*map(query, texts))
 
             class Report(qstore.Middleware):
+                @contextmanager
+                def around_run(self, message):
+                    started.append(queries("before"))
+                    try:
+                        yield
+                    finally:
+                        started.append(queries("after"))
+
                 def on_failure(self, message, error, *, is_dead):
                     return queries("failure")
 
@@ -62,10 +73,12 @@ def test_sync_functions_can_start_queries_in_eager_tasks(app):
             app.tasks.add_middleware(Report())
             await work.send(engine)
             await app.tasks.worker(async_sessionmaker(engine), on_event=lambda event: queries(event.name)).drain()
+            await asyncio.gather(*started)
         assert asyncio.get_running_loop().get_task_factory() is vars(asyncio)["eager_task_factory"]
 
     asyncio.run(run())
-    assert (sorted(app.calls), app.reasons()) == (["a", "b", "dead-lettered", "failure", "started", "undo"], ["ab"])
+    assert sorted(app.calls) == ["a", "after", "b", "before", "dead-lettered", "failure", "started", "undo"]
+    assert app.reasons() == ["ab"]
 
 
 @pytest.mark.parametrize("attempts", [1, 2])
