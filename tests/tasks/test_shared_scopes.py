@@ -1,4 +1,4 @@
-"""Calls that run in the worker's own scope, such as a Flask context that only `lifespan` has opened."""
+"""Calls and hooks that run in the same scope, such as a Flask context that only `lifespan` has opened."""
 
 import asyncio
 import threading
@@ -9,7 +9,9 @@ import pytest
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import scoped_session
 
-from qstore import Middleware
+from qstore import Middleware, steps
+from qstore.worker.sessions.scoped import LOST_CHANGES
+from tests.conditions import wait_until
 from tests.tasks.application import Note
 
 request = ContextVar("request", default="none")
@@ -90,3 +92,103 @@ def test_a_session_that_middleware_uses_outside_of_around_ends_with_its_call(app
     app.tasks.task(name="work")(lambda: None).send_many(app.engine, [{}, {}])
     app.tasks.worker(session, around=scope).drain()
     assert ([each.in_transaction() for each in sessions], session.registry.registry) == ([False, False], {})
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_calls_that_get_the_same_scope_commit_only_their_own_changes(app, atomic):
+    session, all_run = scoped_session(app.sessions, request.get), threading.Barrier(3)
+
+    @app.tasks.task(atomic=atomic, max_attempts=1)
+    def work(text: str) -> None:
+        session.add(Note(text=text))
+        all_run.wait(60)
+        int(text)
+
+    work.send_many(app.engine, [{"text": text} for text in "1x2"])
+    app.tasks.worker(session, concurrency=3, around=lambda _: scope("sender")).drain()
+    assert (sorted(app.notes()), len(app.reasons()), session.registry.registry) == (["1", "2"], 1, {})
+
+
+def test_a_task_can_use_an_object_that_the_lifespan_has_loaded(app):
+    session, note = scoped_session(app.sessions, request.get), Note(text="lifespan")
+
+    @contextmanager
+    def lifespan():
+        with scope():
+            session.add(note)
+            session.commit()
+            yield
+
+    @app.tasks.task(max_attempts=1)
+    def work(text: str) -> None:
+        session.add(note)
+        note.text = text
+
+    work.send_many(app.engine, [{"text": text} for text in "12"])
+    app.tasks.worker(session, lifespan=lifespan).drain()
+    assert (app.notes(), app.reasons()) == (["2"], [])
+
+
+def test_each_hook_has_a_session_that_commits_unless_the_hook_fails(app, time_out):
+    session, is_reported, has_ticked = scoped_session(app.sessions, request.get), threading.Event(), threading.Event()
+
+    class Report(Middleware):
+        def on_failure(self, message, error, *, is_dead):
+            session.add(Note(text="failure"))
+            session.commit()
+            is_reported.set()
+
+    def on_event(event):
+        session.add(Note(text=event.name))
+        session.flush()
+        assert event.name == "started"
+
+    def periodic(_engine):
+        session.add(Note(text="periodic"))
+        has_ticked.set()
+        return 3600
+
+    @app.tasks.task(max_attempts=1)
+    def hang() -> None:
+        session.add(Note(text="task"))
+        has_ticked.wait(60)
+        time_out()
+        is_reported.wait(60)
+        worker.stop()
+
+    app.tasks.add_middleware(Report())
+    hang.send(app.engine)
+    worker = app.tasks.worker(session, concurrency=2, on_event=on_event, periodic=[periodic], handle_signals=False)
+    worker.run()
+    assert sorted(app.notes()) == ["failure", "periodic", "started"]
+    wait_until(lambda: not session.registry.registry)
+
+
+@pytest.mark.parametrize("how", ["await", "gather", "step"])
+def test_the_sessions_of_asyncio_tasks_are_closed_and_their_lost_changes_refused(app, how):
+    async def run():
+        async with app.async_engine() as engine:
+            session = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+
+            async def child(end):
+                await session.get(Note, 0)
+                if end != "read":
+                    session.add(Note(text=end))
+                if end == "commit":
+                    await session.commit()
+
+            @app.tasks.task(atomic=False, max_attempts=1)
+            async def work(end: str) -> None:
+                if how == "step":
+                    await steps.run_async("children", lambda: asyncio.gather(child(end)))
+                    app.calls.append(end)
+                else:
+                    await (asyncio.gather(child(end)) if how == "gather" else asyncio.create_task(child(end)))
+
+            await work.send_many(engine, [{"end": end} for end in ("read", "commit", "forget")])
+            await app.tasks.worker(session, on_event=lambda _: session.get(Note, 0)).drain()
+            assert session.registry.registry == {}
+
+    asyncio.run(run())
+    assert (app.notes(), app.reasons()) == (["commit"], [LOST_CHANGES])
+    assert "forget" not in app.calls
