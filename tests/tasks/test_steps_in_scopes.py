@@ -323,3 +323,23 @@ def test_a_call_does_not_close_the_session_of_another_call_in_a_shared_scope(app
     slow.send(app.engine)
     app.tasks.worker(site.session, concurrency=2, on_event=on_event).drain()
     assert app.calls == ["quick", True]
+
+
+def test_a_step_does_not_expire_what_its_scope_has_read_from_a_snapshot(app):
+    site = Site(app)
+
+    @app.tasks.task(atomic=False, max_attempts=1)
+    def work() -> None:
+        steps.run("add", site.add, "1")
+        with site.context():
+            if app.engine.dialect.name == "sqlite":
+                site.session.connection().exec_driver_sql("BEGIN")
+            else:
+                site.session.connection(execution_options={"isolation_level": "REPEATABLE READ"})
+            note = site.session.scalars(select(Note)).one()
+            steps.run("mail", str, note.text)
+        app.calls.append(note.text)
+
+    work.send(app.engine)
+    app.tasks.worker(site.session).drain()
+    assert (app.calls, app.reasons()) == (["1"], [])
