@@ -122,29 +122,29 @@ def test_the_calls_of_a_transaction_have_the_order_of_their_flushes_and_sends(sh
     shop.commit(first := Order(id=1), second := Order(id=2), third := Order(id=3))
     shop.on(name="written", created=True, changed="state")
     shop.on(name="deleted", deleted=True)
+    note.send_on_commit(session, 2)
+    session.delete(second)
     session.add(new := Order(id=4))
     first.state = "pending"
     session.flush()
     note.send_on_commit(session, 4)
     new.state = third.state = "paid"
     session.flush()
-    session.delete(second)
-    session.flush()
     first.state = "paid"
-    assert shop.commit() == [("written", 4), ("note", 4), ("written", 3), ("deleted", 2), ("written", 1)]
+    assert shop.commit() == [("note", 2), ("deleted", 2), ("written", 4), ("note", 4), ("written", 3), ("written", 1)]
 
 
 @in_shop
-def test_a_row_that_takes_the_key_of_a_deleted_row_comes_after_the_deletion(shop):
-    shop.commit(old := Order(id=1))
-    shop.on(name="created", created=True)
-    shop.on(name="deleted", deleted=True)
+def test_a_row_that_takes_a_value_of_a_deleted_row_comes_after_the_deletion(shop):
+    shop.commit(old := Order(id=1, state="home"))
+    shop.on(state, name="created", created=True)
+    shop.on(state, name="deleted", deleted=True)
     shop.session.add(new := Order(id=2))
     shop.session.flush()
     shop.session.delete(old)
     shop.session.flush()
-    new.id = 1
-    assert shop.commit() == [("deleted", 1), ("created", 1)]
+    new.state = "home"
+    assert shop.commit() == [("deleted", 1, "home"), ("created", 2, "home")]
 
 
 only_server = pytest.mark.parametrize("each_app", ["postgresql", "async postgresql"], indirect=True)
