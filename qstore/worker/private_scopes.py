@@ -9,48 +9,84 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
 from sqlalchemy.orm import Session
 
-from qstore.backends.zope import transaction_manager
+from qstore.backends.zope import current_transaction, transaction_manager
+
+IS_FREE = "qstore_is_free"
+"""A key of `Session.info`: this is the session of the lifespan, and no attempt or hook has borrowed it."""
 
 
 class PrivateScopes:
-    """The scopes that one attempt or hook has used in its own thread or asyncio task.
+    """The scopes of one attempt or hook. The first use of a scope decides its key.
 
-    Other scopes keep their usual keys, because they can belong to a thread or an asyncio task that runs for longer.
+    A scope that another thread or asyncio task uses first keeps its usual key, because that code can run for longer.
     """
 
     def __init__(self) -> None:
-        self._runner: object = _runner()
+        self._thread: int | None = threading.get_ident()
+        self._task = _current_task()
         self._keys: dict[tuple[Any, object], object] = {}
-        """For each registry and scope, the key of a session that `close` ends."""
+        """For each registry and scope, the key of a session that ends with this object."""
+        self._foreign: set[tuple[Any, object]] = set()
+        self._borrowed: Session | None = None
 
     def key(self, registry: Any, scope: object) -> object:
         """Return the key that a scope has in a registry."""
-        if (registry, scope) not in self._keys and _runner() == self._runner:
-            self._keys[registry, scope] = self, scope
-        return self._keys.get((registry, scope), scope)
+        place = registry, scope
+        if self._thread is None or place in self._keys or place in self._foreign:
+            return self._keys.get(place, scope)
+        if self._thread != threading.get_ident() or (self._task is not None and self._task is not _current_task()):
+            self._foreign.add(place)
+        elif (session := _session(registry, scope)) is not None and session.info.pop(IS_FREE, False):
+            self._keys[place], self._borrowed = scope, session
+        else:
+            self._keys[place] = self, scope
+        return self._keys.get(place, scope)
 
-    def commit(self) -> None:
-        """Commit the sessions that are left in these scopes."""
-        for session in self._sessions(dict.get):
-            if session.in_transaction() and session.is_active and transaction_manager(session) is None:
-                commit_without_expiry(session)
+    @contextmanager
+    def around_hook(self) -> Iterator[None]:
+        """Let a hook use these scopes. Like the session of a task, their sessions commit unless the hook fails."""
+        token = current_scopes.set(self)
+        try:
+            yield
+            self._end_transactions(commit=True)
+        except BaseException:
+            self._end_transactions(commit=False)
+            raise
+        finally:
+            current_scopes.reset(token)
+            self._keys = {place: key for place, key in self._keys.items() if key in place[0].registry}
+            self._foreign.clear()
 
     def close(self) -> None:
-        """Close and forget the sessions that are left in these scopes."""
-        sessions, self._keys, self._runner = self._sessions(dict.pop), {}, None
-        for session in sessions:
-            session.close()
+        """Close and forget the sessions that are left in these scopes, and give that of the lifespan back."""
+        keys, borrowed = self._keys, self._borrowed
+        self._keys, self._foreign, self._thread, self._task, self._borrowed = {}, set(), None, None, None
+        for (registry, _), key in keys.items():
+            if (session := _session(registry, key)) is None:
+                continue
+            if session is borrowed:
+                session.rollback()
+                session.info[IS_FREE] = True
+            else:
+                del registry.registry[key]
+                session.close()
 
-    def _sessions(self, get: Callable[..., Any]) -> list[Session]:
-        found = (get(registry.registry, key, None) for (registry, _), key in self._keys.items())
-        return [getattr(each, "sync_session", each) for each in found if each is not None]
+    def _end_transactions(self, *, commit: bool) -> None:
+        for (registry, _), key in list(self._keys.items()):
+            if (session := _session(registry, key)) is None or not session.in_transaction():
+                continue
+            keeps = commit and session.is_active
+            if (manager := transaction_manager(session)) is None:
+                commit_without_expiry(session) if keeps else session.rollback()
+            elif current_transaction(manager) is not None:
+                manager.commit() if keeps else manager.abort()
 
 
 current_scopes: ContextVar[PrivateScopes | None] = ContextVar("qstore_scopes", default=None)
@@ -62,16 +98,11 @@ def separate(registry: Any) -> None:
         registry.scopefunc = partial(_key, registry, registry.scopefunc)
 
 
-@contextmanager
-def scopes_of_hook() -> Iterator[None]:
-    """Give a hook its own sessions. Like the session of a task, they commit unless it raises an exception."""
-    token = current_scopes.set(scopes := PrivateScopes())
-    try:
-        yield
-        scopes.commit()
-    finally:
-        current_scopes.reset(token)
-        scopes.close()
+def lend(registry: Any) -> None:
+    """Let one attempt or hook at a time borrow the present session, which has the objects that `lifespan` loaded."""
+    with suppress(Exception):  # there is no scope. Each framework has its own error for this
+        if registry.has():
+            registry().info[IS_FREE] = True
 
 
 def commit_without_expiry(session: Session) -> None:
@@ -87,8 +118,13 @@ def _key(registry: Any, scopefunc: Callable[[], object]) -> object:
     return scopefunc() if (scopes := current_scopes.get()) is None else scopes.key(registry, scopefunc())
 
 
-def _runner() -> object:
+def _session(registry: Any, key: object) -> Session | None:
+    found: Session | None = registry.registry.get(key)
+    return getattr(found, "sync_session", found)
+
+
+def _current_task() -> asyncio.Task[Any] | None:
     try:
-        return asyncio.current_task() or threading.get_ident()
+        return asyncio.current_task()
     except RuntimeError:  # this thread has no event loop
-        return threading.get_ident()
+        return None

@@ -2,12 +2,12 @@
 
 from contextlib import contextmanager, nullcontext
 from importlib import import_module
-from threading import Barrier
+from threading import Barrier, get_ident
 from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import create_engine, select, text
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 import qstore
 from qstore import steps
@@ -345,3 +345,21 @@ def test_a_test_keeps_its_flask_session_if_a_drained_task_removes_it(site, atomi
         site.tasks.drain(session)
         session.commit()
     assert site.notes() == [1]
+
+
+def test_the_scoped_session_of_a_hook_ends_through_its_transaction_manager(site):
+    session, ids = scoped_session(sessionmaker(site.engine), get_ident), iter(range(10, 20))
+    zope.register(session)
+
+    def on_event(event):
+        session.add(site.Note(id=next(ids)))
+        session.flush()
+        assert event.name == "started"
+
+    @site.tasks.task(max_attempts=1)
+    def write(id: int) -> None:
+        session.add(site.Note(id=id))
+
+    write.send_many(site.engine, [{"id": 1}, {"id": 2}])
+    site.tasks.worker(session, on_event=on_event, concurrency=1).drain()
+    assert site.notes() == [1, 2, 10, 12]

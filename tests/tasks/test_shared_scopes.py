@@ -192,3 +192,76 @@ def test_the_sessions_of_asyncio_tasks_are_closed_and_their_lost_changes_refused
     asyncio.run(run())
     assert (app.notes(), app.reasons()) == (["commit"], [LOST_CHANGES])
     assert "forget" not in app.calls
+
+
+def test_a_task_commits_the_session_of_a_scope_that_its_child_has_used_first(app):
+    async def run():
+        async with app.async_engine() as engine:
+            session = async_scoped_session(async_sessionmaker(engine), request.get)
+
+            async def add():
+                session.add(Note(text="child"))
+
+            @app.tasks.task(max_attempts=1)
+            async def work() -> None:
+                with scope("own"):
+                    await asyncio.gather(add())
+                    await session.commit()
+                    await session.remove()
+
+            await work.send(engine)
+            await app.tasks.worker(session).drain()
+
+    asyncio.run(run())
+    assert (app.notes(), app.reasons()) == (["child"], [])
+
+
+def test_an_async_hook_of_a_sync_worker_commits_its_session(app):
+    session = scoped_session(app.sessions, request.get)
+
+    class Report(Middleware):
+        async def on_failure(self, message, error, *, is_dead):
+            session.add(Note(text="failure"))
+
+    app.tasks.add_middleware(Report())
+    app.tasks.task(name="work", max_attempts=1)(lambda: int("x")).send(app.engine)
+    app.tasks.worker(session).drain()
+    assert app.notes() == ["failure"]
+
+
+def test_a_hook_can_change_an_object_that_the_lifespan_has_loaded(app):
+    session, note = scoped_session(app.sessions, request.get), Note(text="lifespan")
+
+    @contextmanager
+    def lifespan():
+        with scope():
+            session.add(note)
+            session.commit()
+            yield
+
+    def on_event(event):
+        note.text = event.name
+        session.commit()
+
+    app.tasks.task(name="work")(lambda: None).send(app.engine)
+    app.tasks.worker(session, lifespan=lifespan, around=scope, on_event=on_event).drain()
+    assert app.notes() == ["succeeded"]
+
+
+@pytest.mark.parametrize("scopefunc", [request.get, threading.get_ident], ids=["variable", "thread"])
+def test_a_periodic_function_can_change_an_object_of_its_earlier_call(app, scopefunc):
+    session, note = scoped_session(app.sessions, scopefunc), Note()
+
+    def periodic(_engine):
+        if not app.calls:
+            session.add(note)
+        app.calls.append("tick")
+        note.text = str(len(app.calls))
+        session.commit()
+        if len(app.calls) == 2:
+            worker.stop()
+        return 0
+
+    worker = app.tasks.worker(session, periodic=[periodic], handle_signals=False)
+    worker.run()
+    assert (app.notes(), session.registry.registry) == (["2"], {})
