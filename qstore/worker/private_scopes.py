@@ -9,17 +9,21 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
-from sqlalchemy.orm import Session
+from sqlalchemy import event
+from sqlalchemy.orm import Session, SessionTransaction
 
 from qstore.backends.zope import current_transaction, transaction_manager
 
 IS_FREE = "qstore_is_free"
 """A key of `Session.info`: this is the session of the lifespan, and no attempt or hook has borrowed it."""
+
+HAS_FLUSHED = "qstore_has_flushed"
+"""A key of `Session.info`, for the present transaction of the lifespan's session."""
 
 
 class PrivateScopes:
@@ -34,7 +38,7 @@ class PrivateScopes:
         self._keys: dict[tuple[Any, object], object] = {}
         """For each registry and scope, the key of a session that ends with this object."""
         self._foreign: set[tuple[Any, object]] = set()
-        self._borrowed: Session | None = None
+        self._borrowed: dict[tuple[Any, object], Session] = {}
 
     def key(self, registry: Any, scope: object) -> object:
         """Return the key that a scope has in a registry."""
@@ -44,7 +48,7 @@ class PrivateScopes:
         if self._thread != threading.get_ident() or (self._task is not None and self._task is not _current_task()):
             self._foreign.add(place)
         elif (session := _session(registry, scope)) is not None and session.info.pop(IS_FREE, False):
-            self._keys[place], self._borrowed = scope, session
+            self._keys[place], self._borrowed[place] = scope, session
         else:
             self._keys[place] = self, scope
         return self._keys.get(place, scope)
@@ -61,22 +65,26 @@ class PrivateScopes:
             raise
         finally:
             current_scopes.reset(token)
+            self._give_back()
             self._keys = {place: key for place, key in self._keys.items() if key in place[0].registry}
             self._foreign.clear()
 
     def close(self) -> None:
         """Close and forget the sessions that are left in these scopes, and give that of the lifespan back."""
-        keys, borrowed = self._keys, self._borrowed
-        self._keys, self._foreign, self._thread, self._task, self._borrowed = {}, set(), None, None, None
+        self._give_back()
+        keys, self._keys, self._foreign, self._thread, self._task = self._keys, {}, set(), None, None
         for (registry, _), key in keys.items():
-            if (session := _session(registry, key)) is None:
-                continue
-            if session is borrowed:
-                session.rollback()
-                session.info[IS_FREE] = True
-            else:
+            if (session := _session(registry, key)) is not None:
                 del registry.registry[key]
                 session.close()
+
+    def _give_back(self) -> None:
+        while self._borrowed:
+            place, session = self._borrowed.popitem()
+            if _session(*place) is session:  # otherwise, `remove()` has ended it
+                del self._keys[place]
+                _roll_back(session)
+                session.info[IS_FREE] = True
 
     def _end_transactions(self, *, commit: bool) -> None:
         for (registry, _), key in list(self._keys.items()):
@@ -84,7 +92,7 @@ class PrivateScopes:
                 continue
             keeps = commit and session.is_active
             if (manager := transaction_manager(session)) is None:
-                commit_without_expiry(session) if keeps else session.rollback()
+                commit_without_expiry(session) if keeps else _roll_back(session)
             elif current_transaction(manager) is not None:
                 manager.commit() if keeps else manager.abort()
 
@@ -99,10 +107,16 @@ def separate(registry: Any) -> None:
 
 
 def lend(registry: Any) -> None:
-    """Let one attempt or hook at a time borrow the present session, which has the objects that `lifespan` loaded."""
-    with suppress(Exception):  # there is no scope. Each framework has its own error for this
-        if registry.has():
-            registry().info[IS_FREE] = True
+    """Let one attempt or hook at a time borrow the lifespan's session, whose objects the application can keep."""
+    try:
+        scope = registry.scopefunc()
+    except Exception:  # noqa: BLE001  there is no scope. Each framework has its own error for this
+        return
+    registry()
+    if (session := _session(registry, scope)) is not None and HAS_FLUSHED not in session.info:
+        session.info.update({IS_FREE: True, HAS_FLUSHED: False})
+        event.listen(session, "after_flush", _note_flush)
+        event.listen(session, "after_transaction_end", _forget_flush)
 
 
 def commit_without_expiry(session: Session) -> None:
@@ -112,6 +126,27 @@ def commit_without_expiry(session: Session) -> None:
         session.commit()
     finally:
         session.expire_on_commit = expires
+
+
+def _roll_back(session: Session) -> None:
+    """Roll back. Unchanged objects of the lifespan keep their values, because async code cannot load them again."""
+    if not session.in_transaction():
+        return
+    has_changes = session.info.get(HAS_FLUSHED, True) or session.new or session.dirty or session.deleted
+    kept = [] if has_changes or not session.autobegin or transaction_manager(session) else list(session)
+    if kept:
+        session.expunge_all()
+    session.rollback()
+    session.add_all(kept)
+
+
+def _note_flush(session: Session, _context: object) -> None:
+    session.info[HAS_FLUSHED] = True
+
+
+def _forget_flush(session: Session, ended: SessionTransaction) -> None:
+    if ended.parent is None:
+        session.info[HAS_FLUSHED] = False
 
 
 def _key(registry: Any, scopefunc: Callable[[], object]) -> object:

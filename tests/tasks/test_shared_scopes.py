@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 
 import pytest
+from sqlalchemy import insert
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import scoped_session
 
@@ -265,3 +266,57 @@ def test_a_periodic_function_can_change_an_object_of_its_earlier_call(app, scope
     worker = app.tasks.worker(session, periodic=[periodic], handle_signals=False)
     worker.run()
     assert (app.notes(), session.registry.registry) == (["2"], {})
+
+
+def test_hooks_take_turns_with_the_session_of_the_lifespan(app):
+    session, note = scoped_session(app.sessions, request.get), Note()
+
+    @app.tasks.task
+    def work() -> None:
+        worker.stop()
+
+    def read(_engine):
+        session.get(Note, 0)
+        return 3600
+
+    def send(engine):
+        work.send(engine)
+        return 3600
+
+    def on_event(event):
+        if event.name == "started":
+            session.add(note)
+        note.text = event.name
+        session.commit()
+
+    hooks = {"lifespan": scope, "around": scope, "on_event": on_event, "periodic": [read, send]}
+    worker = app.tasks.worker(session, handle_signals=False, **hooks)
+    worker.run()
+    assert app.notes() == ["succeeded"]
+
+
+@pytest.mark.parametrize("action", ["statement", "change", "flush"])
+def test_a_failed_hook_expires_the_objects_of_the_lifespan_only_if_it_has_changed_one(app, action):
+    session, note = scoped_session(app.sessions, request.get), Note(text="lifespan")
+
+    @contextmanager
+    def lifespan():
+        with scope():
+            session.add(note)
+            session.commit()
+            session.refresh(note)
+            yield
+            app.calls.append(("text" in vars(note), note in session, note.text))
+            session.commit()
+
+    def on_event(_event):
+        session.execute(insert(Note).values(text="hook"))
+        if action != "statement":
+            note.text = "hook"
+        if action == "flush":
+            session.flush()
+        raise ConnectionError
+
+    app.tasks.task(name="work")(lambda: None).send(app.engine)
+    app.tasks.worker(session, lifespan=lifespan, around=scope, on_event=on_event).drain()
+    assert (app.notes(), app.calls) == (["lifespan"], [(action == "statement", True, "lifespan")])
