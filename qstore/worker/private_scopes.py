@@ -86,7 +86,15 @@ class PrivateScopes:
                 _roll_back(session)
                 session.info[IS_FREE] = True
 
+    def _close_children(self) -> None:
+        """Close the sessions of finished asyncio tasks. A commit would repeat changes that the hook has merged."""
+        for registry, child in list(self._foreign):
+            if isinstance(child, asyncio.Task) and child.done() and (session := _session(registry, child)) is not None:
+                del registry.registry[child]
+                session.close()
+
     def _end_transactions(self, *, commit: bool) -> None:
+        self._close_children()  # first, because a commit can need their locks
         for (registry, _), key in list(self._keys.items()):
             if (session := _session(registry, key)) is None or not session.in_transaction():
                 continue

@@ -320,3 +320,27 @@ def test_a_failed_hook_expires_the_objects_of_the_lifespan_only_if_it_has_change
     app.tasks.task(name="work")(lambda: None).send(app.engine)
     app.tasks.worker(session, lifespan=lifespan, around=scope, on_event=on_event).drain()
     assert (app.notes(), app.calls) == (["lifespan"], [(action == "statement", True, "lifespan")])
+
+
+def test_the_sessions_of_a_hooks_asyncio_tasks_are_closed_with_the_hook(app):
+    async def run():
+        async with app.async_engine() as engine:
+            session = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+
+            async def child():
+                await session.execute(insert(Note).values(text="uncommitted"))
+
+            async def on_event(event):
+                await asyncio.gather(child())
+                session.add(Note(text=event.name))
+                assert event.name == "started"
+
+            @app.tasks.task
+            async def work() -> None: ...
+
+            await work.send(engine)
+            await app.tasks.worker(session, on_event=on_event).drain()
+            assert session.registry.registry == {}
+
+    asyncio.run(run())
+    assert app.notes() == ["started"]
