@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -96,13 +96,8 @@ class PrivateScopes:
     def _end_transactions(self, *, commit: bool) -> None:
         self._close_children()  # first, because a commit can need their locks
         for (registry, _), key in list(self._keys.items()):
-            if (session := _session(registry, key)) is None or not session.in_transaction():
-                continue
-            keeps = commit and session.is_active
-            if (manager := transaction_manager(session)) is None:
-                commit_without_expiry(session) if keeps else _roll_back(session)
-            elif current_transaction(manager) is not None:
-                manager.commit() if keeps else manager.abort()
+            if (session := _session(registry, key)) is not None:
+                _end_transaction(session, commit=commit)
 
 
 current_scopes: ContextVar[PrivateScopes | None] = ContextVar("qstore_scopes", default=None)
@@ -127,6 +122,22 @@ def lend(registry: Any) -> None:
         event.listen(session, "after_transaction_end", _forget_flush)
 
 
+@contextmanager
+def rolling_back_on_error(registries: Iterable[Any]) -> Iterator[None]:
+    """If a hook fails, roll back the transactions that it has begun in thread-local registries.
+
+    Otherwise they stay open, because the thread's next hook or handler can rely on their locks and objects.
+    """
+    idle = [each for each in registries if not (each.has() and each().in_transaction())]
+    try:
+        yield
+    except BaseException:
+        for each in idle:
+            if each.has():
+                _end_transaction(each(), commit=False)
+        raise
+
+
 def commit_without_expiry(session: Session) -> None:
     """Commit where the application has not asked for it, and so can still need the values of its objects."""
     expires, session.expire_on_commit = session.expire_on_commit, False
@@ -134,6 +145,16 @@ def commit_without_expiry(session: Session) -> None:
         session.commit()
     finally:
         session.expire_on_commit = expires
+
+
+def _end_transaction(session: Session, *, commit: bool) -> None:
+    if not session.in_transaction():
+        return
+    keeps = commit and session.is_active
+    if (manager := transaction_manager(session)) is None:
+        commit_without_expiry(session) if keeps else _roll_back(session)
+    elif current_transaction(manager) is not None:
+        manager.commit() if keeps else manager.abort()
 
 
 def _roll_back(session: Session) -> None:

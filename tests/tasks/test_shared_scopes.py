@@ -344,3 +344,29 @@ def test_the_sessions_of_a_hooks_asyncio_tasks_are_closed_with_the_hook(app):
 
     asyncio.run(run())
     assert app.notes() == ["started"]
+
+
+def test_a_failed_hook_is_rolled_back_in_a_thread_local_session(app):
+    session, sessions = scoped_session(app.sessions), []
+
+    def write(text):
+        sessions.append(session())
+        session.add(Note(text=text))
+        session.flush()
+        raise ConnectionError
+
+    def send(engine):
+        app.calls.append(session().in_transaction())
+        session.rollback()
+        work.send(engine)
+        return 3600
+
+    @app.tasks.task
+    def work() -> None:
+        worker.stop()
+
+    hooks = {"on_event": lambda event: write(event.name), "periodic": [lambda _: write("periodic"), send]}
+    worker = app.tasks.worker(session, handle_signals=False, **hooks)
+    worker.run()
+    assert (app.calls, {each.in_transaction() for each in sessions}) == ([False], {False})
+    assert app.notes() == []
