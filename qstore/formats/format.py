@@ -25,6 +25,8 @@ _CREATE = re.compile(r"CREATE (TABLE|INDEX|TRIGGER) IF NOT EXISTS \{(\w+)\}(?:[\
 class Schema:
     """A format on one dialect. Released statements are never edited.
 
+    An existing side table on SQLite can declare its numbers as BLOB, so nothing may depend on the declared types.
+
     `{name}` stands for a table, index or trigger of the store. All CREATE statements can run again on a database that
     already has the object.
     """

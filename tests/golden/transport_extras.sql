@@ -2,10 +2,10 @@ CREATE TABLE IF NOT EXISTS group_schedule (
   id              INTEGER CONSTRAINT group_schedule_pkey PRIMARY KEY,
   group_id        TEXT CONSTRAINT group_schedule_group_id_key UNIQUE,
   head_seq        INTEGER,
-  locked_until    BLOB,
+  locked_until    REAL,
   locked_count    INTEGER,
   priority        INTEGER,
-  last_claimed_at BLOB,
+  last_claimed_at REAL,
   tried_seq       INTEGER,
   attempts        INTEGER,
   schema_version  INTEGER
