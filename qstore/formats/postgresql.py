@@ -25,10 +25,6 @@ def ids_behind(key: str) -> str:
     THEN coalesce(pg_sequence_last_value(ids), 0) < highest ELSE false END"""
 
 
-def _restore(key: str) -> tuple[str, str]:
-    return "new ids begin after the highest one", f"SELECT setval(ids, highest) {ids_behind(key)}"
-
-
 TRANSPORT = Schema(
     tables=(
         """\
@@ -116,7 +112,6 @@ UPDATE {groups} AS g SET head = coalesce(m.seq, g.head), holder = m.locked_by, u
         "INSERT INTO {group_ids} (group_id) SELECT group_id FROM {groups} ON CONFLICT (group_id) DO NOTHING",
         "UPDATE {messages} SET has_group = true WHERE NOT has_group",
     ),
-    restore=_restore("seq"),
     # Groups without a row, or without an id in `group_ids`; ids without a group; and groups whose lease differs from
     # that of their messages.
     differences="""\
@@ -208,5 +203,4 @@ CREATE TABLE IF NOT EXISTS {dead_letters} (
         "messages": ("ready", "given_back"),
         DEAD_LETTERS: ("id", "payload_type", "payload_data", "enqueued_at", "attempts", "reason", "dead_at"),
     },
-    restore=_restore("id"),
 )
