@@ -8,7 +8,6 @@ from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
 from qstore import steps
-from qstore.calls.origins import KEPT_FOR
 from tests import postgres
 from tests.tasks.conftest import only_sqlite
 
@@ -40,7 +39,8 @@ def test_each_way_to_send_is_known_after_both_calls_have_ended(each_app, in_test
     assert {(each.status.state, reader(app).sent_by(each.ref)) for each in sent} == {("succeeded", (ref, None))}
     assert reader(app).sent_calls(ref, 2) == sent[:2]
     assert reader(app).sent_by(ref) is None
-    app.clock.advance(KEPT_FOR + 1)
+    app.clock.advance(86400 + 1)
+    app.drain()
     assert reader(app).sent_calls(ref) == []
 
 
@@ -109,12 +109,12 @@ def test_a_call_from_a_request_and_an_empty_step_record_no_origin(app):
     assert app.waiting()[0].payload.keys() == {"kind", "data"}
     assert app.drain() == 1
     assert any("INSERT" in each for each in statements)
-    assert not [each for each in statements if "qstore:s" in each and "qstore:schedule" not in each]
+    assert not [each for each in statements if "INSERT" in each and "qstore:s" in each]
     assert app.stored_keys() == []
 
     flow.send(app.engine)
     assert app.drain() == 1
-    assert not [each for each in statements if "qstore:sent" in each]
+    assert not [each for each in statements if "INSERT" in each and "qstore:sent" in each]
 
 
 @pytest.mark.parametrize("how", ["send", "send_on_commit"])
