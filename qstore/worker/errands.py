@@ -2,32 +2,76 @@
 
 from __future__ import annotations
 
+import threading
+from collections import deque
 from collections.abc import Callable
 from contextvars import Context, copy_context
+from functools import partial
 
 from qstore.worker.runtime import Runtime
 
+REPORTERS = 2
+"""The most threads or tasks that run the functions of `Errands.enqueue`."""
+
 
 class Errands:
-    """Starts a thread or task for each function, and counts those that have not ended."""
+    """Runs functions in other threads or tasks, and counts the threads or tasks that have not ended."""
 
     def __init__(self, runtime: Runtime, on_error: Callable[[Exception], None]) -> None:
-        self._runtime, self._on_error = runtime, on_error
+        self._runtime = runtime
+        self._on_error = on_error
         self._running: set[object] = set()
+        self._queued: deque[Callable[[], None]] = deque()
+        self._reporters = 0
+        self._changing = threading.Lock()
 
     def __len__(self) -> int:
         return len(self._running)
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a function of `enqueue` would have to wait."""
+        return self._reporters >= REPORTERS
+
     def start(self, function: Callable[[], None], context: Context | None = None) -> None:
-        """Start a function, by default with a copy of the present context variables."""
+        """Start a function at once, by default with a copy of the present context variables."""
 
         def run() -> None:
             try:
-                function()
-            except Exception as error:  # noqa: BLE001  it is logged, or raised by the thread that started the run
-                self._on_error(error)
+                self._call(function)
             finally:
                 self._running.discard(token)
 
         self._running.add(token := object())
         self._runtime.spawn(copy_context() if context is None else context, run)
+
+    def enqueue(self, function: Callable[[], None]) -> None:
+        """Run a function that only reports. Hooks that all ran at once would use up the application's connections."""
+        with self._changing:
+            self._queued.append(partial(self._runtime.run_in, copy_context(), function))
+            if self.is_busy:
+                return
+            self._reporters += 1
+        self.start(self._run_queued)
+
+    def _run_queued(self) -> None:
+        try:
+            while function := self._next_or_leave():
+                self._call(function)
+        except BaseException:  # a hook has raised CancelledError, for example
+            with self._changing:
+                self._reporters -= 1
+            raise
+
+    def _next_or_leave(self) -> Callable[[], None] | None:
+        with self._changing:
+            if self._queued:
+                return self._queued.popleft()
+            self._reporters -= 1
+            return None
+
+    def _call(self, function: Callable[[], None]) -> None:
+        try:
+            function()
+        except Exception as error:  # noqa: BLE001  it is logged, or raised by the thread that started the run
+            self._on_error(error)

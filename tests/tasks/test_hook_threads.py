@@ -1,0 +1,61 @@
+"""A slow `on_event` runs in the worker's threads and at most two more, so that it leaves connections for others."""
+
+import asyncio
+import threading
+import time
+
+from tests.conditions import wait_until
+
+
+class SlowHook:
+    def __init__(self, name):
+        self.name, self.lock, self.running, self.most, self.count = name, threading.Lock(), 0, 0, 0
+
+    def __call__(self, event):
+        if event.name == self.name:
+            self.change(1)
+            time.sleep(0.05)
+            self.change(-1)
+
+    async def awaited(self, event):
+        await asyncio.to_thread(self, event)
+
+    def change(self, by):
+        with self.lock:
+            self.running += by
+            self.most = max(self.most, self.running)
+            self.count += by < 0
+
+
+def test_successes_are_reported_by_few_threads(each_app, monkeypatch):
+    monkeypatch.setattr("qstore.worker.background.renewal.INTERVAL", 0.01)
+    app, hook = each_app, SlowHook("succeeded")
+    monkeypatch.setattr("qstore.worker.lanes.claiming.BATCH_TIME", 1000)
+    app.recorder().send_many(app.engine, [{}] * 20)
+
+    app.drain(queues=["default"], on_event=hook.awaited if app.is_async else hook)
+
+    assert hook.count == 20
+    assert hook.most <= 3
+
+
+def test_cancellations_of_prefetched_calls_are_reported_by_few_threads(app, monkeypatch):
+    monkeypatch.setattr("qstore.worker.lanes.claiming.BATCH_TIME", 1000)
+    monkeypatch.setattr("qstore.worker.lanes.claiming.LONGEST_WAIT", 1000)
+    hook, has_started = SlowHook("cancelled"), threading.Event()
+    app.recorder().send(app.engine)  # a quick call, after which the worker prefetches
+
+    @app.task()
+    def wait() -> None:
+        has_started.set()
+        wait_until(lambda: hook.count == 10)
+
+    calls = wait.send_many(app.engine, [{}] * 11)
+    with app.running(queues=["default"], on_event=hook, grace=1):
+        wait_until(has_started.is_set)
+        with app.sessions.begin() as session:
+            for call in calls[1:]:
+                app.tasks.cancel(session, call)
+        wait_until(lambda: hook.count == 10)
+
+    assert hook.most <= 3
