@@ -10,12 +10,13 @@ from typing import Any
 
 import pytest
 from sqlalchemy import create_engine, text
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from qstore import AsyncLocalQueueRepository, AsyncWorker
 from qstore.worker.runtime import Greenlets, Threads
 from tests.conditions import wait_until
-from tests.worker.shop import Shop, id_of, shop_on
+from tests.worker.shop import EMPTIED, STORES, Shop, id_of, shop_on
 from tests.worker.test_leases import PATIENCE, lock_ends
 from tests.worker.test_shutdown import Running
 
@@ -116,6 +117,50 @@ def test_a_warning_names_a_blocked_event_loop(place: str, caplog: pytest.LogCapt
 
     asyncio.run(main())
     assert "event loop was blocked" in caplog.text
+
+
+def test_the_warning_about_a_busy_event_loop_comes_before_the_lease_expires(
+    place: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def crawl(_message: Any) -> None:
+        for _ in range(8):  # less than the lease
+            time.sleep(0.35)  # noqa: ASYNC251  this is the fault of the handler
+            await asyncio.sleep(0)
+        warnings.append(caplog.text)
+
+    async def main() -> None:
+        async with AsyncLocalQueueRepository.open(place) as queue:
+            await queue.send("order 17")
+            await AsyncWorker(queue, crawl, visibility=3).drain()
+
+    warnings: list[str] = []
+    asyncio.run(main())
+    assert "event loop was blocked" in warnings[0]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("frequent_renewals")
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+def test_a_renewal_takes_few_turns_of_the_event_loop(tmp_path: Path, store: str, driver: str) -> None:
+    expiry = "lock_expiry" if store == "transport" else "visible_at"
+    query, turns = f"SELECT {expiry} FROM qstore_{store}_messages", []
+
+    async def crawl(_message: Any) -> None:
+        first = shop.rows(query)
+        while shop.rows(query) == first:
+            turns.append(1)
+            time.sleep(0.1)  # noqa: ASYNC251  the server answers within one turn
+            await asyncio.sleep(0)
+
+    async def main() -> None:
+        engine = create_async_engine(shop.engine.url.set(drivername=f"postgresql+{driver}"))
+        await AsyncWorker(getattr(STORES, store)(engine), crawl).drain()
+        await engine.dispose()
+
+    with shop_on(EMPTIED, tmp_path, store) as shop:
+        shop.send("a")
+        asyncio.run(main())
+    assert 0 < len(turns) <= 14
 
 
 def test_a_busy_worker_stays_healthy(tmp_path: Path, database: str, monkeypatch: pytest.MonkeyPatch) -> None:
