@@ -19,6 +19,7 @@ RELEASES = [
     "96f4214",  # 0.2.0
     "392be8a",  # 0.3.0
     "6306b6ba",  # 0.4.0
+    "9a989ddf",  # 0.5.0
 ]
 """The commit of each release. All tests of this folder run for each of them."""
 

@@ -16,6 +16,7 @@ from qstore import migrate
 from tests.releases.in_process import error_of, new_directory
 from tests.releases.programs.names import resolve
 from tests.releases.programs.tasks import call_tasks
+from tests.releases.programs.undos import call_undos
 from tests.releases.programs.workflows import call_workflows
 
 DAY = 86_400
@@ -131,6 +132,9 @@ def calls(release: dict[str, Any]) -> dict[str, str | None]:
     if "qstore.Middleware" in release:
         for twin in ("", "async "):
             parts[f"the {twin}workflows"] = partial(call_workflows, caller, is_async=bool(twin))
+    if "qstore.ScheduleStatus" in release:
+        for twin in ("", "async "):
+            parts[f"the {twin}undos"] = partial(call_undos, caller, is_async=bool(twin))
     for name, function in parts.items():
         with new_directory():
             caller.errors[name] = error_of(function)

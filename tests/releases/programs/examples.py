@@ -34,6 +34,8 @@ def readme_steps(source: Path) -> Iterator[tuple[str, Callable[[], object]]]:
 
     def create_tables() -> None:
         shop = import_module("shop")
+        if Path("jobs.py").exists():  # it mounts the queue of its tasks
+            import_module("jobs")
         shop.Base.metadata.create_all(shop.SessionLocal.kw["bind"])
 
     text = (source / "README.md").read_text(encoding="utf-8")

@@ -28,12 +28,19 @@ from tests.releases.stored.application import Application
 from tests.releases.stored.calls import WithCalls
 from tests.releases.stored.contents import expect
 from tests.releases.stored.features import NamedQueues, Shop
+from tests.releases.stored.undos import WithUndos
 from tests.releases.stored.ways import Way
 from tests.releases.stored.workflows import WithWorkflows
 
 
 def application_class(way: Way) -> type[Application]:
-    classes = {"named queues": NamedQueues, "tasks": Shop, "calls": WithCalls, "workflows": WithWorkflows}
+    classes = {
+        "named queues": NamedQueues,
+        "tasks": Shop,
+        "calls": WithCalls,
+        "workflows": WithWorkflows,
+        "undos": WithUndos,
+    }
     return classes[way.feature] if way.feature else Application
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 STORES = ("transport", "localkv", "localqueue")
 
-FIRST_STORED_BY = {"calls": "392be8a", "workflows": "6306b6ba"}
+FIRST_STORED_BY = {"calls": "392be8a", "workflows": "6306b6ba", "undos": "9a989ddf"}
 """The features that have cases of their own, each with the release that has added it."""
 
 
@@ -20,7 +20,7 @@ class Way:
     schema: str | None = None
     stores: tuple[str, ...] = STORES
     feature: str | None = None
-    """What it uses of the features in `features.py`, `calls.py` and `workflows.py`."""
+    """What it uses of the features in `features.py`, `calls.py`, `workflows.py` and `undos.py`."""
     kv_format: str = "localkv.v1"
 
     @property
@@ -59,4 +59,6 @@ WAYS = [
     Way("postgresql", "create_all", feature="calls", kv_format="localkv.v2"),
     Way("sqlite", "autogenerate", feature="workflows", kv_format="localkv.v2"),
     Way("postgresql", "create_all", feature="workflows"),
+    Way("sqlite", "autogenerate", feature="undos"),
+    Way("postgresql", "create_all", feature="undos", kv_format="localkv.v2"),
 ]
