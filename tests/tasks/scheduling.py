@@ -1,4 +1,4 @@
-"""What the tests of schedules that are made at run time share."""
+"""What the tests of schedules share."""
 
 import asyncio
 import time
@@ -7,6 +7,18 @@ from datetime import UTC, datetime
 from sqlalchemy.util import greenlet_spawn
 
 from qstore.tasks.waking import Waker
+
+LONG_CRON = "1," * 500 + "1 * * * *"
+
+CLOCK_CHANGES = [
+    # a gap on Saturday, from 23:00 to midnight
+    ("America/Nuuk", "0 * * * 1-6", "2027-03-27 23:30", "2027-03-29 00:30", "2027-03-28 00:00", "2027-03-29 01:00"),
+    # a gap on Sunday, from midnight to 01:00
+    ("America/Havana", "0 0 * * 0", "2027-03-13 12:00", "2027-03-14 05:30", "2027-03-14 05:00", "2027-03-21 04:00"),
+    # the hour from 02:45 is repeated
+    ("Pacific/Chatham", "0 */2 * * *", "2027-04-03 11:00", "2027-04-03 14:10", "2027-04-03 12:15", "2027-04-03 15:15"),
+]
+"""A zone and an expression, and in UTC: times before and after the change, and the ticks around the second time."""
 
 
 def at(time_of_day, day="2031-01-06"):

@@ -15,7 +15,7 @@ import qstore
 from qstore import InvalidInput
 from tests.conditions import wait_until
 from tests.tasks.application import BOTH_KINDS, Note, message, refusing
-from tests.tasks.scheduling import Bound, at, scheduled, send_ticks, set_clock
+from tests.tasks.scheduling import CLOCK_CHANGES, LONG_CRON, Bound, at, scheduled, send_ticks, set_clock
 
 
 @pytest.fixture
@@ -77,6 +77,8 @@ def test_wrong_input_leaves_the_transaction_usable(app):
                 record.schedule(session, **{"key": "a", "every": 60} | options)
         with pytest.raises(InvalidInput, match="bytes too long"):
             app.recorder(name=":" * 100).schedule(session, "k" * 200, every=60)
+        with pytest.raises(InvalidInput, match=r"cron.*at most 1,?000 bytes"):
+            record.schedule(session, "a", cron=LONG_CRON)
         with pytest.raises(InvalidInput, match="found none for 'a'"):
             record.run_schedule(session, "a")
         with pytest.raises(InvalidInput, match="task or prefix"):
@@ -205,6 +207,27 @@ def test_a_repeated_hour_has_one_tick(app):
     send_ticks(app, "00:30", "2031-10-26")
     [status] = app.tasks.find_schedules(app.engine)
     assert (scheduled(app), status.next_tick) == ([(None, "00:30")], at("01:30", "2031-10-27"))
+
+
+@pytest.mark.parametrize(("zone", "cron", "before", "after", "latest", "following"), CLOCK_CHANGES)
+def test_ticks_go_on_after_clocks_change_at_an_unusual_time(app, zone, cron, before, after, latest, following):
+    set_clock(app, *reversed(before.split()))
+    app.recorder().schedule(app.engine, "a", cron=cron, timezone=zone)
+    send_ticks(app, *reversed(after.split()))
+    [status] = app.tasks.find_schedules(app.engine)
+    assert scheduled(app) == [(None, latest[11:])]
+    assert f"{status.next_tick:%F %R}" == following
+
+
+def test_a_stored_expression_beyond_the_limit_goes_on_ticking(app, monkeypatch):
+    record = app.recorder()
+    with monkeypatch.context() as patch:
+        patch.setattr("qstore.tasks.scheduling.LONGEST_CRON", len(LONG_CRON))
+        record.schedule(app.engine, "a", cron=LONG_CRON)
+    assert record.pause_schedule(app.engine, "a")
+    assert record.resume_schedule(app.engine, "a")
+    send_ticks(app, "00:01")
+    assert scheduled(app) == [(None, "00:01")]
 
 
 def test_around_send_surrounds_only_schedule_and_its_headers_are_stored(app):

@@ -16,6 +16,9 @@ EPOCH = datetime.fromtimestamp(0, UTC)
 SHORTEST_INTERVAL = 0.01
 """Seconds."""
 
+LONGEST_CRON = 1000
+"""Bytes of the expression of a new schedule that is made at run time. Stored ones and those in code can be longer."""
+
 NICKNAMES = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -37,12 +40,23 @@ class Cron:
 
     def around(self, now: datetime) -> tuple[datetime, datetime]:
         """Return the latest tick until `now`, and the first one after it, in UTC."""
-        # Backwards, cronsim leaves out the exact instant, and more in a repeated hour. So also go forwards.
-        start = next(CronSim(self.expression, now.replace(microsecond=0).astimezone(self.zone), reverse=True))
-        latest, ticks = start.astimezone(UTC), CronSim(self.expression, start)
+        # The search backwards leaves out the exact instant, a repeated hour and a gap. So also go forwards.
+        start = self._tick_before(now)
+        latest = start.astimezone(UTC)
+        ticks = CronSim(self.expression, start)
         while (following := next(ticks).astimezone(UTC)) <= now:
             latest = following
         return latest, following
+
+    def _tick_before(self, now: datetime) -> datetime:
+        # Search without the time zone: with it, cronsim can loop forever where clocks change, as in America/Nuuk.
+        local_time = now.astimezone(self.zone).replace(microsecond=0, tzinfo=None)
+        earlier = CronSim(self.expression, local_time, reverse=True)
+        while True:
+            tick = next(earlier).replace(tzinfo=self.zone)
+            exists = tick.astimezone(UTC).astimezone(self.zone) == tick
+            if exists:
+                return tick
 
 
 @dataclass(frozen=True, slots=True)
