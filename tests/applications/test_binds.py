@@ -67,3 +67,40 @@ def test_a_store_is_in_the_database_of_the_metadata_that_it_is_mounted_on(
         if name == database:
             assert migrate.check(engine, naming=Naming("qstore_"), stores=["localqueue"]) == ()
         engine.dispose()
+
+
+QUERIES = """
+import qstore
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import select
+
+app = Flask(__name__)
+app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite://"
+app.config["SQLALCHEMY_BINDS"] = {"shop": "sqlite://"}
+db = SQLAlchemy(app)
+
+class ShopModel(db.Model):
+    __abstract__ = True
+    __bind_key__ = "shop"
+
+tasks = qstore.Tasks(ShopModel)
+
+@tasks.task
+def confirm(): ...
+
+with app.app_context():
+    db.create_all()
+    confirm.send(db.session)
+    confirm.schedule(db.session, "daily", cron="@daily")
+    for model in (tasks.Call, tasks.Schedule):
+        print(db.session.scalars(select(model), bind_arguments={"bind": db.engines["shop"]}).one().task)
+    db.session.remove()
+    for engine in db.engines.values():
+        engine.dispose()
+"""
+
+
+def test_queries_of_calls_and_schedules_reach_the_database_of_a_bind_key_with_bind_arguments(tmp_path: Path) -> None:
+    done = run("-c", QUERIES, cwd=tmp_path, warnings_as="default")
+    assert done.stdout.split() == ["confirm", "confirm"], done.stderr
