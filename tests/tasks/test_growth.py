@@ -9,6 +9,7 @@ from sqlalchemy.orm import Session, sessionmaker
 import qstore
 from qstore import steps
 from qstore.calls import origins
+from tests.tasks.application import message
 
 DAY = 86400
 
@@ -38,7 +39,7 @@ def use_all_features(app):
             steps.options(max_attempts=2, retry_delay=0).run("fail", lambda: 1 / 0)
         steps.sleep("nap", 5)
         steps.wait("go", "go", timeout=DAY)
-        qstore.current_message().report_progress(1)
+        message().report_progress(1)
 
     @app.task(max_attempts=1)
     def fail(session: Session) -> None:
