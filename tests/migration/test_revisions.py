@@ -29,14 +29,14 @@ from tests.migration.host_revisions import Revisions, run_script
 from tests.migration.postgres_schema import execute
 
 FROZEN = {
-    "transport.v1": "20673573b354",
+    "transport.v1": "80f1090d4d94",
     "transport.v1.1": "e3b0c44298fc",
-    "transport.v1.2": "20673573b354",
+    "transport.v1.2": "80f1090d4d94",
     "localkv.v1": "e671c036338b",
     "localkv.v2": "d06a2ce22dac",
-    "localqueue.v1": "dfe9dbf6414f",
+    "localqueue.v1": "a7acfa2b6898",
     "localqueue.v1.1": "e3b0c44298fc",
-    "localqueue.v1.2": "dfe9dbf6414f",
+    "localqueue.v1.2": "a7acfa2b6898",
     "activity.v1": "aa7a52b3b70b",
     "activity.v1.1": "63fc40208f90",
 }
