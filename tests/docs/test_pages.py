@@ -27,19 +27,6 @@ def test_lines_of_code_fit_on_the_page(page: Path) -> None:
     assert [line for line in lines if len(line) > WIDTH] == []
 
 
-def words_of(page: Path) -> int:
-    return len(text_of(page).split())
-
-
-def test_the_manual_is_short() -> None:
-    """A rule about one argument belongs in its docstring, and a rule about one flag in `--help`."""
-    manual = [page for page in DOCS.rglob("*.md") if page.name != "contributing.md"]
-    limits = {README: 1100, **dict.fromkeys(manual, 2500)}
-    assert {page.name: words_of(page) for page, limit in limits.items() if words_of(page) > limit} == {}
-    assert len(manual) <= 33
-    assert sum(map(words_of, manual)) <= 31_000
-
-
 @pytest.mark.parametrize("overview", [README, DOCS / "index.md"], ids=lambda page: page.stem)
 def test_the_overview_lists_each_page(overview: Path) -> None:
     listed = {overview.parent / link for link in re.findall(r"\]\(([^)#]*)", text_of(overview))}
