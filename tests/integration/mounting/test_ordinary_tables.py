@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
+from typing import Any
 
 import pytest
 from sqlalchemy import MetaData, event, inspect, text
@@ -45,7 +46,7 @@ class Shop:
             steps.run("last", self.note, f"{name} last")
             return f"{name} {first}"
 
-        options = {"atomic": False, "retry_delay": DAY, "keep_result": DAY}
+        options: Any = {"atomic": False, "retry_delay": DAY, "keep_result": DAY}
         self.tasks.task(flow, name="default", **options)
         self.tasks.task(flow, name="orders", queue="orders", group="name", **options)
         self.tasks.task(flow, name="limited", limit=Limit(rate=1, period=DAY), **options)
