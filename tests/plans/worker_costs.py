@@ -1,0 +1,94 @@
+"""Counts the calls of Python functions, in all threads, for each task while a worker drains a backlog on PostgreSQL.
+
+`python -m tests.plans.worker_costs` prints the counts, and with `-v` also the functions.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable
+
+from sqlalchemy import URL, create_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
+
+import qstore
+from tests import postgres
+
+TASKS = 1000
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Row(Base):
+    __tablename__ = "rows"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+tasks = qstore.Tasks(Base)
+
+
+@tasks.task
+def empty(kind: str, number: int) -> None: ...
+
+
+@tasks.task
+def add_row(session: Session, kind: str, number: int) -> None:
+    session.add(Row())
+
+
+def calls_of(work: Callable[[], object]) -> Counter[str]:
+    """Count the calls of each Python function, also in the threads that `work` starts."""
+    codes = []
+
+    def profile(frame, event, _argument):
+        if event == "call":
+            codes.append(frame.f_code)
+
+    threading.setprofile(profile)
+    sys.setprofile(profile)
+    try:
+        work()
+    finally:
+        sys.setprofile(None)
+        threading.setprofile(None)
+    return Counter(f"{code.co_filename.rpartition('site-packages/')[2]}:{code.co_qualname}" for code in codes)
+
+
+def counted(url: URL) -> dict[str, dict[str, float]]:
+    """Return the calls of each function for an empty task, and for a task with a row beyond those without a queue."""
+    engine = create_engine(url)
+    Base.metadata.create_all(engine)
+    sessions = sessionmaker(engine)
+
+    def drain(task, count):
+        task.send_many(engine, [{"kind": "row", "number": number} for number in range(count)])
+        return calls_of(tasks.worker(sessions).drain)
+
+    def for_each(task):
+        """Subtract a small backlog, which has the start and the end of the worker."""
+        drain(task, 10)
+        small, large = drain(task, 10), drain(task, 10 + TASKS)
+        large.subtract(small)
+        return large
+
+    def without_queue():
+        for _ in range(TASKS):
+            with sessions.begin() as session:
+                add_row.function(session, "row", 1)
+
+    found = {"empty task": for_each(empty), "task with a row": for_each(add_row)}
+    found["task with a row"].subtract(calls_of(without_queue))
+    engine.dispose()
+    return {work: {name: count / TASKS for name, count in calls.most_common()} for work, calls in found.items()}
+
+
+if __name__ == "__main__":
+    for work, calls in counted(postgres.empty_database()).items():
+        print(f"{work}: {sum(calls.values()):.0f}")
+        for name, count in sorted(calls.items()) if "-v" in sys.argv else ():
+            if abs(count) >= 0.3:
+                print(f"  {count:5.1f} {name}")
