@@ -92,7 +92,7 @@ def statements(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         return seconds_until_messages(repositories)
 
     monkeypatch.setattr(Queue, "claim", note_claim)
-    monkeypatch.setattr("qstore.worker.lanes.shared_threads.seconds_until_messages", note_look)
+    monkeypatch.setattr("qstore.worker.lanes.dispatcher.seconds_until_messages", note_look)
     return seen
 
 
@@ -286,7 +286,7 @@ def test_a_paused_queue_holds_up_no_other(app: Application, send: Any, monkeypat
 def test_a_queue_whose_claims_fail_holds_up_no_other(
     app: Application, send: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("qstore.worker.lanes.shared_threads.CLAIM_INTERVAL", 0.02)
+    monkeypatch.setattr("qstore.worker.lanes.claiming.CLAIM_INTERVAL", 0.02)
     broken = break_claims(monkeypatch, "orders", StoreBusy("it is locked"))
     send("orders", "reports", "reports")
     with running(app, **ONE_THREAD):
@@ -328,7 +328,7 @@ def test_a_call_that_is_handled_alone_holds_up_no_other_queue(app: Application, 
         gate.wait_for(1)
         app.clock.advance(101)
         gate.send("default")
-        wait_until(lambda: worker._run.lanes[0].claiming._claims_only_one)
+        wait_until(lambda: worker._run.lanes[0].isolation.expects_suspect)
         send("reports")
         wait_until(lambda: app.calls)
         assert gate.started == ["default"]
@@ -391,7 +391,7 @@ def test_a_worker_whose_queues_are_all_paused_is_healthy(app: Application) -> No
 def test_a_worker_is_not_healthy_while_the_claims_of_one_queue_keep_failing(
     app: Application, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("qstore.worker.lanes.shared_threads.CLAIM_INTERVAL", 0.02)
+    monkeypatch.setattr("qstore.worker.lanes.claiming.CLAIM_INTERVAL", 0.02)
     broken = break_claims(monkeypatch, "reports", StoreBusy("it is locked"))
     with running(app, **ONE_THREAD) as worker:
         wait_until(lambda: worker.is_healthy)
@@ -488,7 +488,7 @@ def test_a_claim_costs_one_look_and_none_in_the_empty_queues(
 
 
 def test_free_threads_do_not_poll(app: Application, statements: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("qstore.worker.lanes.shared_threads.PAUSED_INTERVAL", 0.001)
+    monkeypatch.setattr("qstore.worker.lanes.dispatcher.PAUSED_INTERVAL", 0.001)
     monkeypatch.setattr("qstore.worker.store.consumer.LONGEST_UNWATCHED", 3600)
     with running(app, total_concurrency=4) as worker:
         wait_until_idle(worker)
@@ -499,8 +499,8 @@ def test_free_threads_do_not_poll(app: Application, statements: list[str], monke
 
 def test_the_watcher_wakes_a_free_thread(app: Application, send: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (
-        "lanes.shared_threads.PAUSED_INTERVAL",
-        "lanes.shared_threads.IDLE_WAIT",
+        "lanes.dispatcher.PAUSED_INTERVAL",
+        "lanes.dispatcher.IDLE_WAIT",
         "store.consumer.LONGEST_UNWATCHED",
     ):
         monkeypatch.setattr(f"qstore.worker.{name}", 3600)

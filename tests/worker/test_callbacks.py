@@ -119,22 +119,22 @@ def test_worker_logs_that_it_cannot_claim_and_pauses(
     file_shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """While a server restarts, claims fail at once."""
-    pauses: list[float] = []
+    times: list[float] = []
     errors = [StoreBusy("the server may be starting")]
 
     for kind in (Threads, Greenlets):
 
         def claim(self: Any, method: Any, *args: Any, claim: Any = kind.claim, **named: Any) -> Any:
+            times.append(time.monotonic())
             if errors:
                 raise errors.pop()
             return claim(self, method, *args, **named)
 
         monkeypatch.setattr(kind, "claim", claim)
-        monkeypatch.setattr(kind, "pause", lambda _, duration: pauses.append(duration))
     file_shop.send("a")
     assert file_shop.worker(lambda _: None, in_session=False).drain() == 1
     assert "the server may be starting" in caplog.text
-    assert pauses[0] == 1
+    assert times[1] - times[0] >= 1
 
 
 def test_drain_seldom_claims_while_it_waits_for_the_last_handler(

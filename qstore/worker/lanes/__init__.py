@@ -1,1 +1,1 @@
-"""Gives the threads of a worker their messages. A `Lane` is a worker's state for one queue. Lanes can share threads."""
+"""Gives the threads of a worker their messages. A `Dispatcher` serves one queue, or several that share threads."""

@@ -1,0 +1,97 @@
+"""Decides when a `drain` has ended: each queue was empty after the last handler of any queue had ended."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from typing import Protocol
+
+from qstore.worker.runtime import Runtime
+
+CLAIM_INTERVAL = 1.0
+"""Seconds until the next claim after an error, if a drain waits for a handler, or if a message waits for another."""
+
+POLL_INTERVAL = 0.005
+"""Seconds between two checks whether the other handlers have ended."""
+
+
+class Drained(Protocol):
+    """The part of a `Dispatcher` that a drain uses."""
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the worker claims no more messages."""
+
+    def load(self) -> tuple[int, int]:
+        """Return how many messages it holds, and how many of its queues cannot take another thread now."""
+
+    def wake_parked(self) -> bool:
+        """Make more messages due. Returns whether there can be some."""
+
+
+class Drain:
+    """The state that all dispatchers of a run share. It does nothing unless `is_on`."""
+
+    def __init__(self, runtime: Runtime, *, is_on: bool) -> None:
+        self._runtime = runtime
+        self.is_on = is_on
+        self.dispatchers: list[Drained] = []
+        self._latest = object()
+        """A token that is replaced whenever a claim finds messages."""
+        self._empty_after: dict[Drained, object] = {}
+        """The value of `_latest` at which each dispatcher has found nothing while no handler was running."""
+        self._found_nothing: set[Drained] = set()
+        self._waking = threading.Lock()
+        """Held during `wake_parked`. Two polls at once could both skip a call, because the other has locked it."""
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether each queue was empty after the last handler had ended. A handler can send to any of them."""
+        latest = self._latest
+        return self.is_on and all(self._empty_after.get(each) is latest for each in self.dispatchers)
+
+    def note_claim(self) -> None:
+        """Note that a claim has found messages, so that each queue must be found empty again."""
+        self._latest = object()
+
+    def advance(self, dispatcher: Drained, claim: Callable[[bool], bool]) -> None:
+        """Claim messages. If there are none, wait until a handler can have made some available.
+
+        `claim` gets whether this can be the last claim, and returns whether it has found a message.
+        """
+        latest = self._latest
+        if self._empty_after.get(dispatcher) is latest:  # the other dispatchers have yet to claim
+            self._runtime.pause(POLL_INTERVAL)
+            return
+        load = dispatcher.load()
+        is_last_claim = self._is_idle()
+        if claim(is_last_claim):
+            self._found_nothing.discard(dispatcher)
+            return
+        self._found_nothing.add(dispatcher)
+        if not is_last_claim:
+            self._wait_for_change(dispatcher, load)
+        elif dispatcher.load() == load and not dispatcher.is_stopped:  # otherwise, the claim has failed
+            self._wake_or_end(dispatcher, latest)
+
+    def _is_idle(self) -> bool:
+        return not any(any(each.load()) for each in self.dispatchers)
+
+    def _wait_for_change(self, dispatcher: Drained, load: tuple[int, int]) -> None:
+        ends = time.monotonic() + CLAIM_INTERVAL
+        while dispatcher.load() == load and not dispatcher.is_stopped and time.monotonic() < ends:
+            if len(self._found_nothing) == len(self.dispatchers) and self._is_idle():
+                return
+            self._runtime.pause(POLL_INTERVAL)
+
+    def _wake_or_end(self, dispatcher: Drained, latest: object) -> None:
+        while not self._waking.acquire(blocking=False):
+            self._runtime.pause(POLL_INTERVAL)
+        try:
+            if dispatcher.wake_parked():
+                self.note_claim()
+            else:
+                self._empty_after[dispatcher] = latest
+        finally:
+            self._waking.release()
