@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from qstore.tasks.waking import Waker
+from qstore.tasks.running.waking import Waker
 from tests.life_cycle.database import open_database
 from tests.life_cycle.history import History, Sweep
 

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 from sqlalchemy.util import greenlet_spawn
 
-from qstore.tasks.waking import Waker
+from qstore.tasks.running.waking import Waker
 
 LONG_CRON = "1," * 500 + "1 * * * *"
 

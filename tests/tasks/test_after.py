@@ -9,7 +9,7 @@ import qstore
 from qstore.calls.dependencies import Dependencies
 from qstore.calls.parking import Parked
 from qstore.calls.readiness import readiness
-from qstore.tasks.waking import wake_due
+from qstore.tasks.running.waking import wake_due
 from tests.conditions import wait_until
 from tests.tasks.application import Note, notes_in
 from tests.tasks.conftest import no_statements
@@ -216,7 +216,7 @@ def test_the_queues_of_a_draining_worker_poll_for_parked_calls_in_turn(app, monk
         polling.pop()
         return False
 
-    monkeypatch.setattr("qstore.tasks.waking.Waker.poll", slow_poll)
+    monkeypatch.setattr("qstore.tasks.running.waking.Waker.poll", slow_poll)
     app.recorder()
     app.drain()
 

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 import qstore
-from qstore.tasks.deduplication import KEY_LIFETIME
+from qstore.tasks.sending.deduplication import KEY_LIFETIME
 from tests.tasks.application import Application
 from tests.tasks.conftest import no_statements
 from tests.tasks.test_send_on_commit import in_session

@@ -8,8 +8,8 @@ import pytest
 from sqlalchemy.orm import Session
 
 from qstore import steps
-from qstore.tasks import early_polls
-from qstore.tasks.waking import Waker
+from qstore.tasks.running import early_polls
+from qstore.tasks.running.waking import Waker
 from tests.conditions import wait_until
 
 

@@ -14,8 +14,8 @@ from qstore.calls import limit_locks
 from qstore.calls.limit_locks import LimitLocks
 from qstore.errors import StoreBusy
 from qstore.localqueue import LocalQueueRepository
-from qstore.tasks import waking
-from qstore.tasks.admission import Admission
+from qstore.tasks.running import waking
+from qstore.tasks.running.admission import Admission
 from tests.conditions import wait_until
 from tests.databases import empty_database
 from tests.pgbouncer import pgbouncer
@@ -112,7 +112,7 @@ def test_a_locked_limit_holds_back_only_its_own_calls_and_keeps_their_order(app,
 def test_a_lock_timeout_in_a_poll_holds_back_neither_the_sweep_nor_ticks(app, monkeypatch):
     monkeypatch.setattr(waking, "wake_due", lambda stores, _: stores.transaction(lambda it: LimitLocks(it).take("key")))
     monkeypatch.setattr(waking.Waker, "sweep", lambda *_, **__: app.calls.append("sweep"))
-    monkeypatch.setattr("qstore.tasks.waking.DueTicks.send", lambda *_: app.calls.append("ticks") or 0)
+    monkeypatch.setattr("qstore.tasks.running.waking.DueTicks.send", lambda *_: app.calls.append("ticks") or 0)
     with app.sessions() as frozen:
         LimitLocks(app.tasks.call_stores(frozen)).take("key")
         waking.Waker(app.tasks)(app.engine)

@@ -222,7 +222,7 @@ def test_ticks_go_on_after_clocks_change_at_an_unusual_time(app, zone, cron, bef
 def test_a_stored_expression_beyond_the_limit_goes_on_ticking(app, monkeypatch):
     record = app.recorder()
     with monkeypatch.context() as patch:
-        patch.setattr("qstore.tasks.scheduling.LONGEST_CRON", len(LONG_CRON))
+        patch.setattr("qstore.tasks.sending.scheduling.LONGEST_CRON", len(LONG_CRON))
         record.schedule(app.engine, "a", cron=LONG_CRON)
     assert record.pause_schedule(app.engine, "a")
     assert record.resume_schedule(app.engine, "a")

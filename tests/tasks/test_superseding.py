@@ -6,7 +6,7 @@ from sqlalchemy.orm import Session
 import qstore
 from qstore import steps
 from qstore.calls.causes import Cause
-from qstore.tasks.admission import Admission
+from qstore.tasks.running.admission import Admission
 from tests.conditions import wait_until
 from tests.tasks.application import BOTH_KINDS, message
 

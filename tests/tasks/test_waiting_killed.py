@@ -16,7 +16,7 @@ from sqlalchemy import JSON, Double, MetaData, create_engine, inspect, select, t
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from qstore import Limit, Tasks, steps
-from qstore.tasks import waking
+from qstore.tasks.running import waking
 from tests.concurrency.processes import Child
 from tests.databases import empty_database
 

@@ -13,7 +13,7 @@ from qstore.errors import InvalidType
 from qstore.tasks.changes import flushes
 from qstore.tasks.changes.muting import AsyncMuted, Muted
 from qstore.tasks.changes.watch import Changed, Options, Watch, Where
-from qstore.tasks.task import Catalog, Task
+from qstore.tasks.defining.task import Catalog, Task
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from pydantic_core import PydanticCustomError
 
 from qstore.localqueue.repository import LARGEST_PAYLOAD
-from qstore.tasks.parameters import Parameters
+from qstore.tasks.arguments.parameters import Parameters
 from qstore.worker.outcomes import describe
 from qstore.worker.store.history import error_line
 

@@ -24,8 +24,8 @@ from qstore.common.validation import Seconds, check_text
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.localkv.repository import LONGEST_KEY as LONGEST_STORED_KEY
 from qstore.tasks.binds import check_bind, in_transaction, on_bind, sync_session
-from qstore.tasks.message import OutgoingMessage
-from qstore.tasks.sending import DefaultSender, Outgoing
+from qstore.tasks.sending.message import OutgoingMessage
+from qstore.tasks.sending.sender import DefaultSender, Outgoing
 from qstore.tasks.sent import Sent
 
 P = ParamSpec("P")

@@ -9,10 +9,10 @@ from qstore.backends.aio.binds import is_async
 from qstore.calls.stores import CallStores
 from qstore.common.validation import check_int, check_list, seconds
 from qstore.errors import InvalidInput, InvalidType
-from qstore.tasks.handler import TaskHandler
+from qstore.tasks.defining.task import Catalog
+from qstore.tasks.running.handler import TaskHandler
+from qstore.tasks.running.waking import Waker
 from qstore.tasks.schedules.in_code import Schedules
-from qstore.tasks.task import Catalog
-from qstore.tasks.waking import Waker
 from qstore.worker import AsyncWorker, Worker
 from qstore.worker.settings import HIGHEST_CONCURRENCY, TotalConcurrency, check_callbacks, check_periodic, new_worker_id
 

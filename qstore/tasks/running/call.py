@@ -25,13 +25,13 @@ from qstore.calls.stores import CallStores
 from qstore.calls.superseding import newer_call
 from qstore.errors import InvalidInput, short_repr
 from qstore.tasks.current import CurrentMessage
-from qstore.tasks.message import current_origin
+from qstore.tasks.defining.task import Catalog, Task
 from qstore.tasks.queues import TaskQueues
+from qstore.tasks.sending.message import current_origin
 from qstore.tasks.steps import StepMisuse
 from qstore.tasks.steps.checkpoints import Checkpoints
 from qstore.tasks.steps.interruptions import Park
 from qstore.tasks.steps.log import StepLog
-from qstore.tasks.task import Catalog, Task
 from qstore.worker.handler import current_session
 from qstore.worker.outcomes import Dropped, Reject, Retry
 from qstore.worker.rules import Rules, check_retry_delay

@@ -20,14 +20,14 @@ from qstore.calls.dependencies import check_calls
 from qstore.calls.stored import Fields
 from qstore.common.validation import Seconds, check_list, check_text
 from qstore.errors import InvalidInput, InvalidType
-from qstore.tasks import deduplication
+from qstore.tasks.arguments.parameters import Parameters
 from qstore.tasks.binds import check_bind, in_transaction, sync_session
-from qstore.tasks.message import OutgoingMessage, SendOptions, check_headers
 from qstore.tasks.middleware import Sending
-from qstore.tasks.parameters import Parameters
 from qstore.tasks.queues import TaskQueues
+from qstore.tasks.sending import deduplication
+from qstore.tasks.sending.message import OutgoingMessage, SendOptions, check_headers
+from qstore.tasks.sending.writing import write
 from qstore.tasks.sent import AnyCall, Sent
-from qstore.tasks.writing import write
 from qstore.worker.runtime import entered
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from qstore.calls.superseding import note_latest
 from qstore.localkv.repository import LONGEST_KEY
 from qstore.localqueue import LocalQueueRepository
 from qstore.queues.internals import internals
-from qstore.tasks.message import OutgoingMessage
+from qstore.tasks.sending.message import OutgoingMessage
 from qstore.tasks.sent import Sent
 
 KEY_LIFETIME = 90 * 86400

@@ -8,7 +8,7 @@ from qstore.calls.limits import MOST, LimitQueue, Rule, key_prefix, key_value
 from qstore.calls.stored import StoredCall
 from qstore.common.validation import Seconds, check_int, check_text, seconds
 from qstore.errors import InvalidInput
-from qstore.tasks.parameters import Parameters
+from qstore.tasks.arguments.parameters import Parameters
 
 
 @dataclass(frozen=True, slots=True)

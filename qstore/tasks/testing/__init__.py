@@ -26,11 +26,11 @@ from qstore.localqueue import ReceivedMessage
 from qstore.queues.internals import internals
 from qstore.queues.records import QueuedMessage
 from qstore.repository import awaiting
-from qstore.tasks.running import RunningCall, check_ready, end_dropped
-from qstore.tasks.savepoints import Savepoints, in_each_app_context, in_place_of_zope
+from qstore.tasks.defining.task import Catalog
+from qstore.tasks.running.call import RunningCall, check_ready, end_dropped
+from qstore.tasks.running.waking import wake_due
 from qstore.tasks.steps.interruptions import Park, Replay
-from qstore.tasks.task import Catalog
-from qstore.tasks.waking import wake_due
+from qstore.tasks.testing.savepoints import Savepoints, in_each_app_context, in_place_of_zope
 from qstore.transport import Lease
 from qstore.worker.handler import run_on_loop, using
 from qstore.worker.message import Received

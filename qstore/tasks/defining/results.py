@@ -13,8 +13,8 @@ from qstore.backends.aio.binds import is_async
 from qstore.backends.binds import Bind
 from qstore.common.validation import Seconds, seconds
 from qstore.errors import CallFailed, InvalidInput, NoResult, NotFinished, short_repr
+from qstore.tasks.arguments.parameters import Parameters
 from qstore.tasks.binds import check_bind, has_own_transactions, on_bind
-from qstore.tasks.parameters import Parameters
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sent import AnyCall, ref_of
 

@@ -30,14 +30,14 @@ from qstore.calls.stored import StoredCall, postponement_key
 from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput, QstoreError, StoreBusy, short_repr
 from qstore.queues.cancelling import STUB
-from qstore.tasks.admission import Admission
 from qstore.tasks.current import CurrentMessage
-from qstore.tasks.early_polls import EarlyPolls
-from qstore.tasks.renamed import OrderAcrossNames
-from qstore.tasks.running import RunningCall, check_latest, check_ready, current_call, end_dropped, message_of
+from qstore.tasks.defining.task import Catalog
+from qstore.tasks.running.admission import Admission
+from qstore.tasks.running.call import RunningCall, check_latest, check_ready, current_call, end_dropped, message_of
+from qstore.tasks.running.early_polls import EarlyPolls
+from qstore.tasks.running.renamed import OrderAcrossNames
+from qstore.tasks.running.unique_keys import UniqueKeys
 from qstore.tasks.steps.interruptions import Park
-from qstore.tasks.task import Catalog
-from qstore.tasks.unique_keys import UniqueKeys
 from qstore.worker import MessageOptions, Reject, Retry
 from qstore.worker.deciding import SUCCEEDED, UNFINISHED, Outcome, Write, decide
 from qstore.worker.handler import (

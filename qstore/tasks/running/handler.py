@@ -13,12 +13,12 @@ from qstore.calls.stores import CallStores
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localkv.keys import sweep
 from qstore.repository import Join
-from qstore.tasks.admission import Admission
-from qstore.tasks.job import CallJob, WorkerQueue
-from qstore.tasks.renamed import OrderAcrossNames
+from qstore.tasks.running.admission import Admission
+from qstore.tasks.running.job import CallJob, WorkerQueue
+from qstore.tasks.running.renamed import OrderAcrossNames
+from qstore.tasks.running.unique_keys import UniqueKeys
+from qstore.tasks.running.waking import Waker
 from qstore.tasks.schedules.in_code import Schedules
-from qstore.tasks.unique_keys import UniqueKeys
-from qstore.tasks.waking import Waker
 from qstore.worker.handler import (
     Capabilities,
     Handler,

@@ -16,11 +16,11 @@ from qstore.calls.limits import LimitQueue, lock_order
 from qstore.calls.stored import Fields, StoredCall
 from qstore.common.validation import Seconds, check_list, check_text, seconds
 from qstore.errors import InvalidInput, InvalidType
-from qstore.tasks import results
-from qstore.tasks.limits import Limit, TaskLimit
-from qstore.tasks.parameters import Parameters
+from qstore.tasks.arguments.parameters import Parameters
+from qstore.tasks.defining import results
+from qstore.tasks.defining.limits import Limit, TaskLimit
 from qstore.tasks.queues import TaskQueues
-from qstore.tasks.scheduling import Scheduler
+from qstore.tasks.sending.scheduling import Scheduler
 from qstore.tasks.sent import AnyCall
 from qstore.worker import MessageOptions
 from qstore.worker.rules import check_atomic, check_max_attempts, check_retry_delay, check_retry_on, check_timeout

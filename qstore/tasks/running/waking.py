@@ -22,10 +22,10 @@ from qstore.calls.stored import CallId
 from qstore.calls.stores import CallStores, by_queue, in_batches
 from qstore.errors import StoreBusy
 from qstore.queues.internals import internals
-from qstore.tasks.early_polls import EarlyPolls
+from qstore.tasks.defining.task import Catalog
+from qstore.tasks.running.early_polls import EarlyPolls
 from qstore.tasks.schedules.at_run_time import DueTicks
 from qstore.tasks.schedules.in_code import forget_removed
-from qstore.tasks.task import Catalog
 
 PAUSE, IDLE_PAUSE, SHORTEST_PAUSE = 0.6, 1.0, 0.01
 """Seconds between two polls.

@@ -18,9 +18,9 @@ from qstore.calls.origins import Origins
 from qstore.calls.stored import CallId, CallPayload
 from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput
-from qstore.tasks import deduplication
-from qstore.tasks.message import OutgoingMessage
 from qstore.tasks.queues import TaskQueues
+from qstore.tasks.sending import deduplication
+from qstore.tasks.sending.message import OutgoingMessage
 from qstore.tasks.sent import Sent
 from qstore.transport import TransportRepository
 

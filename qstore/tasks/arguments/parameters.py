@@ -18,7 +18,7 @@ from sqlalchemy.orm import InstanceState
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.serialization.comparison import equal
 from qstore.serialization.decoding import problems, read
-from qstore.tasks.annotations import (
+from qstore.tasks.arguments.annotations import (
     TYPES_FIELD,
     Mark,
     Parameter,

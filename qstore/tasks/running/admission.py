@@ -17,8 +17,8 @@ from qstore.calls.stored import CallId, StoredCall
 from qstore.calls.stores import CallStores
 from qstore.queues.internals import internals
 from qstore.repository import Join
+from qstore.tasks.defining.task import Catalog, Task
 from qstore.tasks.steps.interruptions import Park
-from qstore.tasks.task import Catalog, Task
 from qstore.transport import TransportRepository
 from qstore.worker.deciding import Write
 from qstore.worker.message import Message

@@ -1,0 +1,1 @@
+"""Defines tasks: a function with its options and limits."""

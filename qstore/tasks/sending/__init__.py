@@ -1,0 +1,1 @@
+"""Sends calls: the methods of a task that send or schedule, and the messages that they write."""
