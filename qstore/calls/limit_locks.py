@@ -37,7 +37,7 @@ class LimitLocks(Table):
 
         If another transaction keeps the lock, the first call fails with a lock timeout, and later calls return False.
         """
-        if not self._activity._sql[_LOCK].text:  # the write lock is enough
+        if not self._sql[_LOCK].text:  # the write lock is enough
             return True
         if (seconds := monotonic() - _timed_out_at.get(key, -math.inf)) >= NO_WAIT_FOR:
             self._wait(key)

@@ -153,6 +153,10 @@ class Parameters:
         data = {name: json.loads(self._dump(name, value, marks)) for name, value in arguments.items()}
         return data, marks
 
+    def encode_value(self, name: str, value: Any) -> Any:
+        """Return the JSON value of one argument."""
+        return json.loads(self._dump(name, value, []))
+
     def decode(self, data: Any, marks: Any = None) -> dict[str, Any]:
         """Rebuild the arguments from what `encode` has returned. InvalidInput if they do not fit the function."""
         self._check_names(data)

@@ -178,7 +178,7 @@ class Task(Scheduler[P], Generic[P, F]):
             return self.name, message
         return str(arguments.get(self.group, self.parameters.all[self.group].default)), message
 
-    def _other_groups(self, group: str | None) -> list[str]:
+    def other_groups(self, group: str | None) -> list[str]:
         """Return the groups that keep one order with the group of a call. Without `group=`, each name is a group."""
         names = self.name, *self.former_names
         return [name for name in names if name != group] if self.group is None and group in names else []
@@ -238,7 +238,7 @@ class Catalog(TaskQueues):
         return self.registered.get(kind) or self._by_former_name.get(kind)
 
     @override
-    def _former_names(self, task: str) -> tuple[str, ...]:
+    def former_names_of(self, task: str) -> tuple[str, ...]:
         return self.registered[task].former_names
 
     @override

@@ -1,118 +1,70 @@
-"""One run of a call, from the check of its deadline and dependencies to its success, in a worker or `tasks.drain`."""
+"""One run of a call, from its arguments to its success, in a worker or `tasks.drain`."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from contextvars import Context, ContextVar, copy_context
-from dataclasses import dataclass
-from datetime import UTC, datetime
+from contextvars import Context, ContextVar, Token, copy_context
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
-from qstore.calls.causes import BY_CANCEL, Cause
-from qstore.calls.deadlines import until_deadline
-from qstore.calls.dependencies import PARKED_FOR, Dependencies
 from qstore.calls.ending import KEPT_FOR, end_calls
 from qstore.calls.origins import Origin
-from qstore.calls.readiness import readiness
 from qstore.calls.steps import Steps
 from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
-from qstore.calls.superseding import newer_call
 from qstore.errors import InvalidInput, short_repr
-from qstore.tasks.current import CurrentMessage
-from qstore.tasks.defining.task import Catalog, Task
+from qstore.localkv.keys import check_value
+from qstore.tasks.current import CurrentMessage, message_of
+from qstore.tasks.defining.task import Task
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sending.message import current_origin
 from qstore.tasks.steps import StepMisuse
 from qstore.tasks.steps.checkpoints import Checkpoints
-from qstore.tasks.steps.interruptions import Park
 from qstore.tasks.steps.log import StepLog
 from qstore.worker.handler import current_session
-from qstore.worker.outcomes import Dropped, Reject, Retry
-from qstore.worker.rules import Rules, check_retry_delay
+from qstore.worker.job import AttemptState
+from qstore.worker.outcomes import Reject, Retry
+from qstore.worker.rules import Rules
 from qstore.worker.runtime import entered
 from qstore.worker.sessions.base import sync_session
-from qstore.worker.settings import Settings
-from qstore.worker.stacks import current_runner
-
-LOST_LIST = (
-    "the call was sent with after=, but its list of calls is lost. A downgrade has dropped it, or an export of qstore"
-    " 0.2.0 has left it out. When these calls have ended, redrive it: it then starts at once"
-)
+from qstore.worker.stacks import Runner
 
 
-class CancelledBy(Dropped):
-    """Cancels a call before its task starts, because of another call."""
+@dataclass(slots=True)
+class DetachedAttempt:
+    """The `AttemptState` of a call that no worker is running, as in `tasks.drain`."""
 
-    def __init__(self, cause: Cause, reason: str) -> None:
-        super().__init__("cancelled", f"it has not started, because {reason}")
-        self.cause = cause
-
-
-def end_dropped(stores: CallStores, calls: list[StoredCall], error: Dropped) -> None:
-    """End calls as cancelled or expired, as `error` says."""
-    cause = error.cause if isinstance(error, CancelledBy) else BY_CANCEL
-    end_calls(stores, calls, error.event or "expired", cause=cause)
-
-
-def check_latest(stores: CallStores, call: StoredCall) -> None:
-    """Raise Dropped if a newer call was sent with the same key and `replace=True`."""
-    if (newer := newer_call(stores, call)) is not None:
-        raise CancelledBy(Cause("newer call", newer), f"the call {newer} has newer arguments")
-
-
-def check_ready(stores: CallStores, call: StoredCall, *, ignores_delay: bool = False) -> float:
-    """Raise Dropped, Reject, Park or Retry unless a call may start now. Returns the seconds until its deadline."""
-    found = readiness(stores, call)
-    if found.state == "expired":
-        raise Dropped("expired", "its deadline has passed")
-    if (failure := found.failure) is not None:
-        raise CancelledBy(Cause("dependency", f"{failure.queue}:{failure.id}"), str(failure))
-    check_latest(stores, call)
-    if found.state == "lost":
-        raise Reject(LOST_LIST)
-    if found.waits_for is not None:
-        raise Park(stores, call, found.waits_for, until_deadline(PARKED_FOR, found.time_left))
-    if call.has_dependencies:
-        Dependencies(stores).remove(call.queue, call.id)
-    if found.state == "delayed" and not ignores_delay:
-        raise Retry(until_deadline(found.delay, found.time_left), count=False)
-    return found.time_left
-
-
-def message_of(call: StoredCall, task: str, max_attempts: int | None) -> CurrentMessage:
-    """Return the `CurrentMessage` of a call, still without its arguments."""
-    return CurrentMessage(
-        id=call.id,
-        queue=call.queue,
-        kind=task,
-        group=call.group,
-        attempt=call.attempts,
-        is_last_attempt=max_attempts is not None and call.attempts >= max_attempts,
-        scheduled_for=call.scheduled_for,
-        headers=call.headers,
-        sent_at=None if call.sent_at is None else datetime.fromtimestamp(call.sent_at, UTC),
-    )
+    rules: Rules
+    counted_attempt: int
+    progress: dict[str, bytes] = field(default_factory=dict)
+    runner: Runner | None = None
+    duration: float = 0.0
+    ends_at: float = math.inf
+    is_abandoned: bool = False
+    is_cancelled: bool = False
+    is_stopping: bool = False
+    has_store_failed: bool = False
 
 
 @dataclass(slots=True)
 class RunningCall:
-    """A task with its arguments, in one run."""
+    """A task with its arguments, in one run. In a `with` block, it is the current call."""
 
     task: Task[..., Any]
     stored: StoredCall
     arguments: dict[str, Any]
-    message: CurrentMessage
+    attempt: AttemptState
     stores: CallStores
     """The repositories on the worker's engine, or in the session of `tasks.drain`."""
     has_session: bool
     """False for a sync task of an async worker."""
-    is_atomic: bool = True
+    is_atomic: bool
     has_steps: bool = False
     """Whether this run or an earlier run has used steps."""
     has_undos: bool = False
@@ -125,34 +77,47 @@ class RunningCall:
     """Seconds for which the activity store keeps the call after its success."""
     step_log: StepLog | None = None
     _result: bytes | None = None
+    _message: CurrentMessage | None = None
+    _tokens: tuple[Token[Any], Token[Any]] = field(init=False)
 
     @classmethod
     def read(
         cls,
-        tasks: Catalog,
-        stores: CallStores,
+        task: Task[..., Any] | None,
         call: StoredCall,
-        max_attempts: int | None,
+        stores: CallStores,
+        attempt: AttemptState,
         *,
         is_async: bool,
         has_around: bool,
     ) -> RunningCall:
         """Decode a call. InvalidInput if this process cannot run it, but a later version perhaps can."""
-        if (task := tasks.lookup(call.task)) is None:
+        if task is None:
             raise InvalidInput("kind", f"this process knows no task {short_repr(call.task)}. Import its module")
-        if reason := task.session_mismatch(is_async=is_async):
+        if task.is_async != is_async and (reason := task.session_mismatch(is_async=is_async)):
             raise InvalidInput("kind", reason)
-        message = message_of(call, task.name, task.message_options.get("max_attempts", max_attempts))
-        message._set_arguments(arguments := task.parameters.decode(call.arguments, call.argument_types))
+        arguments = task.parameters.decode(call.arguments, call.argument_types)
         if task.parameters.takes_context and not has_around:
             raise task.missing_around()
-        return cls(task, call, arguments, message, stores, has_session=task.is_async or not is_async)
+        return cls(task, call, arguments, attempt, stores, task.is_async or not is_async, attempt.rules.atomic)
+
+    @property
+    def message(self) -> CurrentMessage:
+        """The result of `current_message`. Most tasks never ask for it."""
+        if self._message is None:
+            self._message = message_of(self.stored, self.task.name, self.arguments, self.attempt)
+        return self._message
+
+    def __enter__(self) -> None:
+        self._tokens = current_call.set(self), current_origin.set(self._origin)
+
+    def __exit__(self, *_: object) -> None:
+        for token in self._tokens:
+            token.var.reset(token)
 
     def run(self, first: object) -> Any:
         """Call the function. `first`: its session or its context, if it takes one."""
         args, kwargs = self.task.parameters.for_call(first, self.arguments)
-        if not self.has_session and (job := self.message._attached_job()) is not None:
-            job.runner = current_runner(is_async=False)  # the task has a thread of its own
         if self.has_undos and (self.is_atomic or not self.has_session):
             found = f"the call has steps with undos, but the task {self.task.name} cannot run steps here"
             raise StepMisuse(f"{found}. It needs atomic=False, and a sync worker unless it is async")
@@ -190,22 +155,14 @@ class RunningCall:
         self.steps(sync_session(current_session())).undos.resume()
 
     @contextmanager
-    def as_current(self, *, is_async: bool) -> Iterator[None]:
-        """Let `current_message` return the message, and enter the middleware."""
-        token, origin_token = current_call.set(self), current_origin.set(self._origin)
-        try:
-            if not (middleware := self.task.tasks.middleware):
-                yield
-                return
-            with ExitStack() as stack:
-                for each in middleware:
-                    stack.enter_context(entered("around_run", each.around_run(self.message), is_async=is_async))
-                if self.commit_in_test is None:
-                    self.context = copy_context()
-                yield
-        finally:
-            current_origin.reset(origin_token)
-            current_call.reset(token)
+    def middleware(self, *, is_async: bool) -> Iterator[None]:
+        """Enter `around_run` of each middleware."""
+        with ExitStack() as stack:
+            for each in self.task.tasks.middleware:
+                stack.enter_context(entered("around_run", each.around_run(self.message), is_async=is_async))
+            if self.task.tasks.middleware and self.commit_in_test is None:
+                self.context = copy_context()
+            yield
 
     def _origin(self, target: TaskQueues) -> tuple[Origin, CallStores] | None:
         if target.stores.naming != self.task.tasks.stores.naming:  # there, the ref would name another call
@@ -219,22 +176,17 @@ class RunningCall:
         if self.step_log is None:
             clock = self.task.tasks.clock
             self.step_log = StepLog(
-                Checkpoints(self.stored, self.message, session, self.stores, self._rules(), clock, self.commit_in_test),
-                self.task._other_groups(self.stored.group),
-                self.task.tasks._max_payload,
+                Checkpoints(self.stored, self.message, session, self.stores, self.attempt, clock, self.commit_in_test),
+                self.task.other_groups(self.stored.group),
+                self.task.tasks.payload_limit,
             )
             self.has_steps = True
         return self.step_log
 
-    def _rules(self) -> Rules:
-        if (job := self.message._attached_job()) is not None:
-            return job.rules
-        return Rules(Settings.max_attempts, check_retry_delay(0), Settings.timeout).replaced(self.task.message_options)
-
     def keep_result(self, value: object) -> None:
         """Encode the return value, so that the ack stores it. Raises Reject if it cannot be encoded."""
         try:
-            self._result = self.stores.localkv._value(self.task.parameters.encode_result(value), "return")
+            self._result = check_value(self.stores.localkv, self.task.parameters.encode_result(value), "return")
         except InvalidInput as error:
             raise Reject(f"the result of {self.task.name} cannot be stored: {error}") from error
 

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 from sqlalchemy import Engine
 from typing_extensions import override
 
 from qstore.calls.origins import BATCH, Origins
+from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
 from qstore.localkv import AsyncLocalKvRepository, LocalKvRepository
 from qstore.localkv.keys import sweep
 from qstore.repository import Join
+from qstore.tasks.defining.task import Task
 from qstore.tasks.running.admission import Admission
-from qstore.tasks.running.job import CallJob, WorkerQueue
+from qstore.tasks.running.job import CallJob, TaskPlan, WorkerQueue
 from qstore.tasks.running.renamed import OrderAcrossNames
 from qstore.tasks.running.unique_keys import UniqueKeys
 from qstore.tasks.running.waking import Waker
@@ -50,6 +53,7 @@ class TaskHandler(Handler):
     ) -> None:
         self._tasks, self._schedules, self._queue = schedules.tasks, schedules, queue
         self.localkv, self.waker, self.shared_periodic = localkv, waker, periodic
+        self._plans: dict[Task[..., Any] | None, TaskPlan] = {}
         self.prune = partial(_prune_keys, stores)
         admission, order = Admission(self._tasks, stores, waker.notify), OrderAcrossNames(stores, queue)
         keys, self.early_waking = UniqueKeys(stores), waker.early
@@ -83,7 +87,13 @@ class TaskHandler(Handler):
 
     @override
     def job_for(self, message: Message, rules: Rules) -> CallJob:
-        return CallJob(self._shared, message, rules)
+        columns = {"group": message.group, "attempts": message.attempt, "enqueued_at": message.enqueued_at}
+        stored = StoredCall.of(self._queue, message.id, message.payload, **columns)
+        task = None if stored is None else self._tasks.lookup(stored.task)
+        plan = self._plans.get(task)
+        if plan is None or plan.worker_rules is not rules:  # with `options_for`, each message can have other rules
+            plan = self._plans[task] = TaskPlan(task, rules, is_async=self._shared.is_async)
+        return CallJob(self._shared, plan, message, stored)
 
 
 def _prune_keys(stores: CallStores, join: Join) -> int:

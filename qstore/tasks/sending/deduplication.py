@@ -75,7 +75,7 @@ def _former_keys(message: OutgoingMessage) -> list[str]:
     tasks, name, unique = message.tasks, message.fields["kind"], message.options.unique
     if unique is None or not message.options.replace:
         return []
-    names = sorted(set(tasks._former_names(name)) - {name})
+    names = sorted(set(tasks.former_names_of(name)) - {name})
     return [key_of(tasks.all_queues[0], each, unique, has_period=False) for each in names]
 
 

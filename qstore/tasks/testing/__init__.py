@@ -27,7 +27,8 @@ from qstore.queues.internals import internals
 from qstore.queues.records import QueuedMessage
 from qstore.repository import awaiting
 from qstore.tasks.defining.task import Catalog
-from qstore.tasks.running.call import RunningCall, check_ready, end_dropped
+from qstore.tasks.running.call import DetachedAttempt, RunningCall
+from qstore.tasks.running.checks import check_ready, end_dropped
 from qstore.tasks.running.waking import wake_due
 from qstore.tasks.steps.interruptions import Park, Replay
 from qstore.tasks.testing.savepoints import Savepoints, in_each_app_context, in_place_of_zope
@@ -35,10 +36,13 @@ from qstore.transport import Lease
 from qstore.worker.handler import run_on_loop, using
 from qstore.worker.message import Received
 from qstore.worker.outcomes import Dropped
+from qstore.worker.rules import Rules, check_retry_delay
 from qstore.worker.runtime import entered
 from qstore.worker.settings import Settings
 
 LONGEST_CHAIN = 100
+
+RULES = Rules(Settings.max_attempts, check_retry_delay(0), Settings.timeout)
 
 Around = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
 
@@ -183,12 +187,12 @@ def _run(
         raise QstoreError(f"message {rows[0].id} of the queue {entry.queue} has no kind, so no task can run it")
     check_ready(stores, stored, ignores_delay=True)
     stored.attempts += 1
-    if is_async and (task := tasks.lookup(stored.task)) is not None and task.session_mismatch(is_async=True):
+    task = tasks.lookup(stored.task)
+    if is_async and task is not None and task.session_mismatch(is_async=True):
         given = session  # the task of a sync worker. In this greenlet, it can use the session inside the AsyncSession
-    call = RunningCall.read(
-        tasks, stores, stored, Settings.max_attempts, is_async=given is not session, has_around=around is not None
-    )
-    atomic = call.is_atomic = call.task.message_options.get("atomic", True)
+    attempt = DetachedAttempt(RULES if task is None else RULES.replaced(task.message_options), stored.attempts)
+    call = RunningCall.read(task, stored, stores, attempt, is_async=given is not session, has_around=around is not None)
+    atomic = call.is_atomic
     call.has_undos = stored.started_at is not None and marker_of(stores, stored) is not None
     connection = session.connection(bind_arguments={"clause": write_for(tasks.stores.naming)})
     savepoints = Savepoints(session, connection, atomic=atomic, has_watches=tasks.has_watches)
@@ -198,7 +202,8 @@ def _run(
         in_each_app_context(session),
         in_place_of_zope(session, savepoints) as follow_zope,
         using(lambda: given),
-        call.as_current(is_async=is_async),
+        call,
+        call.middleware(is_async=is_async),
     ):
         free_unique_keys(stores, [stored])
         if atomic:

@@ -80,10 +80,10 @@ def _is_suspect(delivery: Delivery) -> bool:
     """Whether a message with an expired lease is a suspect. One loss is no reason: a killed worker loses them all."""
     attempt = delivery.message.attempt
     limit = delivery.rules.max_attempts or math.inf
-    may_run = attempt <= limit or not delivery.rules.atomic  # `Job.recount` can lower the attempt
+    may_run = attempt <= limit or not delivery.rules.atomic  # `recount_once` can lower the attempt
     suspicious = min(SUSPICIOUS_ATTEMPT, limit)
     if attempt < suspicious or not may_run:
         return False
     with suppress(Exception):  # the handler's thread tries again, and reports the error
-        delivery.job.recount_once()
-    return suspicious <= delivery.job.counted_attempt
+        delivery.recount_once()
+    return suspicious <= delivery.counted_attempt

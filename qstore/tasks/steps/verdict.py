@@ -1,0 +1,38 @@
+"""`Verdict`: what the steps of a run say about the error with which the run has ended."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from qstore.worker.deciding import Outcome, decide
+from qstore.worker.job import AttemptState
+from qstore.worker.outcomes import Retry, is_retried
+
+
+class Verdict(NamedTuple):
+    """How steps change the task's rules for retries. The defaults are those of a run without steps."""
+
+    is_final: bool = False
+    """Whether the call is dead, even if the task has attempts left."""
+    retries_step: bool = False
+    """Whether a step is retried, even if the task has no attempts left."""
+    has_cleanup: bool = False
+    """Whether a step has run as a cleanup. Then `retry_on=()` also forbids a retry after a timeout or an outage."""
+    warning_if_dead: str | None = None
+    warning_otherwise: str | None = None
+    """The warnings for the log, each as the rest of a sentence about the call."""
+
+    def outcome(self, attempt: AttemptState, error: BaseException) -> Outcome:
+        """Return the outcome of an attempt that has ended with an error."""
+        rules = attempt.rules
+        if self.is_final:
+            may_retry = False
+        elif self.has_cleanup and rules.retry_on == ():
+            may_retry = attempt.has_store_failed or isinstance(error, Retry)
+        else:
+            may_retry = attempt.has_store_failed or is_retried(error, rules.retry_on)
+        if self.retries_step:
+            rules = replace(rules, max_attempts=None)
+        outcome = decide(error, rules, attempt.counted_attempt, may_retry=may_retry)
+        return outcome._replace(warning=self.warning_if_dead if outcome.kind == "dead" else self.warning_otherwise)

@@ -1,0 +1,82 @@
+"""The stages of one run of a handler, in their order: check, admit, surround, run, commit."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from functools import partial
+
+from qstore.worker.delivery import HANDLED, Delivery
+from qstore.worker.handler import session_of_attempt
+from qstore.worker.job import NOTHING
+from qstore.worker.outcomes import Interrupted
+from qstore.worker.runtime import Runtime, entered
+from qstore.worker.sessions.attempt import AttemptSession, Sessions
+from qstore.worker.settings import Settings
+from qstore.worker.store.acks import Acks
+from qstore.worker.store.leases import Leases
+
+
+class Stages:
+    """Runs jobs. A job skips each stage that it does not need. `Handling` turns an exception into an outcome."""
+
+    def __init__(
+        self, settings: Settings, runtime: Runtime, leases: Leases, acks: Acks, sessions: Sessions | None
+    ) -> None:
+        self._around = settings.around
+        self._runtime = runtime
+        self._leases = leases
+        self._acks = acks
+        self._sessions = sessions
+
+    def run(self, delivery: Delivery) -> None:
+        """Run the handler once. After its success, the ack is committed, or waits for a batch."""
+        job = delivery.job
+        session = None if self._sessions is None else AttemptSession(self._sessions, delivery)
+        session_of_attempt.set(None if session is None else session.get)  # the first use creates the session
+        try:
+            run = job.check(delivery)  # the deadline, the dependencies and the arguments
+            try:
+                if job.needs_admission:  # limits, the unique key, and what earlier runs have left
+                    job.admit(run, partial(self._leases.write_with_lease, delivery))
+                with run:
+                    if job.has_middleware or self._around is not None:
+                        with job.middleware(), self._enter_around(delivery) as context:
+                            self._run_and_commit(delivery, session, context)
+                    else:
+                        self._run_and_commit(delivery, session, None)
+            except (Exception, Interrupted, BaseExceptionGroup) as error:
+                job.abort(error)
+                raise
+            finally:
+                if job.needs_admission:
+                    job.release()
+        finally:
+            if session is not None:
+                session.end()
+        if session is None:  # only now: a failure of `around` counts, because nothing was committed
+            self._acks.add_if_needed(delivery)
+
+    def _run_and_commit(self, delivery: Delivery, session: AttemptSession | None, context: object) -> None:
+        if session is None:
+            self._runtime.run_handler(delivery.job.call, None, context)
+            return
+        try:
+            session.begin()
+            self._runtime.run_handler(delivery.job.call, session.for_handler, context)
+            session.commit()  # with the ack, if the handler has used its session
+            self._acks.add_if_needed(delivery)
+        except Exception as error:
+            if delivery.state not in HANDLED:
+                session.explain(error)
+            raise
+        except Interrupted as interruption:
+            if interruption.is_pause:
+                session.refuse_lost_changes()
+            raise
+        finally:
+            session.close()
+
+    def _enter_around(self, delivery: Delivery) -> AbstractContextManager[object]:
+        if self._around is None:
+            return NOTHING
+        return entered("around", self._around(delivery.message.received), is_async=self._runtime.is_async)
