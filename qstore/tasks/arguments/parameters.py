@@ -15,6 +15,7 @@ from pydantic_core import to_jsonable_python
 from sqlalchemy import inspect as inspect_orm
 from sqlalchemy.orm import InstanceState
 
+from qstore.common.validation import HIGHEST_INTEGER
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.serialization.comparison import equal
 from qstore.serialization.decoding import problems, read
@@ -45,6 +46,12 @@ _names_session = re.compile(r"(Optional\[|Annotated\[)*[\w.]*Session\b(?!\.)").m
 
 _is_in_class = re.compile(r"[^>]\.[^.]*$").search
 """Whether a qualified name is that of a method. Other scopes have names such as `<locals>` and `<genexpr>`."""
+
+
+_PLAIN_TYPES = (str, int, bool)
+"""With such an annotation, a value of exactly this type is its own JSON value, unless it is unusually large."""
+
+_LONGEST_PLAIN = 2**20
 
 
 class Parameters:
@@ -78,6 +85,8 @@ class Parameters:
             advice = "Add one, or pass context=False"
             raise InvalidInput("context", f"expected a first parameter for it in {self._name}, found none. {advice}")
         self._adapters: dict[str, TypeAdapter[Any]] = {}
+        self._plain_types: dict[str, type] = {}
+        """The parameters whose annotation is one of `_PLAIN_TYPES`, as far as their adapters were built."""
         self.begins_with_session()  # refuses a session of the wrong kind
 
     def _first(self) -> Parameter | None:
@@ -128,6 +137,10 @@ class Parameters:
         return {name: each for name, each in self._sent.parameters.items() if each is not self._rest}
 
     @cached_property
+    def _positional_only(self) -> list[Parameter]:
+        return [each for each in self._named.values() if each.kind is each.POSITIONAL_ONLY]
+
+    @cached_property
     def _takes_any_name(self) -> bool:
         return len(self._named) < len(self._sent.parameters)
 
@@ -150,7 +163,9 @@ class Parameters:
         """Return the JSON values of arguments, and their type marks. InvalidInput if one would arrive changed."""
         self._check_names(arguments)
         marks: list[Mark] = []
-        data = {name: json.loads(self._dump(name, value, marks)) for name, value in arguments.items()}
+        data = dict(arguments)
+        for name in self._not_plain(data):
+            data[name] = json.loads(self._dump(name, data[name], marks))
         return data, marks
 
     def encode_value(self, name: str, value: Any) -> Any:
@@ -163,8 +178,24 @@ class Parameters:
         return self._decode(data, marks)
 
     def _decode(self, data: Mapping[str, Any], marks: Any) -> dict[str, Any]:
-        arguments = {name: self.decode_value(name, json.dumps(value)) for name, value in data.items()}
+        arguments = dict(data)
+        for name in self._not_plain(data):
+            arguments[name] = self.decode_value(name, json.dumps(data[name]))
         return arguments if marks is None else restore_types(arguments, marks)
+
+    def _not_plain(self, values: Mapping[str, Any]) -> list[str]:
+        """Return the names of the values that need pydantic. It would neither change nor refuse the others."""
+        names = []
+        for name, value in values.items():
+            if type(value) is not self._plain_types.get(name):
+                is_plain = False
+            elif type(value) is str:
+                is_plain = value.isascii() and len(value) < _LONGEST_PLAIN
+            else:
+                is_plain = abs(value) <= HIGHEST_INTEGER
+            if not is_plain:
+                names.append(name)
+        return names
 
     def decode_value(self, name: str, text: str) -> Any:
         """Return an argument or the result from its own JSON. InvalidInput if it does not fit the annotation."""
@@ -216,9 +247,11 @@ class Parameters:
 
     def for_call(self, first: Any, arguments: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and the keyword arguments for the function. `first`: its session or context."""
-        kwargs, parameters = dict(arguments), self._named.values()
-        args = [kwargs.pop(each.name, each.default) for each in parameters if each.kind is each.POSITIONAL_ONLY]
-        return [first, *args] if self.takes_session or self.takes_context else args, kwargs
+        kwargs = dict(arguments)
+        args = [first] if self.takes_session or self.takes_context else []
+        for each in self._positional_only:
+            args.append(kwargs.pop(each.name, each.default))
+        return args, kwargs
 
     def problems(self) -> list[str]:
         """List why calls cannot be sent. A parameter with a default may have a type that no message can hold."""
@@ -236,6 +269,8 @@ class Parameters:
         return found
 
     def _check_names(self, arguments: object) -> None:
+        if type(arguments) is dict and arguments.keys() == self._named.keys():
+            return
         if not isinstance(arguments, Mapping):
             raise self._mismatch(f" in a dict, found a {type(arguments).__name__}")
         for name in arguments:
@@ -291,7 +326,7 @@ class Parameters:
         else:
             parameter = self._sent.parameters[name]
         try:
-            adapter = TypeAdapter(self._annotation(parameter))
+            adapter = TypeAdapter(annotation := self._annotation(parameter))
             if not adapter.pydantic_complete:  # a field of a model has a type that is not defined yet
                 adapter.rebuild()
         except PydanticUserError as error:  # it is a TypeError
@@ -300,6 +335,8 @@ class Parameters:
         except UNRESOLVED as error:
             raise _unresolved(name, self._name, error) from error
         self._adapters[name] = adapter
+        if any(annotation is each for each in _PLAIN_TYPES):
+            self._plain_types[name] = annotation
         return adapter
 
     def _annotation(self, parameter: Parameter) -> Any:
