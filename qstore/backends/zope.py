@@ -32,16 +32,15 @@ def _session_of(connection: Connection) -> Session | None:
 
 def _registration(session: Session) -> Any:
     """Return the result of `zope.sqlalchemy.register` that applies to a session, or None."""
-    if MODULE in sys.modules:
-        for listener in session.dispatch.after_flush:  # undocumented, but the only way to list the listeners
-            if isinstance(owner := getattr(listener, "__self__", None), sys.modules[MODULE].ZopeTransactionEvents):
-                return owner
+    for listener in session.dispatch.after_flush:  # undocumented, but the only way to list the listeners
+        if isinstance(owner := getattr(listener, "__self__", None), sys.modules[MODULE].ZopeTransactionEvents):
+            return owner
     return None
 
 
 def transaction_manager(session: Session) -> Any:
     """Return the transaction manager that commits a session. None if zope.sqlalchemy does not manage it."""
-    registration = _registration(session)
+    registration = _registration(session) if MODULE in sys.modules else None
     return None if registration is None else registration.transaction_manager
 
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available, FirstDue
 from qstore.backends.postgresql.isolation import is_snapshot_isolated
-from qstore.backends.sql import AckInsert, ack_and_insert
+from qstore.backends.sql import AckInsert
 from qstore.localqueue import postgresql_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, not_held_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage, queued_message
@@ -97,7 +97,7 @@ def ack_with_insert(tx: Transaction, receipt: Receipt, extra: AckInsert) -> None
     """As `ack_strictly`. If the ack succeeds, the same statement runs the INSERT `extra`."""
     tx.skip_notification()
     id, uuid = receipt
-    if tx.row(ack_and_insert(statements.ACKED, extra.insert), **extra.binds, id=id, receipt=uuid) is None:
+    if not tx.change(statements.ack_then(extra.insert), **extra.binds, id=id, receipt=uuid):
         raise not_held_error(id, "ack", exists=_exists(tx, id))
 
 

@@ -178,9 +178,14 @@ def rolled_back_if_commit_fails(connection: Connection) -> Iterator[None]:
     try:
         yield
     except BaseException:
-        if _can_roll_back(connection):
-            driver.rollback()
+        undo_failed_commit(connection, driver)
         raise
+
+
+def undo_failed_commit(connection: Connection, driver: Any) -> None:
+    """Roll back on the driver's connection, which the caller has read before the commit."""
+    if _can_roll_back(connection):
+        driver.rollback()
 
 
 @contextmanager

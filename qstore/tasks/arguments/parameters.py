@@ -249,8 +249,8 @@ class Parameters:
         """Return the positional and the keyword arguments for the function. `first`: its session or context."""
         kwargs = dict(arguments)
         args = [first] if self.takes_session or self.takes_context else []
-        for each in self._positional_only:
-            args.append(kwargs.pop(each.name, each.default))
+        if self._positional_only:
+            args += [kwargs.pop(each.name, each.default) for each in self._positional_only]
         return args, kwargs
 
     def problems(self) -> list[str]:
