@@ -187,9 +187,10 @@ class Parameters:
         """Return the names of the values that need pydantic. It would neither change nor refuse the others."""
         names = []
         for name, value in values.items():
-            if type(value) is not self._plain_types.get(name):
+            kind: type = type(value)
+            if kind is not self._plain_types.get(name):
                 is_plain = False
-            elif type(value) is str:
+            elif kind is str:
                 is_plain = value.isascii() and len(value) < _LONGEST_PLAIN
             else:
                 is_plain = abs(value) <= HIGHEST_INTEGER

@@ -1,0 +1,33 @@
+"""A plain task pays only for what it uses. `python -m tests.plans.worker_costs -v` shows where the calls are."""
+
+import sys
+
+import pytest
+
+from tests import postgres
+from tests.plans import worker_costs
+
+MOST_CALLS = {"empty task": 133, "task with a row": 344}
+
+SLACK = 1.15
+"""The versions of the libraries differ, and a busy machine has smaller batches and more rounds of renewals."""
+
+UNUSED = ("contextlib.py", "tasks/steps/", "admission.py", "private_scopes.py", "tasks/current.py")
+
+
+@pytest.fixture(scope="module")
+def found():
+    url = postgres.empty_database()
+    yield worker_costs.counted(url)
+    postgres.drop(url)
+
+
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the number of calls depends on the Python version")
+@pytest.mark.parametrize("work", MOST_CALLS)
+def test_a_task_makes_hardly_more_calls_than_it_did(found, work):
+    assert MOST_CALLS[work] / 2 < sum(found[work].values()) <= MOST_CALLS[work] * SLACK
+
+
+def test_a_plain_task_builds_nothing_for_other_features(found):
+    used = {name for calls in found.values() for name, count in calls.items() if count >= 0.9}
+    assert [name for name in used if any(part in name for part in UNUSED)] == []
