@@ -112,11 +112,13 @@ def ack_many_strictly(tx: Transaction, receipts: Sequence[Receipt]) -> None:
             raise not_held_error(id, "ack", exists=_exists(tx, id))
 
 
-def ack_unless_locked(tx: Transaction, receipts: Sequence[Receipt]) -> None:
-    """As `ack_many_strictly`, but RowLocked in place of a wait for another transaction."""
+def ack_unless_locked(tx: Transaction, receipts: Sequence[Receipt], extra: AckInsert | None = None) -> None:
+    """As `ack_many_strictly`, but RowLocked in place of a wait. `extra`: an INSERT for the same statement."""
     tx.skip_notification()
     ids = [id for id, _ in receipts]
-    is_valid = dict(map(tuple, tx.rows(statements.ACK_MANY_UNLOCKED, ids=ids, receipts=[uuid for _, uuid in receipts])))
+    statement = statements.ACK_MANY_UNLOCKED if extra is None else statements.ack_many_then(extra.insert)
+    rows = tx.rows(statement, ids=ids, receipts=[uuid for _, uuid in receipts], **(extra.binds if extra else {}))
+    is_valid = dict(map(tuple, rows))
     for id in ids:
         if not is_valid.get(id):
             exists = id in is_valid or _exists(tx, id)
