@@ -24,6 +24,10 @@ SHORTEST_INTERVAL, LONGEST_INTERVAL = 0.001, 0.018
 """Seconds between two polls: a tenth of the time since the last change, within these limits."""
 
 
+LONGEST_FIRST_INTERVAL = 0.005
+"""The polls after a change begin with a tenth of the time between the last two messages, but at most with this."""
+
+
 class DataVersionWatcher(Watcher):
     """Polls a number that SQLite changes with each commit of another connection."""
 
@@ -31,11 +35,18 @@ class DataVersionWatcher(Watcher):
     linger = 0.1
     counts_in_one_statement = False
     _version: Any = None
-    _changed_at = 0.0
+    _changed_at = _woken_at = 0.0
+    _first_interval = SHORTEST_INTERVAL
 
     @abstractmethod
     def cursor(self) -> Any:
         """Return a cursor of the driver, on the connection of the thread."""
+
+    @override
+    def note_wake_up(self) -> None:
+        now = time.monotonic()
+        self._first_interval = min(max((now - self._woken_at) / 10, SHORTEST_INTERVAL), LONGEST_FIRST_INTERVAL)
+        self._woken_at = now
 
     @override
     def wait_for_change(self, timeout: float) -> None:
@@ -43,7 +54,7 @@ class DataVersionWatcher(Watcher):
         ends = now + timeout
         cursor = self.cursor()
         while True:
-            interval = min(max((now - self._changed_at) / 10, SHORTEST_INTERVAL), LONGEST_INTERVAL)
+            interval = min(max((now - self._changed_at) / 10, self._first_interval), LONGEST_INTERVAL)
             is_announced = self._change.acquire(timeout=min(interval, timeout))
             cursor.execute("PRAGMA data_version")
             last, self._version = self._version, cursor.fetchone()
