@@ -126,6 +126,19 @@ def write_in_savepoint(connection: Connection) -> Iterator[None]:
         raise
 
 
+def ensure_write_lock(connection: Connection) -> None:
+    """Take the write lock for the caller's transaction, unless its next write cannot wait for the lock anyway.
+
+    With its default settings, the driver begins a transaction only at a write. After a read, SQLite does not wait.
+    """
+    driver: Any = connection.connection.driver_connection or _driver(connection)  # usually saves a call
+    has_begun = can_write_at_once(connection) and not connection.in_nested_transaction()
+    if has_begun and driver.isolation_level is not None and _autocommit_setting(connection, driver) is not False:
+        ensure_rollback(connection)
+    else:
+        take_write_lock(connection)
+
+
 def can_write_at_once(connection: Connection) -> bool:
     """Whether a statement that writes becomes part of the caller's transaction, without any statement before it."""
     driver: Any = connection.connection.driver_connection or _driver(connection)  # usually saves a call

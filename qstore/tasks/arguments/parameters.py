@@ -137,6 +137,13 @@ class Parameters:
         return {name: each for name, each in self._sent.parameters.items() if each is not self._rest}
 
     @cached_property
+    def _usual_names(self) -> tuple[str, ...] | None:
+        """The names of the parameters, if each can be passed by position and by name."""
+        parameters = self._sent.parameters
+        are_usual = all(each.kind is each.POSITIONAL_OR_KEYWORD for each in parameters.values())
+        return tuple(parameters) if are_usual else None
+
+    @cached_property
     def _positional_only(self) -> list[Parameter]:
         return [each for each in self._named.values() if each.kind is each.POSITIONAL_ONLY]
 
@@ -146,6 +153,9 @@ class Parameters:
 
     def named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name."""
+        names = self._usual_names
+        if names is not None and len(args) <= len(names) and tuple(kwargs) == names[len(args) :]:
+            return dict(zip(names, (*args, *kwargs.values()), strict=True))  # `bind` takes ten times as long
         try:
             arguments = self._sent.bind(*args, **kwargs).arguments
         except InvalidInput:

@@ -155,6 +155,13 @@ class OutgoingMessage:
         return self.fields["kind"]
 
     @property
+    def is_plain(self) -> bool:
+        """Whether its row in a localqueue is all that has to be written."""
+        options = self.options
+        has_condition = options.at is not None or options.after is not None or options.expires is not None
+        return not (self.key or self.origin or options.is_ordered or has_condition)
+
+    @property
     def debounces(self) -> list[SendOptions]:
         """The options that have `max_delay`, among those of this send and of its `repeats`."""
         return [options for options in (self.options, *self.repeats) if options.max_delay is not None]

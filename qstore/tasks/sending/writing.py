@@ -27,7 +27,11 @@ from qstore.transport import TransportRepository
 
 def write(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> list[Sent]:
     """Write messages in a sync session or connection, in order for each queue. A repeated unique key counts once."""
-    messages, sent, taken = _without_repeated_keys(messages), dict[OutgoingMessage, Sent](), list[OutgoingMessage]()
+    if len(messages) == 1 and messages[0].is_plain:
+        return [_write_plain(transaction, messages[0])]
+    messages = _without_repeated_keys(messages)
+    sent: dict[OutgoingMessage, Sent] = {}
+    taken: list[OutgoingMessage] = []
     stores = {tasks: tasks.call_stores(transaction) for tasks in {message.tasks for message in messages}}
     _add_times(stores, messages)
     _drop_foreign_origins(stores, messages)
@@ -53,6 +57,12 @@ def write(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> li
             new = [each.ref for each in calls if each.is_new]
             Origins(stores[tasks]).record(origin, [each.ref for each in calls], new)
     return [sent[message] for message in messages]
+
+
+def _write_plain(transaction: CallerTransaction, message: OutgoingMessage) -> Sent:
+    name = message.options.queue
+    queue = message.tasks.stores.localqueue(transaction, name=name, clock=message.tasks.clock)
+    return Sent(name, queue.send(CallPayload(message.fields), delay=message.options.delay or 0))
 
 
 def _drop_foreign_origins(stores: dict[TaskQueues, CallStores], messages: list[OutgoingMessage]) -> None:
