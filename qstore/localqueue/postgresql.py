@@ -50,7 +50,8 @@ def receive(tx: Transaction, max_messages: int, visibility_timeout: int) -> list
     # RECEIVE finds nothing as long as an open transaction has locked a message whose timeout has expired.
     known = tx.context.locked_due
     rows = _receive_lapsed(tx, binds, at_most=known) if known else []
-    rows = rows or tx.rows(statements.RECEIVE, **binds) or _receive_expired(tx, binds)
+    statement = statements.RECEIVE if max_messages <= statements.FEW else statements.RECEIVE_MANY
+    rows = rows or tx.rows(statement, **binds) or _receive_expired(tx, binds)
     return [
         ReceivedMessage(id, f"{id}:{receipt}", attempt, expired, payload_type.encode(), payload_data.encode(), sent)
         for id, receipt, payload_type, payload_data, attempt, expired, sent in rows

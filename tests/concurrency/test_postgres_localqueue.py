@@ -145,7 +145,7 @@ def test_eight_receivers_get_each_message_once_during_its_visibility_timeout(url
     ("right", "wrong"),
     [
         ("FOR UPDATE SKIP LOCKED", ""),
-        ("LIMIT CAST(:max_messages AS bigint)", "LIMIT CAST(:max_messages AS bigint) + 1"),
+        ("CAST(:max_messages AS bigint)", "CAST(:max_messages AS bigint) + 1"),
     ],
 )
 def test_check_detects_a_wrong_receive_statement(
