@@ -6,7 +6,7 @@ from contextvars import ContextVar
 from typing import Any
 
 import pytest
-from sqlalchemy import create_engine, event, text
+from sqlalchemy import Engine, create_engine, event, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore import StoreBusy
@@ -193,3 +193,35 @@ def test_a_built_in_method_can_listen_to_commits(app):
     commits = []
     event.listen(app.sessions, "after_commit", commits.append)
     assert (app.drain(), app.calls, len(commits)) == (1, ["ran"], 1)
+
+
+def test_one_statement_acks_and_records_a_call_without_a_session(on_server):
+    app, statements = on_server, []
+
+    def note(_connection, _cursor, statement, *_):
+        statements.append(statement)
+
+    app.recorder().send(app.engine)
+    event.listen(Engine, "before_cursor_execute", note)
+    try:
+        assert app.drain(queues=["default"]) == 1
+    finally:
+        event.remove(Engine, "before_cursor_execute", note)
+
+    [ack] = [number for number, each in enumerate(statements) if "INSERT" in each and "activity_attempts" in each]
+    assert "DELETE FROM" in statements[ack]
+    assert successes(app) == 1
+
+
+def test_a_locked_history_holds_up_no_ack(on_server, caplog):
+    app = on_server
+
+    @app.task()
+    def lock() -> None:
+        other.execute(text("LOCK TABLE qstore_activity_attempts"))
+
+    lock.send(app.engine)
+    with app.engine.connect() as other, app.running(queues=["default"]):
+        wait_until(lambda: not app.waiting())
+        other.rollback()
+    assert "cannot record an attempt" in caplog.text

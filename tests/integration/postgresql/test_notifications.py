@@ -239,6 +239,23 @@ def test_claims_and_acks_notify_only_of_the_next_message_of_a_group(engine, list
         test(LocalQueueRepository(bind, naming=MOUNTED), TransportRepository(bind, naming=MOUNTED), session.commit)
 
 
+def test_a_listener_polls_sooner_only_after_a_send_has_skipped_its_notification(engine, monkeypatch):
+    waits, watcher = [], Listener(engine)
+    monkeypatch.setattr(watcher, "_wait_for_socket", waits.append)
+    monkeypatch.setattr(listening.time, "monotonic", lambda: 100.0)
+
+    for is_announced in (True, False):
+        watcher.back_off(0)
+        if is_announced:
+            watcher._note_notification()
+        assert watcher.take_announcement() == is_announced
+        watcher.note_wake_up()
+        watcher.wait_for_change(2)
+
+    assert 0.1 < waits[0] < 0.2
+    assert waits[1] < 0.02
+
+
 def test_a_listener_rests_only_after_several_notifications_in_vain(engine, monkeypatch):
     watcher, rests = Listener(engine), []
     monkeypatch.setattr(Watcher, "back_off", lambda _, seconds: rests.append(seconds))
