@@ -1,1 +1,5 @@
 """The back ends: connections, locks and transactions on SQLite, turso and PostgreSQL, sync and async."""
+
+from qstore.common.lazy import load_on_use
+
+load_on_use(__name__)

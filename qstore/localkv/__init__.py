@@ -1,7 +1,10 @@
 """The key-value store, with expiry and an atomic conditional put (`localkv.v1` and `localkv.v2`)."""
 
+from qstore.common.lazy import load_on_use
 from qstore.localkv.async_repository import AsyncLocalKvRepository
 from qstore.localkv.records import KeyEntry, ScanPage
 from qstore.localkv.repository import LocalKvRepository
 
 __all__ = ["AsyncLocalKvRepository", "KeyEntry", "LocalKvRepository", "ScanPage"]
+
+load_on_use(__name__)

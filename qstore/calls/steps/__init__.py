@@ -7,7 +7,10 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Literal, NamedTuple
 
 from qstore.calls.stores import OF_CALL, OF_CALLS, Table
+from qstore.common.lazy import load_on_use
 from qstore.queues.renewing import RenewalInsert
+
+load_on_use(__name__)
 
 Kind = Literal[
     "begun",

@@ -1,1 +1,5 @@
 """Defines tasks: a function with its options and limits."""
+
+from qstore.common.lazy import load_on_use
+
+load_on_use(__name__)
