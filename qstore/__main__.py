@@ -8,12 +8,14 @@ import sys
 def main() -> None:
     """Run the command line. If a package is missing, exit with the command that installs it."""
     try:
-        from qstore.cli import run  # noqa: PLC0415  typer and rich are optional dependencies
+        from qstore.cli import load_program, run  # noqa: PLC0415  typer and rich are optional dependencies
+
+        program = load_program()
     except ModuleNotFoundError as error:
         if error.name not in ("typer", "rich"):
             raise
         sys.exit(f"qstore: the command line needs {error.name}, which is not installed: pip install 'qstore[cli]'")
-    run()
+    run(program)
 
 
 if __name__ == "__main__":

@@ -7,127 +7,42 @@ with the reason in one line on stderr.
 import os
 import re
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Annotated, Any
+from typing import TYPE_CHECKING
 
 import typer
-from typer.core import TyperGroup
-from typing_extensions import override
 
-from qstore import __version__
 from qstore.backends.database.errors import ERRORS, hide_passwords, in_one_line
-from qstore.cli import (
-    call_actions,
-    calls,
-    dead_letters,
-    demo,
-    history,
-    inspect,
-    keys,
-    messages,
-    migrate,
-    operators,
-    pauses,
-    schedules,
-    signals,
-    transfer,
-    web,
-    work,
-    workers,
-)
-from qstore.cli.output import echo
+from qstore.cli import work
+from qstore.cli.group import create_app
+from qstore.common.escaping import escape
+from qstore.common.lazy import load_on_use
 from qstore.errors import QstoreError, short_repr
 
-__all__ = ["app", "run"]
+if TYPE_CHECKING:
+    from qstore.cli.commands import app
+
+load_on_use(__name__, {"qstore.cli.commands": ["app"]})
+
+__all__ = ["app", "load_program", "run"]
 
 
-class Commands(TyperGroup):
-    """The group of all commands. It hides passwords in usage errors, which quote a misplaced argument."""
+def load_program() -> typer.Typer:
+    """Return the program for `sys.argv`. A worker gets only its own command, because the others import much more."""
+    if sys.argv[1:2] == ["work"]:
+        return create_app(work)
+    from qstore.cli import commands  # noqa: PLC0415  imports rich, `explore` and `transfer`
 
-    @override
-    def make_context(self, *arguments: Any, **named: Any) -> Any:
-        with _hiding_passwords():
-            return super().make_context(*arguments, **named)
-
-    @override
-    def invoke(self, ctx: Any) -> Any:
-        with _hiding_passwords():
-            return super().invoke(ctx)
+    return commands.app
 
 
-@contextmanager
-def _hiding_passwords() -> Iterator[None]:
-    try:
-        yield
-    except Exception as error:
-        # Newer versions of typer have a private copy of click, so there is no public class of usage errors to catch.
-        if isinstance(message := vars(error).get("message"), str):
-            vars(error)["message"] = hide_passwords(message)
-        raise
-
-
-app = typer.Typer(cls=Commands, no_args_is_help=True, pretty_exceptions_enable=False, rich_markup_mode=None)
-
-
-def _print_version(wanted: bool) -> None:
-    if wanted:
-        typer.echo(f"qstore {__version__}")
-        raise typer.Exit
-
-
-@app.callback()
-def commands(
-    _version: Annotated[
-        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
-    ] = False,
-) -> None:
-    """Inspect and operate the tasks, queues and keys of qstore.
-
-    PLACE is a SQLite file, a data directory (with a file for each store, such as localqueue.sqlite), or a URL such as
-    postgresql+psycopg://host/shop. It can be the database of your application.
-
-    Commands cover all queues of PLACE. `qstore stats` shows their names for --queue:
-
-    \b
-      mails            a named queue
-      localqueue       a queue without a name (or: transport)
-      shop_mails       if several prefixes have this name: the prefix
-                       comes first, unless it is qstore_
-      mails_transport  if both kinds of queue have this name
-
-    --prefix limits a command to the stores and named queues of one prefix. Without --queue, a change then applies to
-    the queues without a name, if there are any. A prefix other than qstore_ that has only named queues, and no other
-    store, needs --prefix for their names to be recognized.
-
-    A DURATION is in seconds (90), or has units (90s, 5m, 1h30m, 7d, 2w). Times are in UTC.
-
-    Control characters in stored text are printed as escapes. For the exact text, use --json. If PLACE has named queues
-    or several prefixes, JSON about a queue has its name in the key `queue`. The key `store` is the kind of store.
-
-    \b
-    Exit codes:
-      0  success
-      1  the answer is no, a check has found a problem, or the reader
-         of a pipe has ended early
-      2  an error, with the reason in one line on stderr
-    """  # noqa: D301  click does not wrap the paragraph after \b
-
-
-_READING = (inspect, calls, history, workers, web)
-_CHANGING = (messages, call_actions, signals, dead_letters, pauses, operators, keys)
-for module in (*_READING, *_CHANGING, work, schedules, transfer, migrate, demo):
-    module.add_to(app)
-
-
-def run() -> None:
+def run(program: typer.Typer) -> None:
     """Run the program. After an error, print the reason in one line and exit with code 2."""
     try:
-        app()
+        program()
     except (QstoreError, OSError, UnicodeEncodeError, MemoryError, *ERRORS) as error:
         command = sys.argv[1:3] if sys.argv[1] in GROUPS else sys.argv[1:2]
         _flush_or_drop_output()
-        echo(f"qstore {' '.join(command)}: {hide_passwords(_reason(error))}", err=True)
+        typer.echo(escape(f"qstore {' '.join(command)}: {hide_passwords(_reason(error))}"), err=True)
         sys.exit(2)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 # Children inherit no threads and connections, as with "spawn", but need not import qstore again.
 CONTEXT = multiprocessing.get_context("forkserver")
 CONTEXT.set_forkserver_preload(
-    ["pytest", "tests.backends", "tests.concurrency.workers", "qstore.cli", "alembic.command"]
+    ["pytest", "tests.backends", "tests.concurrency.workers", "qstore.cli.commands", "alembic.command"]
 )
 
 Ready = Callable[[], None]

@@ -155,7 +155,7 @@ def test_qstore_needs_no_web_library_and_the_dashboard_names_its_extra() -> None
     program = """if True:
         import sys
         sys.modules.update(dict.fromkeys(["werkzeug", "starlette", "jinja2", "uvicorn"]))
-        import qstore.cli
+        import qstore.cli.commands
         assert "qstore.dashboard" not in sys.modules
         from qstore import dashboard
     """

@@ -237,7 +237,7 @@ def test_bad_input_prints_one_clear_line(arguments: tuple[str, ...], said: str, 
 NO_RIGHTS = """
 import os, sys
 from qstore.__main__ import main
-import difflib, qstore.cli
+import difflib, qstore.cli.commands
 if os.geteuid() == 0:
     os.setuid(65534)
 main()

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.migration.opening import REPOSITORIES, open_store
 
 FORBIDDEN = {
@@ -27,32 +29,119 @@ def printed(script: str, cwd: Path) -> str:
 
 
 def test_import_loads_no_migrations_no_driver_and_no_optional_dependency(tmp_path: Path) -> None:
-    found = printed(f"import qstore, qstore.models; {LOADED}", tmp_path).split()
+    found = printed(f"from qstore import Tasks, Worker, models; {LOADED}", tmp_path).split()
     by_sqlalchemy = printed(f"import sqlalchemy.orm, pydantic; {LOADED}", tmp_path).split()
     assert set(found) <= set(by_sqlalchemy)
     assert not set(found) - {"asyncio"}
 
 
-def test_import_loads_nothing_for_notebooks_or_the_dashboard(tmp_path: Path) -> None:
-    loaded = printed("import sys, qstore; qstore.Tasks, dir(qstore); print(*sys.modules)", tmp_path).split()
-    assert "qstore.tasks" in loaded
-    assert not {"qstore.explore", "qstore.dashboard", "qstore.discovery", "jinja2", "werkzeug"} & set(loaded)
+SHOP = """
+import sys
+import qstore
+from sqlalchemy import MetaData, create_engine
+from sqlalchemy.orm import sessionmaker
+
+metadata = MetaData()
+qstore.mount(metadata, prefix="other_")
+after_mount = set(sys.modules)
+
+tasks = qstore.Tasks(metadata)
+
+@tasks.task
+def report() -> None:
+    for loaded in (after_mount, after_send, sys.modules):
+        print(*list(loaded), flush=True)
+
+engine = create_engine("sqlite:///shop.sqlite")
+metadata.create_all(engine)
+report.send(engine)
+after_send = set(sys.modules)
+worker = tasks.worker(sessionmaker(engine))
+"""
+
+FOR_OPERATORS = {"qstore.explore", "qstore.transfer", "qstore.dashboard", "qstore.discovery", "jinja2", "werkzeug"}
+
+
+def test_mount_loads_no_tasks_and_a_send_loads_no_worker(tmp_path: Path) -> None:
+    mount, send, work = (
+        set(line.split()) for line in printed(f"{SHOP}worker.drain(); engine.dispose()", tmp_path).splitlines()
+    )
+
+    assert not mount & {"qstore.tasks", "qstore.calls", "qstore.steps", "qstore.worker.job", "cronsim"}
+    assert not send & {"qstore.worker.run", "qstore.worker.handling", "qstore.tasks.running.job"}
+    assert "qstore.worker.run" in work
+    assert not work & FOR_OPERATORS
+
+
+@pytest.mark.parametrize("options", [[], ["--processes=1"]], ids=["alone", "supervised"])
+def test_qstore_work_loads_no_other_command(options: list[str], tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(SHOP)
+    command = [sys.executable, "-X", "importtime", "-m", "qstore", "work", "shop:worker", *options]
+    with (
+        (tmp_path / "log").open("w") as log,
+        subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=log, text=True) as process,
+    ):
+        assert process.stdout is not None
+        in_worker = {name for _ in range(3) for name in process.stdout.readline().split()}
+        process.terminate()
+    in_log = {line.split()[-1] for line in (tmp_path / "log").read_text().splitlines()}  # also of the supervisor
+    by_typer = printed(f"import typer; {LOADED}", tmp_path).split()  # old versions import rich
+
+    assert "qstore.worker.run" in in_worker
+    assert not (in_worker | in_log) & {*FOR_OPERATORS, "rich"} - {*by_typer}
 
 
 def test_names_that_are_loaded_later_behave_like_the_others(tmp_path: Path) -> None:
     script = """
-import qstore
-assert {*qstore.__all__, "explore"} <= set(dir(qstore))
-assert not hasattr(qstore, "open_veiw")
+import logging, sys, qstore
+assert "qstore.worker" in logging.root.manager.loggerDict  # so `dictConfig` can disable it
+assert {*qstore.__all__, "calls", "explore", "tasks", "worker"} <= set(dir(qstore))
+assert {"Worker", "settings"} <= set(dir(qstore.worker))
+assert "qstore.tasks" not in sys.modules
+assert not hasattr(qstore, "open_veiw") and not hasattr(qstore.tasks, "Tsks")
 view = qstore.explore.View
 from qstore import *
-assert set(qstore.__all__) <= set(globals())
-print(View is view, doctor.__name__)"""
-    assert printed(script, tmp_path) == "True doctor"
+from qstore.tasks import *
+from qstore.worker import *
+print(View is view, doctor.__name__, qstore.write_session.__name__, qstore.worker.backoff.__name__)"""
+    assert printed(script, tmp_path) == "True doctor write_session backoff"
+
+
+def test_each_module_that_is_loaded_later_is_an_attribute_of_its_package(tmp_path: Path) -> None:
+    script = """
+import sys, qstore
+at_first = set(sys.modules)
+qstore.Worker, qstore.AsyncWorker, qstore.Tasks, qstore.steps, qstore.tasks.running.worker
+for name in [name for name in sys.modules if name.startswith("qstore.") and name not in at_first]:
+    package, _, last = name.rpartition(".")
+    if package == "qstore.tasks.testing":  # it imports all its modules
+        continue
+    delattr(sys.modules[package], last)
+    if getattr(sys.modules[package], last, None) is not sys.modules[name]:
+        print(name)
+    setattr(sys.modules[package], last, sys.modules[name])"""
+    assert printed(script, tmp_path) == ""
+
+
+def test_threads_can_use_names_for_the_first_time_at_once(tmp_path: Path) -> None:
+    script = """
+import sys, threading, qstore
+uses = [
+    *(f"qstore.{name}" for name in ("Tasks", "Worker", "AsyncWorker", "steps.run", "CallStatus", "View", "Reject")),
+    *("from qstore.tasks import Limit", "from qstore.worker import Worker", "import qstore.tracing"),
+]
+barrier = threading.Barrier(len(uses))
+sys.setswitchinterval(1e-5)
+def use(statement):
+    barrier.wait()
+    exec(statement)
+for statement in uses:
+    threading.Thread(target=use, args=[statement]).start()"""
+    assert printed(script, tmp_path) == ""
 
 
 def test_command_line_loads_migrations_only_when_they_are_needed(tmp_path: Path) -> None:
-    assert "alembic" not in printed(f"import qstore.cli; {LOADED}", tmp_path).split()
+    assert "alembic" not in printed(f"import qstore.cli.commands; {LOADED}", tmp_path).split()
 
 
 def test_check_of_loaded_modules_can_fail(tmp_path: Path) -> None:
@@ -133,7 +222,7 @@ print(*[name for name in before if before[name] != after[name]])
 
 
 def test_import_registers_no_listener_handler_thread_or_hook(tmp_path: Path) -> None:
-    assert printed(f"{WATCH}\nimport qstore, qstore.models, qstore.migrate\n{CHANGED}", tmp_path) == ""
+    assert printed(f"{WATCH}\nfrom qstore import Tasks, AsyncWorker, Worker, models, steps\n{CHANGED}", tmp_path) == ""
 
 
 def test_open_engine_of_qstore_changes_nothing_for_other_engines(tmp_path: Path) -> None:
@@ -171,7 +260,7 @@ def hook(name, arguments):
         opened.append((name, arguments))
 sys.dont_write_bytecode = True
 sys.addaudithook(hook)
-import qstore, qstore.models
+from qstore import Tasks, AsyncWorker, Worker, models, steps
 print(opened or "")
 """
     assert printed(script, tmp_path) == ""

@@ -1,0 +1,27 @@
+"""The program with all commands, in the order of `qstore --help`."""
+
+from qstore.cli import (
+    call_actions,
+    calls,
+    dead_letters,
+    demo,
+    history,
+    inspect,
+    keys,
+    messages,
+    migrate,
+    operators,
+    pauses,
+    schedules,
+    signals,
+    transfer,
+    web,
+    work,
+    workers,
+)
+from qstore.cli.group import create_app
+
+_READING = (inspect, calls, history, workers, web)
+_CHANGING = (messages, call_actions, signals, dead_letters, pauses, operators, keys)
+
+app = create_app(*_READING, *_CHANGING, work, schedules, transfer, migrate, demo)
