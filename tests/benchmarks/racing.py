@@ -1,4 +1,4 @@
-"""What the sections `tasks` and `workflows` share: the server, worker processes, their costs, and the table."""
+"""What `tasks`, `light_load` and `workflows` share: the server, worker processes, their costs, and the table."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from tests.benchmarks.lines import Line, missing, number
 from tests.benchmarks.peers import named
 from tests.benchmarks.postgres import cpu_time, server_processes, syncing
 from tests.benchmarks.real_work import Base, Row
-from tests.benchmarks.statements import count_statements, statements_in
+from tests.benchmarks.statements import count_sqlite_statements, count_statements, statements_in
 from tests.benchmarks.task_queues import Application
 from tests.concurrency.processes import Child, Ready, children
 
 LAST_ACKS = 0.2
 """The seconds after the last call of a backlog, in which the worker acks."""
+
+INTERVAL = 1 / 20
+"""The seconds between two sends at light load."""
 
 Results = dict[str, dict[str, list[float]]]
 """The figures of each round, by column and contender. Times are microseconds."""
@@ -81,16 +84,46 @@ def _installed(cls: type[Application], database: str, directory: Path) -> Applic
 
 
 @contextmanager
-def working(application: Application) -> Iterator[Child]:
-    """Run a worker in a new process."""
-    (application.directory / "statements").touch()
-    with children((_work, type(application), application.url, application.directory)) as [worker]:
+def working(application: Application, number: int = 0, *, traces_sqlite: bool = False) -> Iterator[Child]:
+    """Run a worker in a new process. `traces_sqlite` counts its statements on SQLite too, which costs CPU time."""
+    file = _counter(application, number)
+    file.write_bytes(b"")
+    with children((_work, type(application), application.url, file, traces_sqlite)) as [worker]:
         yield worker
 
 
-def _work(_ready: Ready, cls: type[Application], url: URL, directory: Path) -> None:
-    count_statements(directory / "statements")
-    cls(url, directory).work()
+def _work(_ready: Ready, cls: type[Application], url: URL, file: Path, traces_sqlite: bool) -> None:
+    if traces_sqlite:
+        count_sqlite_statements(file)
+    else:
+        count_statements(file)
+    cls(url, file.parent).work()
+
+
+def _counter(application: Application, number: int) -> Path:
+    return application.directory / f"statements {number}"
+
+
+def statements(application: Application, number: int = 0) -> int:
+    """Return how many statements the worker with this number has run."""
+    return statements_in(_counter(application, number))
+
+
+def latency(application: Application, calls: int) -> float:
+    """Send calls at light load. Returns the median time from the start of a transaction until its task runs."""
+    before = application.calls()
+    sent = []
+    for _ in range(calls):
+        sent.append(time.monotonic())
+        application.request(calls=1)
+        time.sleep(max(0, sent[-1] + INTERVAL - time.monotonic()))
+    wait_for(application, None, before + calls, interval=0.002)
+    return median(ran - at for at, ran in zip(sent, application.times()[before:], strict=True)) * 1e6
+
+
+def warm_up(application: Application) -> None:
+    """Send calls for as long as a sender of qstore on PostgreSQL can need to notice a new worker."""
+    latency(application, 25 if application.engine.name == "postgresql" else 3)
 
 
 def wait_for(application: Application, worker: Child | None, calls: int, *, interval: float) -> None:
@@ -109,7 +142,7 @@ def used(application: Application, worker: Child) -> tuple[float, float]:
     cpu = time.clock_gettime(clock) * 1e6
     if application.engine.name == "postgresql":
         cpu += cpu_time(server_processes(application.url.database))
-    return cpu, statements_in(application.directory / "statements")
+    return cpu, statements(application)
 
 
 def rows(application: Application) -> int:

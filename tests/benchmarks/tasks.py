@@ -15,7 +15,6 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from qstore.backends.postgresql.notifier import CHECK_INTERVAL
 from tests.benchmarks import racing
 from tests.benchmarks.lines import Line, at_most, plain, slower
 from tests.benchmarks.measuring import Scale, interleaved
@@ -46,7 +45,6 @@ MOST_STATEMENTS = at_most(0.5)
 
 WARM_UP = 0.1
 """The share of a backlog that runs before the measurement begins."""
-INTERVAL = 1 / 20
 
 
 def lines(directory: Path, scale: Scale) -> Iterator[Line]:
@@ -62,7 +60,9 @@ def _race(applications: dict[str, Application], scale: Scale) -> Results:
                 results[CPU][name].append(cpu)
                 if application.engine.name == "postgresql":
                     results[STATEMENTS][name].append(statements)
-                results[LATENCY][name].append(_latency(application, scale.of(20, 5)))
+                racing.warm_up(application)
+                results[LATENCY][name].append(racing.latency(application, scale.of(20, 5)))
+                time.sleep(LAST_ACKS)
             before, calls = racing.rows(application), scale.of(300, 100)
             with _backlog(application, "row", calls) as (_cpu, _statements, elapsed):
                 results[ROW][name].append(elapsed)
@@ -93,21 +93,6 @@ def _backlog(application: Application, task: str, calls: int) -> Iterator[tuple[
             (statements_after - statements) / measured,
             (times[-1] - began) * 1e6 / measured,
         )
-
-
-def _latency(application: Application, calls: int) -> float:
-    """Return the median time from the start of the sender's transaction until the task runs."""
-    # On PostgreSQL, a sender of qstore needs up to this long to notice the new worker.
-    ignored = int(1.25 * CHECK_INTERVAL / INTERVAL) if application.engine.name == "postgresql" else 0
-    before, sent = application.calls(), []
-    for _ in range(ignored + calls):
-        sent.append(time.monotonic())
-        application.request(calls=1)
-        time.sleep(max(0, sent[-1] + INTERVAL - time.monotonic()))
-    racing.wait_for(application, None, before + len(sent), interval=0.02)
-    time.sleep(LAST_ACKS)
-    waits = [ran - at for at, ran in zip(sent, application.times()[before:], strict=True)]
-    return median(waits[ignored:]) * 1e6
 
 
 def _sends(applications: dict[str, Application], scale: Scale) -> dict[str, list[float]]:

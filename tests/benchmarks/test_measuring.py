@@ -165,7 +165,7 @@ def test_unknown_section_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as stopped:
         command.main(["speed"])
     assert stopped.value.code == 2
-    assert "no section speed: expected some of tasks, workflows, " in capsys.readouterr().err
+    assert "no section speed: expected some of tasks, light_load, " in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("section", command.SECTIONS)
