@@ -9,7 +9,7 @@ import logging
 import math
 from collections.abc import Callable
 from time import monotonic
-from typing import TypeVar, TypeVarTuple
+from typing import Any, TypeVar, TypeVarTuple
 
 from qstore.backends.database.lock_waits import IDLE_TIMEOUT, is_lock_timeout, lock_timeout
 from qstore.calls.stores import Table
@@ -32,15 +32,17 @@ _not_logged: dict[str, bool] = {}
 class LimitLocks(Table):
     """Locks the keys of the table `starts`."""
 
-    def take(self, key: str) -> bool:
+    def take(self, key: str, *, only_if: str = "TRUE", **binds: Any) -> bool:
         """Lock a key until the transaction ends, so that no other transaction counts its starts meanwhile.
 
         If another transaction keeps the lock, the first call fails with a lock timeout, and later calls return False.
+        `only_if`: an SQL condition with `binds`. If it is false, this does not wait for the lock, and can return False.
         """
         if not self._sql[_LOCK].text:  # the write lock is enough
             return True
         if (seconds := monotonic() - _timed_out_at.get(key, -math.inf)) >= NO_WAIT_FOR:
-            self._wait(key)
+            if not self._wait(key, only_if, binds):
+                return False
         elif not self._returning(_TRY_LOCK, key=key)[0][0]:
             if seconds >= WARN_AFTER and _not_logged.pop(key, False):
                 text = "calls are held back: another worker has locked their limit %s for %.0f s, and may be frozen"
@@ -50,9 +52,9 @@ class LimitLocks(Table):
         _not_logged.pop(key, None)
         return True
 
-    def _wait(self, key: str) -> None:
+    def _wait(self, key: str, only_if: str, binds: dict[str, Any]) -> bool:
         try:
-            self._returning(_LOCK, key=key, timeout=lock_timeout(WAIT))
+            return bool(self._returning(f"{_LOCK} WHERE {only_if}", key=key, timeout=lock_timeout(WAIT), **binds))
         except Exception as error:
             if is_lock_timeout(error):
                 _timed_out_at[key], _not_logged[key] = monotonic(), True

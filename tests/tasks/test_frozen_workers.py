@@ -19,6 +19,7 @@ from qstore.tasks.running.admission import Admission
 from tests.conditions import wait_until
 from tests.databases import empty_database
 from tests.pgbouncer import pgbouncer
+from tests.tasks.test_resuming import drain_after, sleeper
 
 no_worker = pytest.mark.parametrize("on_server", ["postgresql"], indirect=True)
 
@@ -106,6 +107,16 @@ def test_a_locked_limit_holds_back_only_its_own_calls_and_keeps_their_order(app,
     app.drain(concurrency=1)
     assert app.calls == ["other", 0, 1, 2, 3]
     assert caplog.text.count("has locked their limit") == 1
+
+
+def test_a_call_that_resumes_does_not_wait_for_the_lock_of_a_rate_limit(app):
+    flow = sleeper(app)
+    flow.send(app.engine, 0)
+    app.drain()
+    with app.sessions() as frozen:
+        LimitLocks(app.tasks.call_stores(frozen)).take(flow.task_limits[0].prefix)
+        assert drain_after(app, 11) == [0]
+    assert limit_locks._timed_out_at == {}
 
 
 @no_worker

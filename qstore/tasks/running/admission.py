@@ -43,15 +43,20 @@ class Admission:
         """Let a call start, or raise Park. Returns a function that frees its concurrency slots, if it has any."""
         limit_queues, token = [limit.queue_of(call) for limit in task.task_limits], uuid4().hex
         with_slots = [limit_queue for limit_queue in limit_queues if limit_queue.rule.at_once is not None]
+        call_id = CallId(call.queue, call.id)
         full: LimitQueue | None = None
         resumes = False
 
         def decide(join: Join) -> None:
             nonlocal full, resumes
             stores = self._stores.joined(join)
-            stores.activity.require_calls()
+            if not stores.activity.has_calls():  # `require_calls` takes much longer
+                stores.activity.require_calls()
+            if len(limit_queues) == 1 and limit_queues[0].admit_if_free(stores, call_id, token):
+                full = None  # the transaction can be a repeat
+                return
             resumes = bool(self._resuming(stores, [call]))
-            full = admit(stores, limit_queues, CallId(call.queue, call.id), token, resumes=resumes)
+            full = admit(stores, limit_queues, call_id, token, resumes=resumes)
 
         def after_parking(stores: CallStores, limit_queue: LimitQueue) -> None:
             self._park_backlog(stores, call, limit_queue, resumes=resumes)
@@ -60,10 +65,7 @@ class Admission:
                 each.wake(stores)
 
         def free_slots(stores: CallStores) -> set[str]:
-            woken = (
-                limit_queue.wake(stores, freed=limit_queue.slot(token, CallId(call.queue, call.id)))
-                for limit_queue in with_slots
-            )
+            woken = (limit_queue.wake(stores, freed=limit_queue.slot(token, call_id)) for limit_queue in with_slots)
             return set[str]().union(*woken)
 
         despite_locked_limit(write_with_lease, decide)
