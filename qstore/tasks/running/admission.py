@@ -50,8 +50,7 @@ class Admission:
         def decide(join: Join) -> None:
             nonlocal full, resumes
             stores = self._stores.joined(join)
-            if not stores.activity.has_calls():  # `require_calls` takes much longer
-                stores.activity.require_calls()
+            stores.activity.require_calls()
             if len(limit_queues) == 1 and limit_queues[0].admit_if_free(stores, call_id, token):
                 full = None  # the transaction can be a repeat
                 return
