@@ -7,8 +7,8 @@ statement that writes the message tries to take this lock.
 A caller's transaction can keep that lock for long, or roll back. So each process also notifies five times a second
 without the lock. Other operations that make messages available notify in a statement of their own, at intervals.
 
-A notification is only a hint to poll for messages. A process that was notified polls again within 0.2 s, and so finds the
-messages that had no notification of their own. If no process listens, no notifications are sent.
+A notification is only a hint to poll for messages. A process that was notified polls again within 0.2 s, and so finds
+the messages that had no notification of their own. If no process listens, no notifications are sent.
 """
 
 from __future__ import annotations

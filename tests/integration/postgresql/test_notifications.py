@@ -242,7 +242,7 @@ def test_claims_and_acks_notify_only_of_the_next_message_of_a_group(engine, list
 def test_a_listener_polls_sooner_only_after_a_send_has_skipped_its_notification(engine, monkeypatch):
     waits, watcher = [], Listener(engine)
     monkeypatch.setattr(watcher, "_wait_for_socket", waits.append)
-    monkeypatch.setattr(listening.time, "monotonic", lambda: 100.0)
+    monkeypatch.setattr(time, "monotonic", lambda: 100.0)
 
     for is_announced in (True, False):
         watcher.back_off(0)

@@ -31,6 +31,7 @@ from qstore import (
     open_view,
     transfer,
 )
+from qstore.__main__ import main
 from qstore.backends.urls import of_file
 from tests import postgres
 from tests.pgbouncer import pgbouncer
@@ -126,7 +127,7 @@ def test_no_command_prints_a_password_that_is_in_the_wrong_position(
     for command in ("import URL new", "export data URL", "stats data --prefix URL", "URL", "stats data URL", "kv URL"):
         monkeypatch.setattr(sys, "argv", ["qstore", *command.replace("URL", SERVER).split()])
         with pytest.raises(SystemExit, match="2"):
-            cli.run()
+            main()
         assert "s3cret" not in "".join(capsys.readouterr())
     assert os.listdir() == ["data"]
 
