@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, NamedTuple
 
 from qstore.calls.causes import Cause
 from qstore.calls.operations import Calls
 from qstore.calls.records import CallStatus
+from qstore.calls.steps.recovery import Recovery
+from qstore.calls.trail import RunningStep, StepStatus, for_timeline
+from qstore.explore.durations import format_duration
 from qstore.explore.explain.blockers import MOST_LISTED
 from qstore.explore.explain.explanation import Explanation
 
@@ -54,20 +58,30 @@ class Relation(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CallReport:
-    """The details of a call for an operator, besides its status, its steps and its attempts."""
+    """The details of a call for an operator, besides its status and its attempts."""
 
     why_queued: str | None
     signal: str | None
     """The name of the signal that the call waits for."""
-    running_step: str | None
+    steps: list[StepStatus]
+    """The stored steps, as `tasks.steps` returns them."""
+    timeline: list[StepStatus]
+    """The stored steps, with the failed step and the running step."""
+    recovery: Recovery
+    failed_step: str | None
+    running_step: RunningStep | None
     cause: Cause | None
     relations: list[Relation]
 
-    @property
-    def notes(self) -> list[str]:
-        """The sentences about the running step and the cancellation."""
-        running = [f"The call is running the step {self.running_step!r}."] if self.running_step else []
-        return [*running, str(self.cause)] if self.cause else running
+    def notes(self, now: datetime) -> list[str]:
+        """Return the sentences about the running step and the cancellation."""
+        notes = []
+        if (step := self.running_step) is not None:
+            so_far = f", for {format_duration(max((now - step.since).total_seconds(), 0))} so far" if step.since else ""
+            notes.append(f"The call is running the step {step.name!r}{so_far}.")
+        if self.cause:
+            notes.append(str(self.cause))
+        return notes
 
     @property
     def shown(self) -> list[Relation]:
@@ -77,7 +91,10 @@ class CallReport:
     def as_record(self) -> dict[str, Any]:
         """Return the report for JSON."""
         record: dict[str, Any] = {"why_queued": self.why_queued, "signal": self.signal}
-        record |= {"running_step": self.running_step, "why_cancelled": self.cause and self.cause.by}
+        record["failed_step"] = self.failed_step
+        record["running_step"] = self.running_step and self.running_step.name
+        record["running_since"] = self.running_step and self.running_step.since
+        record["why_cancelled"] = self.cause and self.cause.by
         for each in self.relations:
             record |= {each.name: [call._asdict() for call in each.calls], f"{each.name}_count": each.total}
         return record
@@ -96,10 +113,17 @@ def report_on(calls: Calls, call: CallStatus, explanation: Explanation | None) -
     sender = calls.sent_by(call.ref)
     sent = [Related.of(each.ref, each.status, each.step) for each in calls.sent_calls(call.ref, MOST_SENT)]
     sent.sort(key=lambda each: _URGENCY.index(each.state))
+    steps, recovery = calls.steps_of(call)
+    failure = calls.step_failure(call)
+    running = calls.running_step(call)
     return CallReport(
         why_queued=explanation.sentence if explanation and call.state == "queued" else None,
         signal=data.get("signal"),
-        running_step=calls.running_step(call),
+        steps=steps,
+        timeline=for_timeline(steps, recovery, failure, running),
+        recovery=recovery,
+        failed_step=recovery.failed_step(failure),
+        running_step=running,
         cause=cause,
         relations=[
             relation("blocked_by", "Waits for", data.get("blocked_by", []), data.get("blocked_by_count", 0)),

@@ -2,6 +2,7 @@
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
 from threading import Event
 
 import pytest
@@ -201,7 +202,13 @@ def test_a_call_behind_a_limit_leads_to_the_step_that_hangs(engine):
         try:
             wait_for(running, "running_step")
             wait_for(waiting := export.send(engine), "blocked_by")
-            assert "is running the step '<b>upload'" in get(get(f"call?ref={waiting.ref}").link(running.ref)).text
+            page = get(get(f"call?ref={waiting.ref}").link(running.ref)).text
+            assert "is running the step '<b>upload', for " in page
+            assert "<b>upload running" in page
+            assert "<b>upload step running" in " ".join(run(engine, "calls", running.ref).split())
+            record = json.loads(run(engine, "calls", running.ref, "--json"))
+            assert (record["running_step"], record["steps"], record["failed_step"]) == ("<b>upload", [], None)
+            assert datetime.fromisoformat(record["running_since"]) > datetime.fromisoformat(record["sent_at"])
         finally:
             uploaded.set()
         working.result()

@@ -34,10 +34,10 @@ def test_the_running_step_or_undo_is_known_and_is_no_progress(each_app):
 
     ref, calls = order.send(app.engine).ref, reader(app)
     with app.running():
-        wait_until(lambda: calls.running_step(calls.status(ref)) == "pay")
+        wait_until(lambda: (step := calls.running_step(calls.status(ref))) and step.name == "pay")
         assert calls.status(ref).progress is None
         paid.set()
-        wait_until(lambda: calls.running_step(calls.status(ref)) == "undo:pay")
+        wait_until(lambda: (step := calls.running_step(calls.status(ref))) and step.name == "undo:pay")
         refunded.set()
         wait_until(app.reasons)
 
@@ -75,3 +75,6 @@ def test_a_timeout_has_the_stack_of_the_task_without_its_variables(each_app, cap
     assert frames[0].f_globals["__name__"].startswith("tests.")
     assert not any(frame.f_locals or frame.f_back for frame in frames)
     wait_until(lambda: not alive)
+    [call] = app.tasks.find(app.engine)
+    failure = reader(app).step_failure(call)
+    assert (failure and failure[:2]) == (("pay", attempt.error) if has_steps else None)

@@ -1,27 +1,31 @@
-"""Stores the first start and the run time of a call with steps in its message.
+"""Stores the first start, the run time and the failed step of a call with steps in its message.
 
-Such a call runs again after each sleep or wait. With these two fields, its duration and waiting time leave out the
-sleeps and waits. A call without steps reads and writes nothing for this.
+Such a call runs again after each sleep or wait. With the two times, its duration and waiting time leave out the sleeps
+and waits. A call without steps reads and writes nothing for this.
+
+The failure of a step without options is no checkpoint, because any checkpoint makes a call count as begun.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
 
-from qstore.calls.stored import StoredCall
+from qstore.calls.stored import StepFailure, StoredCall
 from qstore.calls.stores import Table
 from qstore.errors import InvalidInput
 
 
 class Runs(Table):
-    """Writes the fields `started_at` and `run_time` in messages and dead letters."""
+    """Writes the fields `started_at`, `run_time` and `step_failure` in messages and dead letters."""
 
-    def save(self, call: StoredCall, duration: float, run_time: float) -> None:
+    def save(self, call: StoredCall, duration: float, run_time: float, failure: StepFailure | None) -> None:
         """Update the message of a run that ends now, in the transaction that has requeued or dead-lettered it.
 
         `duration`: the seconds of this run. `run_time`: the seconds of the runs that no attempt has counted yet.
         """
         started_at = self._stores.now() - duration if call.started_at is None else call.started_at
+        if failure is not None and not (failure.name + failure.error).isascii():
+            failure = self._storable(failure)
         key, tables = self._stores.tables_of(call.queue, "messages", "dead_letters")
         column, of_call = "event" if key == "seq" else "payload_data", f"{key} = CAST(:id AS bigint)"
         for table in tables:
@@ -29,7 +33,13 @@ class Runs(Table):
             for (text,) in self._returning(f"SELECT {column} FROM {table} WHERE {of_call}", id=call.id):
                 if (stored := StoredCall.parse(call.queue, call.id, text)) is not None:
                     with suppress(InvalidInput):  # another program has written a value that qstore cannot store
-                        changed = stored.with_runs(started_at, run_time)
+                        changed = stored.with_runs(started_at, run_time, failure)
                         update = f"UPDATE {table} SET {column} = CAST(:json AS text) WHERE {of_call}"
                         self._change(update, id=call.id, json=changed)
                 return
+
+    def _storable(self, failure: StepFailure) -> StepFailure:
+        """Escape the characters that the encoding of the database may lack."""
+        return self._database.write(
+            lambda tx: failure._replace(name=tx.storable(failure.name), error=tx.storable(failure.error))
+        )

@@ -234,7 +234,8 @@ class CallJob(Job):
             return
         if self._call is not None and self._call.has_steps:
             uncounted = self.earlier_runs + duration if outcome.kind == "postponed" else 0
-            yield lambda stores: Runs(stores).save(stored, duration, uncounted)
+            failure = None if self._call.step_log is None else self._call.step_log.failure(outcome)
+            yield lambda stores: Runs(stores).save(stored, duration, uncounted, failure)
         if outcome.kind == "dead":
             yield partial(end_calls, calls=[stored], ending="dead")
         if self._call is not None and self._call.step_log is not None:
