@@ -60,12 +60,12 @@ def schedules(
     MODULE:WORKER has the schedules in that worker's code, and takes only --run and --json. If a next tick is in the
     past, no worker has run since then.
 
-    To change a schedule that was made at run time, pass --task and its key. Without --task, --run and --remove take the
-    name of a schedule in code. Exit code 1 if --pause, --resume or --remove changes nothing.
+    To change a schedule that was made at run time, pass --task and its key. For a schedule in code, pass only its
+    name. Exit code 1 if --pause, --resume or --remove changes nothing.
 
     --json prints one object for each schedule. A schedule in code has the keys name, task, queue, definition,
-    last_tick, last_sent and next_tick. last_sent is earlier than last_tick if that tick was skipped. The others have
-    store, task, key, cron, every, timezone, arguments, is_paused, next_tick, last_tick and last_call.
+    last_tick, last_sent, next_tick and is_paused. last_sent is earlier than last_tick if that tick was skipped. The
+    others have store, task, key, cron, every, timezone, arguments, is_paused, next_tick, last_tick and last_call.
 
     --run sends one call with the arguments of the schedule, and prints its ref. Its scheduled_for is the present time.
     It neither moves a tick nor holds one back.

@@ -19,7 +19,7 @@ from qstore.explore.schedules import Operator, in_code
 HEADINGS = ("schedule", "task", "queue", "definition", "last tick (UTC)", "next tick (UTC)")
 
 _OF_RUN_TIME = ("store", "task", "key", "definition", "last tick (UTC)", "next tick (UTC)", "last call", "arguments")
-_KEYS_IN_CODE = ("name", "task", "queue", "definition", "last_tick", "last_sent", "next_tick")
+_KEYS_IN_CODE = ("name", "task", "queue", "definition", "last_tick", "last_sent", "next_tick", "is_paused")
 _UNCHANGED = {"pause": "active schedule", "resume": "paused schedule", "remove": "schedule"}
 
 
@@ -67,7 +67,7 @@ def change_schedule(operator: Operator, action: str, task: str | None, key: str,
 def cells(row: dict[str, Any]) -> tuple[str, ...]:
     """Return the cells under `HEADINGS` for a schedule in code."""
     last = _time(row["last_tick"]) + ("" if row["last_tick"] == row["last_sent"] else " (skipped)")
-    return row["name"], row["task"], row["queue"], row["definition"], last, _time(row["next_tick"])
+    return row["name"], row["task"], row["queue"], row["definition"], last, _next_tick(row)
 
 
 def _run_time_cells(row: dict[str, Any], *, with_store: bool) -> tuple[str, ...]:
@@ -77,10 +77,14 @@ def _run_time_cells(row: dict[str, Any], *, with_store: bool) -> tuple[str, ...]
         row["key"],
         definition_of(row),
         _time(row["last_tick"]),
-        "paused" if row["is_paused"] else _time(row["next_tick"]),
+        _next_tick(row),
         row["last_call"] or "",
         json_line(row["arguments"]) if row["arguments"] else "",
     )
+
+
+def _next_tick(row: dict[str, Any]) -> str:
+    return "paused" if row["is_paused"] else _time(row["next_tick"])
 
 
 def _time(tick: datetime | None) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
-from qstore.calls.schedules.in_code import remove
+from qstore.calls.schedules.in_code import remove, set_paused
 from qstore.calls.schedules.keys import ScheduleId
 from qstore.calls.schedules.running import run_now
 from qstore.calls.schedules.stored import StoredSchedules
@@ -64,17 +64,21 @@ class Operator:
 
     def change(self, action: str, task: str | None, key: str) -> bool:
         """Apply "pause", "resume" or "remove". Returns whether that has changed anything."""
-        if task is None and action != "remove":
-            raise InvalidInput("--task", "expected the task of the key, found none. A schedule in code has no pause")
-        if task is None and self._in_code(key).get("has_worker"):
+        if task is None and action == "remove" and self._in_code(key).get("has_worker"):
             found = f"found {short_repr(key)}. Remove it from your code, and restart the workers"
             raise InvalidInput("schedule", f"expected a schedule that no living worker has, {found}")
 
         def work(session: Session) -> bool:
             localkv = LocalKvRepository(session, naming=self._localkv.naming)
-            if task is None:
+            if task is not None:
+                return _CHANGES[action](StoredSchedules(localkv), ScheduleId(task, key))
+            if action == "remove":
                 return remove(localkv, key)
-            return _CHANGES[action](StoredSchedules(localkv), ScheduleId(task, key))
+            has_changed = set_paused(localkv, key, is_paused=action == "pause")
+            if has_changed is None:
+                unknown = f"No worker has stored a schedule in code with the name {short_repr(key)}"
+                raise InvalidInput("--task", f"expected the task of the key, found none. {unknown}")
+            return has_changed
 
         return in_own_transaction(self._localkv.engine, self._localkv.mount, work)
 

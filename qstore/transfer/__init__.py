@@ -18,7 +18,14 @@ from qstore.transfer.activity import has_signals
 from qstore.transfer.contents import Source, Track, filter_by_prefix, prefixes_of
 from qstore.transfer.files import File, open_output, open_text
 from qstore.transfer.jsonl import read_file, write_file
-from qstore.transfer.one_queue import SCHEDULES_STAY, SIGNALS_STAY, filter_by_queue, has_schedules
+from qstore.transfer.one_queue import (
+    PAUSES_STAY,
+    SCHEDULES_STAY,
+    SIGNALS_STAY,
+    filter_by_queue,
+    has_paused_schedules,
+    has_schedules,
+)
 from qstore.transfer.rows import read_stores, write_stores
 from qstore.transfer.target import is_data_directory
 
@@ -45,7 +52,7 @@ def copy(
 
     A new store gets the format of its source, and an existing one keeps its own. If the versions of keys are left out
     for that reason, `warn` is called with a sentence, which it logs by default. It is also called if `queue` leaves
-    behind signals, schedules, or calls of other queues that are listed in `after=`.
+    behind signals, schedules or their pauses, or calls of other queues that are listed in `after=`.
     """
     with ExitStack() as closing:
         return write_stores(target, _source(source, closing, naming, queue, warn), track, warn)
@@ -110,4 +117,6 @@ def _source(
             warn(SIGNALS_STAY)
         if has_schedules(places[0]):
             warn(SCHEDULES_STAY)
+        if has_paused_schedules(places[0]):
+            warn(PAUSES_STAY)
     return filter_by_queue(lambda: read_stores(places, with_signals=queue is None), queue, warn)

@@ -65,6 +65,19 @@ def test_a_schedule_in_code_can_be_removed(empty_engine):
     assert app.keys() == []
 
 
+def test_a_schedule_in_code_can_be_paused_and_resumed(empty_engine):
+    app = Reports(empty_engine, with_backup=True).store_backup()
+    with browsing(empty_engine, show_payloads=False) as visit:
+        _, pause = visit("schedules").forms
+        page = visit(pause, "POST")
+        assert "my backup paused" in page.text
+        assert "Nothing was changed" in visit(pause, "POST").text
+        run, resume = page.forms
+        assert "Sent the call" in visit(run, "POST").text
+        assert "Resumed the schedule" in visit(resume, "POST").text
+    assert not app.tasks.resume_schedule(empty_engine, "my backup")
+
+
 def test_no_page_has_hidden_keys_or_arguments(app):
     found = crawl(app.engine, show_payloads=False)
     assert [address for address, page in found.items() if "secret" in page.source.lower()] == []

@@ -154,3 +154,5 @@ def test_the_methods_for_schedules_have_types(engine: Engine) -> None:
     assert assert_type(receipt.get_schedule(engine, "a"), ScheduleStatus | None) == status
     assert assert_type(tasks.find_schedules(engine, task=receipt), list[ScheduleStatus]) == [status]
     assert assert_type(receipt.unschedule(engine, "a"), bool)
+    with pytest.raises(InvalidInput):
+        assert_type(tasks.pause_schedule(engine, "a"), bool)

@@ -108,6 +108,6 @@ def _link(problem: Problem) -> tuple[str, str]:
             return url("workers"), "See the workers"
         case "limit":
             return url("limits"), "See the limits"
-        case "missed schedule" | "overdue schedules":
+        case "missed schedule" | "overdue schedules" | "paused schedule":
             return url("schedules"), "See the schedules"
     return url("queue", name=queue), "Open the queue"

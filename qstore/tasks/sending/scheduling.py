@@ -24,6 +24,7 @@ from qstore.common.validation import Seconds, check_text
 from qstore.errors import InvalidInput, InvalidType, short_repr
 from qstore.localkv.repository import LONGEST_KEY as LONGEST_STORED_KEY
 from qstore.tasks.binds import check_bind, in_transaction, on_bind, sync_session
+from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sending.message import OutgoingMessage
 from qstore.tasks.sending.sender import DefaultSender, Outgoing
 from qstore.tasks.sent import Sent
@@ -42,6 +43,17 @@ def check_arguments(arguments: Mapping[str, Any] | None) -> dict[str, Any]:
     if arguments is not None and not isinstance(arguments, Mapping):
         raise InvalidType.of("arguments", arguments, "a dict of the task's arguments by name")
     return dict(arguments or {})
+
+
+def write_schedules(tasks: TaskQueues, bind: Any, work: Callable[[CallStores, CallerTransaction], Any]) -> Any:
+    """Call a function that changes schedules, in the caller's transaction or in a new one that is committed."""
+
+    def run(transaction: CallerTransaction) -> Any:
+        if not isinstance(transaction, Connection):
+            commit_writes.refuse_after_commit(sync_session(transaction))
+        return work(tasks.call_stores(transaction), transaction)
+
+    return in_transaction(bind, tasks.stores.naming, run)
 
 
 class Scheduler(DefaultSender[P]):
@@ -139,7 +151,7 @@ class Scheduler(DefaultSender[P]):
                 stores.activity.require_calls()  # without that revision, workers do not poll
                 return StoredSchedules(stores.localkv).put(id, given, former_ids).status(id)
 
-        return self._in_transaction(bind, store)
+        return write_schedules(self._task.tasks, bind, store)
 
     @overload
     def unschedule(self, bind: Bind, key: str) -> bool: ...
@@ -247,7 +259,7 @@ class Scheduler(DefaultSender[P]):
             outgoing = Outgoing(task.tasks, task.name, self._options, [(record.group or "", fields)])
             return outgoing.write(transaction, {})[0]
 
-        return self._in_transaction(bind, send)
+        return write_schedules(task.tasks, bind, send)
 
     @overload
     def get_schedule(self, bind: Bind, key: str) -> ScheduleStatus | None: ...
@@ -306,12 +318,8 @@ class Scheduler(DefaultSender[P]):
 
     def _change_schedule(self, bind: Any, key: str, change: Callable[[StoredSchedules, ScheduleId], bool]) -> Any:
         ids = self._schedule_ids(bind, key)
-        return self._in_transaction(bind, lambda it, _: sum(change(StoredSchedules(it.localkv), id) for id in ids) > 0)
 
-    def _in_transaction(self, bind: Any, work: Callable[[CallStores, CallerTransaction], Any]) -> Any:
-        def run(transaction: CallerTransaction) -> Any:
-            if not isinstance(transaction, Connection):
-                commit_writes.refuse_after_commit(sync_session(transaction))
-            return work(self._task.tasks.call_stores(transaction), transaction)
+        def change_each(stores: CallStores, _: CallerTransaction) -> bool:
+            return sum(change(StoredSchedules(stores.localkv), id) for id in ids) > 0
 
-        return in_transaction(bind, self._task.tasks.stores.naming, run)
+        return write_schedules(self._task.tasks, bind, change_each)
