@@ -23,6 +23,7 @@ NEEDS_TEST_ALL = {
     *("test_activity_frames.py", "test_browser.py", "test_tracing.py", "test_view_beside_writers.py"),
     *("test_alienplatform.py", "test_harel.py", "test_pg8000.py", "test_gevent.py", "test_sentry.py"),
     "test_docstrings.py",
+    "test_steps_view.py",
 }
 """Files whose tests use packages of the extra `test-all`."""
 

@@ -1,0 +1,125 @@
+"""The steps of unfinished and dead calls as a data frame and in SQL, and polars on each SQL view."""
+
+import json
+import re
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Any
+
+import polars as pl
+import pytest
+from sqlalchemy import MetaData, text
+from sqlalchemy.orm import sessionmaker
+
+import qstore
+from qstore import steps
+from tests.conditions import wait_until
+
+RESULTS = [None, True, 0.1 + 0.2, 2**62, "null", "é'%\"", [1, "a"], {"return": {"a": None}}]
+
+
+def fail():
+    raise ValueError("no room")
+
+
+@pytest.fixture
+def tasks(empty_engine):
+    metadata = MetaData()
+    tasks = qstore.Tasks(metadata, ordered_queues=["orders"], defaults={"atomic": False, "max_attempts": 1})
+
+    @tasks.task
+    def trip(value: Any) -> None:
+        steps.options(undo=lambda _: None).run("flight", lambda: None)
+        steps.options(max_attempts=1).run("hotel", fail)
+
+    @tasks.task(queue="orders")
+    def ship(value: Any) -> None:
+        for number, result in enumerate(RESULTS):
+            steps.run(f"pack {number}", lambda result=result: result)
+        steps.wait("address", "address", timeout=3600)
+        with suppress(steps.NoSignal):
+            steps.wait("gift", "gift", timeout=0.001)
+        steps.options(undo=lambda _: None).run("label", lambda: None)
+        steps.options(max_attempts=3, retry_delay=3600).run("courier", fail)
+
+    @tasks.task
+    def remind(ref: str) -> None:
+        with suppress(qstore.CallFailed):
+            steps.wait_for("trip", [ref])
+        steps.sleep("a day", 86_400)
+
+    @tasks.task
+    def finish(value: Any) -> None:
+        steps.run("only", lambda: 1)
+
+    metadata.create_all(empty_engine)
+    tasks.signal(empty_engine, "address", {"town": "Bath"})
+    cancelled = trip.send(empty_engine, [1])
+    tasks.cancel(empty_engine, cancelled)
+    remind.send(empty_engine, ref=cancelled.ref)
+    trip.send(empty_engine, "a")
+    ship.send(empty_engine, {"a": 1})
+    finish.send(empty_engine, 1)
+    worker = tasks.worker(sessionmaker(empty_engine))
+
+    def is_at_rest():
+        worker.drain()
+        names = {step.name for ref in ("default:2", "orders:1") for step in tasks.steps(empty_engine, ref)}
+        return names >= {"a day", "courier"}
+
+    wait_until(is_at_rest)
+    return tasks
+
+
+def test_frame_and_sql_view_have_the_steps_of_unfinished_and_dead_calls(tasks, empty_engine):
+    calls = [tasks.status(empty_engine, ref) for ref in ("default:2", "default:3", "orders:1")]
+    expected = [
+        {"ref": call.ref, "task": call.task, "queue": call.queue, "call_state": call.state, **asdict(step)}
+        for call in calls
+        for step in tasks.steps(empty_engine, call.ref)
+    ]
+    assert {row["undo"] for row in expected} == {None, "pending", "done"}
+    assert [row["name"] for row in expected if row["error"]] == ["trip", "hotel", "gift", "courier"]
+    with qstore.open_view(empty_engine.url.render_as_string(hide_password=False)) as view:
+        frame = view.steps(library="polars").sort("queue", maintain_order=True)
+        in_sql = pl.read_database("SELECT * FROM qstore_steps_view ORDER BY ref, started_at", view.engine)
+        assert view.steps(task="ship")["result"].tolist()[: len(RESULTS)] == RESULTS
+        assert set(view.steps(queue="default")["task"]) == {"remind", "trip"}
+        assert view.steps(task="ship", queue="default", library="polars").schema == frame.schema
+    assert in_sql.columns == frame.columns
+    for row, sql_row, step in zip(frame.to_dicts(), in_sql.to_dicts(), expected, strict=True):
+        started_at = step.pop("started_at")
+        finished_at = step.pop("finished_at")
+        assert abs(row["started_at"] - started_at).total_seconds() < 1e-5
+        assert (row["finished_at"] is None) == (finished_at is None)
+        for each in (row, sql_row):
+            assert each["duration"] == pytest.approx(
+                finished_at and (finished_at - started_at).total_seconds(), abs=1e-5
+            )
+            assert {name: each[name] for name in step} | {"result": json.loads(each["result"] or "null")} == step
+
+
+def test_polars_reads_each_sql_view_as_the_manual_says(tasks, empty_engine):
+    """100 calls have empty columns, and the argument `value` has different types."""
+    tasks["finish"].send_many(empty_engine, [{"value": None}] * 100)
+    tasks["finish"].schedule(empty_engine, "key", every=60, arguments={"value": 1})
+    names = set(re.findall(r"qstore_\w+_view", qstore.View.engines.__doc__))
+    assert len(names) == 13
+    with qstore.open_view(empty_engine) as view:
+        for name in names:
+            has_arguments = name in ("qstore_calls_view", "qstore_schedules_view")
+            columns = "task, CAST(arguments AS text) AS arguments" if has_arguments else "*"
+            pl.read_database(f"SELECT {columns} FROM {name}", view.engine, infer_schema_length=None)
+
+
+def test_without_the_revision_the_sql_view_is_empty(tasks, empty_engine):
+    with qstore.open_view(empty_engine) as view:
+        names = list(view.steps())
+        with empty_engine.begin() as connection:
+            for table in ("calls", "steps"):
+                connection.execute(text(f"DROP TABLE qstore_activity_{table}"))
+        with view.engine.connect() as connection:
+            result = connection.execute(text("SELECT * FROM qstore_steps_view"))
+            assert (list(result.keys()), result.all()) == (names, [])
+        with pytest.raises(qstore.FormatError, match="migrat"):
+            view.steps()
