@@ -31,6 +31,8 @@ WHOLESALER = ("acme", "buyer@example.com", "DE")
 FIRST_ORDERS = 60
 """The orders that are placed at the start."""
 
+REFUNDED_ORDERS = (2, 3, 6)
+
 MOST_WAITING = 500
 """The backlog at which the customers stop ordering, so that a paused queue does not grow without limit."""
 
@@ -53,6 +55,18 @@ class Customers:
                 price = Decimal(random.randrange(500, 10_000)).scaleb(-2)  # noqa: S311  not a secret
                 shop.place_order(session, *customer, next(self._wholesale) if customer == WHOLESALER else price)
 
+    def make_requests(self, engine: Engine) -> None:
+        """Ask for refunds and for regular statements, and decline a request for a review."""
+        with write_session(engine) as session:
+            for order_id in REFUNDED_ORDERS:
+                shop.refund.send(session, order_id=order_id)
+            shop.send_statement.schedule(session, "customer:acme", every=60, arguments={"customer": "acme"})
+            shop.send_statement.schedule(
+                session, "customer:ada", cron="0 9 1 * *", timezone="Europe/London", arguments={"customer": "ada"}
+            )
+            review = shop.ask_for_review.options(delay=120).send(session, customer="ada", order_id=2)
+            shop.tasks.cancel(session, review)
+
     def keep_ordering(self, engine: Engine) -> float:
         """Place an order unless a queue is full. Returns the seconds until the next one."""
         queues = (shop.tasks.repository(engine, name) for name in shop.tasks.all_queues)
@@ -70,6 +84,7 @@ def running_shop(path: str) -> Iterator[Engine]:
         shop.Base.metadata.create_all(engine)
         customers = Customers()
         customers.order(engine, FIRST_ORDERS)
+        customers.make_requests(engine)
         logger = logging.getLogger("qstore.worker")
         stack.callback(logger.setLevel, logger.level)
         logger.setLevel(logging.CRITICAL)  # the failures are intended, and the dashboard shows them

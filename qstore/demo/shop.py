@@ -42,6 +42,10 @@ class PaymentDeclined(Exception):
     """The bank has refused a payment."""
 
 
+class BankUnavailable(Exception):
+    """The bank does not answer."""
+
+
 tasks = Tasks(Base, queues=["mails", "accounting", "shipping"], ordered_queues=["orders"])
 
 
@@ -120,6 +124,31 @@ def pick_up(session: Session, order_id: int) -> None:
     tasks.signal(session, f"picked-up:{order_id}", {"by": "Speedy Parcels"}, keep=600)
 
 
+@tasks.task(queue="accounting", atomic=False, max_attempts=1)
+def refund(order_id: int) -> None:
+    """A workflow that undoes its first two steps if the bank does not pay. A retry from the first step succeeds."""
+    steps.options(undo=void_document).run("credit note", issue_document, "credit-note", order_id)
+    steps.options(undo=void_document).run("return label", issue_document, "return-label", order_id)
+    steps.run("pay back", pay_back, order_id)
+
+
+def issue_document(kind: str, order_id: int) -> str:
+    """Act as a service that issues a document, and return its number."""
+    time.sleep(0.1)
+    return f"{kind}-{order_id:06}"
+
+
+def void_document(_number: str) -> None:
+    """Act as a service that voids a document."""
+    time.sleep(0.1)
+
+
+@tasks.task(queue="mails")
+def send_statement(customer: str) -> None:
+    """Send a customer the statement of their account. Each customer who wants it has a schedule."""
+    send_mail(f"{customer}@example.org", "Your statement")
+
+
 @tasks.task(queue="accounting", every=10)
 def count_unpaid_orders(session: Session) -> None:
     """Keep the number of unpaid orders in a key."""
@@ -143,15 +172,22 @@ def ask_bank(customer: str, amount: Decimal) -> None:
         raise PaymentDeclined(f"the order is above the credit limit of {customer}")
 
 
+def pay_back(order_id: int) -> None:
+    """Act as a bank that is down at the first request for each order."""
+    time.sleep(0.2)
+    if next(_requests(f"Refund of order {order_id}")) == 1:
+        raise BankUnavailable("the bank is down for maintenance")
+
+
 def send_mail(to: str, subject: str) -> None:
     """Act as a mail server. For example.net, it refuses a mail until the task has given up, so a retry succeeds."""
     if "@" not in to:
         raise ValueError(f"{to!r} is not a mail address")
     time.sleep(0.1)
-    if to.endswith("@example.net") and next(_deliveries(subject)) <= RECEIPT_ATTEMPTS:
+    if to.endswith("@example.net") and next(_requests(subject)) <= RECEIPT_ATTEMPTS:
         raise ConnectionRefusedError("mail.example.net is busy, try again later")
 
 
 @lru_cache(maxsize=10_000)
-def _deliveries(_subject: str) -> Iterator[int]:
+def _requests(_subject: str) -> Iterator[int]:
     return itertools.count(1)

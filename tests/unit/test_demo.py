@@ -89,15 +89,20 @@ def test_web_demo_shows_a_running_shop_and_leaves_nothing_after_sigterm(tmp_path
         try:
             assert run.stdout is not None
             port = next(int(url[1]) for line in run.stdout if (url := re.search(r"http://127.0.0.1:(\d+)/", line)))
-            errors = ("ConnectionRefusedError", "ValueError", "KeyError")
+            errors = ("ConnectionRefusedError", "ValueError", "KeyError", "BankUnavailable")
             wait_until(lambda: all(error in get(port, "/dead-letters")[1] for error in errors))
             wait_until(lambda: "checked the stores" in get(port, "/")[1])
             assert "count_unpaid_orders" in get(port, "/schedules")[1]
+            assert "customer:acme" in get(port, "/schedules")[1]
+            assert "order_id" in get(port, "/calls?state=cancelled")[1]
             wait_until(lambda: "update_crm" in get(port, "/limits")[1])
             wait_until(lambda: "picked-up:" in get(port, "/signals")[1])
             assert "last-order:ada" in get(port, "/keys?prefix=last")[1]
             [file] = tmp_path.glob("*/shop.sqlite")
             with open_view(file) as view:
+                with view.engine.connect() as connection:
+                    undone = "SELECT DISTINCT name FROM qstore_steps_view WHERE undo = 'done' ORDER BY name"
+                    assert connection.exec_driver_sql(undone).scalars().all() == ["credit note", "return label"]
                 head, second, *_ = view.browse.messages("orders", group_id="acme").rows
                 assert (head["state"], second["state"]) == ("delayed", "waiting")
                 letter = view.browse.dead_letters("mails", reason="ConnectionRefusedError").rows[0]["id"]
