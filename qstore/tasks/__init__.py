@@ -6,8 +6,8 @@ from qstore.common.lazy import load_on_use
 
 if TYPE_CHECKING:
     from qstore.tasks.current import CurrentMessage
-    from qstore.tasks.defining.limits import Limit
     from qstore.tasks.defining.task import Task
+    from qstore.tasks.limits import Limit
     from qstore.tasks.middleware import Middleware, Sending
     from qstore.tasks.registry import Tasks
     from qstore.tasks.running.call import current_message
@@ -19,7 +19,7 @@ load_on_use(
     __name__,
     {
         "qstore.tasks.current": ["CurrentMessage"],
-        "qstore.tasks.defining.limits": ["Limit"],
+        "qstore.tasks.limits": ["Limit"],
         "qstore.tasks.defining.task": ["Task"],
         "qstore.tasks.middleware": ["Middleware", "Sending"],
         "qstore.tasks.registry": ["Tasks"],

@@ -1,4 +1,4 @@
-"""Defines tasks: a function with its options and limits."""
+"""Defines tasks: a function with its options."""
 
 from qstore.common.lazy import load_on_use
 

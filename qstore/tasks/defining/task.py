@@ -18,7 +18,7 @@ from qstore.common.validation import Seconds, check_list, check_text, seconds
 from qstore.errors import InvalidInput, InvalidType
 from qstore.tasks.arguments.parameters import Parameters
 from qstore.tasks.defining import results
-from qstore.tasks.defining.limits import Limit, TaskLimit
+from qstore.tasks.limits import Limit, TaskLimit
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sending.scheduling import Scheduler
 from qstore.tasks.sent import AnyCall
