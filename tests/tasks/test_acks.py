@@ -225,3 +225,21 @@ def test_a_locked_history_holds_up_no_ack(on_server, caplog):
         wait_until(lambda: not app.waiting())
         other.rollback()
     assert "cannot record an attempt" in caplog.text
+
+
+def test_a_trigger_that_skips_the_history_fails_no_task(on_server):
+    app = on_server
+    with app.engine.begin() as connection:
+        connection.exec_driver_sql(
+            "CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'"
+        )
+        trigger = "CREATE TRIGGER skip BEFORE INSERT ON qstore_activity_attempts FOR EACH ROW EXECUTE FUNCTION skip()"
+        connection.exec_driver_sql(trigger)
+    try:
+        app.writer().send(app.engine, "a")
+        app.recorder().send(app.engine, "b")
+        assert app.drain() == 2
+    finally:
+        with app.engine.begin() as connection:
+            connection.exec_driver_sql("DROP FUNCTION skip CASCADE")
+    assert (app.notes(), app.calls, app.reasons(), successes(app)) == (["a"], ["b"], [], 0)
