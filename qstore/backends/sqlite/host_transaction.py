@@ -130,10 +130,12 @@ def ensure_write_lock(connection: Connection) -> None:
     """Take the write lock for the caller's transaction, unless its next write cannot wait for the lock anyway.
 
     With its default settings, the driver begins a transaction only at a write. After a read, SQLite does not wait.
+    With an async driver and under gevent, `take_write_lock` polls, and so waits in more cases than a statement does.
     """
     driver: Any = connection.connection.driver_connection or _driver(connection)  # usually saves a call
     has_begun = can_write_at_once(connection) and not connection.in_nested_transaction()
-    if has_begun and driver.isolation_level is not None and _autocommit_setting(connection, driver) is not False:
+    has_defaults = driver.isolation_level is not None and _autocommit_setting(connection, driver) is not False
+    if has_begun and has_defaults and not (connection.dialect.is_async or threads_are_greenlets()):
         ensure_rollback(connection)
     else:
         take_write_lock(connection)
