@@ -65,7 +65,7 @@ class Drain:
             self._runtime.pause(POLL_INTERVAL)
             return
         load = dispatcher.load()
-        is_last_claim = self._is_idle()
+        is_last_claim = self._is_idle(dispatcher)
         if claim(is_last_claim):
             self._found_nothing.discard(dispatcher)
             return
@@ -75,13 +75,14 @@ class Drain:
         elif dispatcher.load() == load and not dispatcher.is_stopped:  # otherwise, the claim has failed
             self._wake_or_end(dispatcher, latest)
 
-    def _is_idle(self) -> bool:
-        return not any(any(each.load()) for each in self.dispatchers)
+    def _is_idle(self, dispatcher: Drained) -> bool:
+        """Whether no message is held, and the dispatcher can claim. The threads of another one may hang."""
+        return not any(dispatcher.load()) and not any(each.load()[0] for each in self.dispatchers)
 
     def _wait_for_change(self, dispatcher: Drained, load: tuple[int, int]) -> None:
         ends = time.monotonic() + CLAIM_INTERVAL
         while dispatcher.load() == load and not dispatcher.is_stopped and time.monotonic() < ends:
-            if len(self._found_nothing) == len(self.dispatchers) and self._is_idle():
+            if len(self._found_nothing) == len(self.dispatchers) and self._is_idle(dispatcher):
                 return
             self._runtime.pause(POLL_INTERVAL)
 
