@@ -85,6 +85,50 @@ def test_an_undone_call_gets_advice_and_no_warning(app, trips):
     assert trips.work() == ["flight", "card", "hotel"]
 
 
+def start_trips(trips):
+    """Return two undone calls, a call without the step `<flight>`, and a call with a pending undo."""
+    return [trips.start(trips.trip, *broken) for broken in (["hotel"], ["hotel"], ["quote"], ["hotel", "unbook"])]
+
+
+def test_the_command_retries_many_calls_from_a_step_and_explains_its_refusals(app, trips):
+    first, _, early, half = start_trips(trips)
+    assert "2 calls have undone their steps" in run(app, "retry", "--state", "dead", code=1)
+    assert "(qstore retry --from-step): '<flight>'" in run(app, "retry", first.ref)
+    trips.work()
+    assert "1 call has undone" in run(app, "dead-letters", first.id, "--queue", first.queue, "--redrive")
+    trips.work()
+    assert "undone" not in run(app, "retry", "--task", "mails")
+    assert "one ref or filters" in run(app, "retry", first.ref, early.ref, "--from-step", "card", code=1)
+    assert "expected refs, or at least one" in run(app, "retry", "--from-step", "card", code=1)
+    assert "from the step 'card'?" in run(app, "retry", "--state", "dead", "--from-step", "card", code=1)
+    said = run(app, "retry", "--state", "dead", "--from-step", "card", "--yes", "--json", code=1)
+    assert '{"retried": 0, "refused": 4}' in said
+    assert f"{first.ref} and 1 more: the earlier step '<flight>' was undone" in said
+
+    said = run(app, "retry", "--state", "dead", "--from-step", "<flight>", "--yes", code=1)
+    assert f"2 calls retried 2 calls refused: {early.ref}: expected a stored step" in said
+    assert f"{half.ref}: the step '<flight>' would lose its pending undo" in said
+    assert sorted(trips.work()) == sorted(["flight", "card", "hotel"] * 2)
+
+
+def test_the_dashboard_retries_many_calls_from_a_step_once(app, trips):
+    *_, half = start_trips(trips)
+    with browsing(app.engine) as visit:
+        assert "2 calls have undone" in visit(f"confirm?action=redrive&queue={half.queue}").text
+        address = visit("calls?state=dead").link("Retry all that match")
+        plain = visit(address)
+        assert "2 calls have undone their steps" in plain.text
+        assert 'name="from_step" value="&lt;flight&gt;"' in plain.source
+        assert visit(f"{address}&from_step=card").forms == []
+        page = visit(f"{address}&from_step=<flight>")
+        assert "Retry 2 calls from “<flight>”?" in page.text
+        assert f"{half.ref}: the step '<flight>' would lose its pending undo" in page.text
+        assert "Retried 2 calls." in visit(page.forms[0], "POST").text
+        assert trips.work("hotel").count("flight") == 2
+        visit(page.forms[0], "POST")  # the calls have died again since the confirmation
+    assert trips.work() == []
+
+
 def test_failed_steps_are_named_with_the_way_out(app, trips):
     sent = trips.start(trips.mails, "sms", "ada", "bob")
     for text in displays(app, sent):

@@ -47,6 +47,47 @@ def test_from_step_runs_this_step_and_the_later_steps_again(app, trips):
     assert (state_of(app, other), len(app.tasks.steps(app.engine, other))) == ("dead", 4)
 
 
+def test_retry_all_from_a_step_judges_each_dead_call(app, trips, monkeypatch):
+    monkeypatch.setattr("qstore.calls.operations.BATCH", 2)
+    first = trips.start(trips.trip, "hotel")
+    refused = [trips.start(trips.trip, "quote"), trips.start(trips.trip, "hotel", "unbook")]
+    last = trips.start(trips.trip, "hotel")
+    with app.sessions() as session:
+        queued = trips.trip.send(session)
+        assert app.tasks.retry_all(session, task=trips.trip, from_step="<flight>") == 2
+        assert app.tasks.cancel(session, queued)
+        trips.broken = set()
+        assert app.tasks.drain(session) == 2
+        session.rollback()
+    assert app.tasks.retry_all(app.engine, task=trips.trip, from_step="card") == 0
+
+    async def retry():
+        async with app.async_engine() as engine:
+            return await app.tasks.retry_all(engine, task=trips.trip, from_step="<flight>")
+
+    assert asyncio.run(retry()) == 2
+    assert sorted(trips.work()) == sorted(["flight", "card", "hotel"] * 2)
+    states = [state_of(app, each) for each in (first, last, *refused)]
+    assert states == ["succeeded", "succeeded", "dead", "dead"]
+
+
+def test_retry_all_from_a_step_needs_a_name_and_a_condition(app):
+    with pytest.raises(InvalidInput, match="the name of a step"):
+        app.tasks.retry_all(app.engine, state="dead", from_step=1)
+    with pytest.raises(InvalidInput, match="at least one"):
+        app.tasks.retry_all(app.engine, from_step="card")
+
+
+def test_a_plain_retry_of_an_undone_call_says_that_it_has_run_no_step(app, trips):
+    sent = trips.start(trips.trip, "hotel")
+    for _ in range(2):
+        app.tasks.retry(app.engine, sent)
+        assert trips.work() == []
+    error = app.tasks.status(app.engine, sent).error
+    assert (error.count("Retry it from the step '<flight>'"), error.endswith("OSError: hotel is down")) == (1, True)
+    assert_refused(app, sent, "found 'hotle'. The call has undone its steps. Retry from '<flight>'", from_step="hotle")
+
+
 def test_wrong_options_change_nothing(app, trips):
     sent = trips.start(trips.mails, "bob")
     assert_refused(app, sent, "'sms', 'ada', 'bob', 'eve', found 'tom'", from_step="tom")

@@ -226,6 +226,12 @@ class History:
 
     def _retry_steps(self, call: Call) -> None:
         step = self.random.choice([None, call.task.steps[0].name, self.random.choice(list(call.steps))])
+        if step and self.random.chance(0.3):
+            self.log.append(f"retry_all(task={call.task.name!r}, from_step={step!r})")
+            dead = [each for each in self.model.having("dead") if each.task is call.task]
+            expected = sum(self.model.retry_from(each, step) for each in dead)
+            assert self.tasks.retry_all(self.engine, task=call.task.name, from_step=step) == expected
+            return
         self.log.append(f"retry {call} from {step or 'its failed steps'}")
         is_allowed = self.model.retry_from(call, step) if step else self.model.retry_failed_steps(call)
         with nullcontext() if is_allowed else pytest.raises(qstore.InvalidInput):

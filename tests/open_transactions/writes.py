@@ -96,10 +96,10 @@ def write_keys(app, session, call):
     kv.purge_expired()
 
 
-def all_in_state(method):
+def all_in_state(method, **options):
     def apply(app, session, queue, calls):
         for state in dict.fromkeys(call.state for call in calls):
-            getattr(app.tasks, method)(session, queue=queue, arguments={"state": state})
+            getattr(app.tasks, method)(session, queue=queue, arguments={"state": state}, **options)
 
     return apply
 
@@ -118,6 +118,7 @@ WRITES = {
         states={"undone", *WITH_UNDO},
         frees={"undone"},
     ),
+    "all from_step": Write(all_in_state("retry_all", from_step="book"), frees={"undone"}),
     "failed_steps": Write(
         each(lambda app, session, call: app.tasks.retry(session, call.ref, failed_steps=True)),
         states=ALL - {"undone"},
