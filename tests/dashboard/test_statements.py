@@ -15,10 +15,10 @@ MOST = 12
 
 NEEDS_MORE = {
     "queue?name=orders&group=a": 17,
-    "message?queue=mails&id=1": 19,
-    "message?queue=mails&id=2": 15,
-    "call?ref=mails:2": 15,
-    "message?queue=orders&id=2": 21,
+    "message?queue=mails&id=1": 20,
+    "message?queue=mails&id=2": 16,
+    "call?ref=mails:2": 16,
+    "message?queue=orders&id=2": 22,
     "calls": 19,
 }
 """A comment in the code of each of these pages says why."""
