@@ -130,6 +130,21 @@ def test_doctor_reports_calls_that_wait_for_each_other_once(engine):
     assert explain(engine, first).data["cycle"] == ["default:1", "orders:2", "orders:1"]
 
 
+def test_explain_takes_a_ref_in_place_of_a_group_that_does_not_exist(engine):
+    waiting = mail.options(after=charge.send(engine)).send(engine)
+    ended = mail.send(engine)
+    drain(engine)
+    grouped = fulfil.send(engine, "default:1")
+
+    with qstore.open_view(engine) as view:
+        assert "default:1 is dead" in view.explain(waiting.ref, queue="default").sentence
+        assert view.explain(ended.ref).data["call_state"] == "succeeded"
+        assert view.explain(grouped.ref).data["seq"] == grouped.id
+        assert view.explain("default:1").data["queue"] == "orders"
+        assert "Group 'default:99' does not exist" in view.explain("default:99").sentence
+    assert "default:1 is dead" in run(engine, "explain", waiting.ref)
+
+
 def test_explain_refuses_an_invalid_ref(engine):
     with qstore.open_view(engine) as view:
         for ref, queue in [("17", None), ("default:1", "orders")]:
