@@ -3,6 +3,7 @@
 import json
 import re
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import asdict
 from typing import Any
 
@@ -35,7 +36,7 @@ def tasks(empty_engine):
     @tasks.task(queue="orders")
     def ship(value: Any) -> None:
         for number, result in enumerate(RESULTS):
-            steps.run(f"pack {number}", lambda result=result: result)
+            steps.run(f"pack {number}", deepcopy, result)
         steps.wait("address", "address", timeout=3600)
         with suppress(steps.NoSignal):
             steps.wait("gift", "gift", timeout=0.001)
@@ -103,7 +104,7 @@ def test_polars_reads_each_sql_view_as_the_manual_says(tasks, empty_engine):
     """100 calls have empty columns, and the argument `value` has different types."""
     tasks["finish"].send_many(empty_engine, [{"value": None}] * 100)
     tasks["finish"].schedule(empty_engine, "key", every=60, arguments={"value": 1})
-    names = set(re.findall(r"qstore_\w+_view", qstore.View.engines.__doc__))
+    names = set(re.findall(r"qstore_\w+_view", str(qstore.View.engines.__doc__)))
     assert len(names) == 13
     with qstore.open_view(empty_engine) as view:
         for name in names:
