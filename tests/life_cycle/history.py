@@ -72,6 +72,8 @@ class History:
                 self.rows.check()
                 if "run-time schedules" in self.random.features:
                     self.schedules.check()
+            if "undos" in self.random.features:
+                self.rows.check_view_of_steps()
             self._wind_down()
         except BaseException as error:
             error.add_note("\n".join([f"The history of seed {self.seed}:", *self.log]))
@@ -90,6 +92,7 @@ class History:
             self.advance: 3 * bool(model.calls),
             self.signal: 3 if any(call.wait for call in model.having("queued")) else 0.5 * has("steps"),
             self.tick: 2 * any("every" in each.options for each in self.definitions),
+            self.pause_schedule: 0.7 * any("every" in each.options for each in self.definitions),
             self.schedule: 3 * has("run-time schedules"),
             self.schedules.change: 2 * bool(self.schedules.expected),
             self.send_due_ticks: 6 * bool(self.schedules.due()),
@@ -168,6 +171,18 @@ class History:
                 last = json.loads(state or b"{}")["last_sent"]
                 ref = last and f"{last['queue']}:{last['id']}"
                 self.model.tick(task, None if ref in self.model.calls else ref)
+
+    def pause_schedule(self) -> None:
+        name = self.random.choice([each.name for each in self.definitions if "every" in each.options])
+        is_paused = name in self.model.paused_schedules
+        pauses = self.random.chance(0.2 if is_paused else 0.7)
+        self.log.append(f"{'pause' if pauses else 'resume'} the schedule {name}")
+        if pauses:
+            assert self.tasks.pause_schedule(self.engine, name) == (not is_paused)
+            self.model.paused_schedules.add(name)
+        else:
+            assert self.tasks.resume_schedule(self.engine, name) == is_paused
+            self.model.resume_schedule(name)
 
     def schedule(self) -> None:
         self.schedules.schedule(self.random.choice(self.definitions), self._arguments())

@@ -32,6 +32,7 @@ class Model(Rules):
         self.replaceable: set[Call] = set()
         self.ticks: dict[str, tuple[float, Call | None]] = {}
         """For each schedule: when a worker has last looked, and the call of the last tick that was sent."""
+        self.paused_schedules: set[str] = set()
 
     # What the application does
 
@@ -93,11 +94,16 @@ class Model(Rules):
     def tick(self, task: Definition, new_ref: str | None) -> None:
         """A worker has looked at the schedule of a task. `new_ref`: the call that it has sent."""
         looked_at, last = self.ticks.get(task.name, (self.now, None))
-        if self.now // TICK > looked_at // TICK:
+        if self.now // TICK > looked_at // TICK and task.name not in self.paused_schedules:
             last = self.due_tick(task, {}, last, new_ref)
         else:
             assert new_ref is None, f"the tick {new_ref} was not due"
         self.ticks[task.name] = self.now, last
+
+    def resume_schedule(self, name: str) -> None:
+        if name in self.paused_schedules:
+            self.paused_schedules.remove(name)
+            self.ticks[name] = self.now, self.ticks[name][1]
 
     def due_tick(self, task: Definition, arguments: dict[str, Any], last: Call | None, ref: str | None) -> Call | None:
         """A worker has sent a due tick as `ref`, or has skipped it. Returns the schedule's last call."""

@@ -1,15 +1,21 @@
 """Compares the statuses and the stored rows with the model."""
 
 from collections import Counter, defaultdict
+from dataclasses import asdict
 from typing import Any
 
+import pytest
 from sqlalchemy import Engine, select
 
 import qstore
+from qstore.explore.rows import steps
+from qstore.explore.rows.reading import Reader
 from tests.life_cycle.database import EFFECTS, ORDERED, QUEUES
 from tests.life_cycle.model import Model
 from tests.life_cycle.records import Call, Record
 from tests.life_cycle.workflow import brief, describe
+
+_TIMES = ("started_at", "finished_at")
 
 
 class Rows:
@@ -35,6 +41,21 @@ class Rows:
         message = self._tasks.stores.queue(call.queue).Message.__table__
         [(visible_at,)] = self._read(f"SELECT visible_at FROM {message} WHERE id = {call.id}")
         assert abs(visible_at - 1000 * call.due) < 2, f"{call} is due at {visible_at / 1000}, expected {call.due}"
+
+    def check_view_of_steps(self) -> None:
+        """The rows of `view.steps`, which SQL computes, are those of `tasks.steps`."""
+        calls = [call for call in self._model.having("queued", "running", "dead") if call.has_begun_steps]
+        if not calls:
+            return
+        with qstore.open_view(self._engine) as view:
+            queues = {call.queue for call in calls}
+            rows = steps.records([Reader(view.place(name), self._tasks.clock) for name in queues], None)
+        for call in calls:
+            found = [_comparable(row) for row in rows if row["ref"] == call.ref]
+            for row, step in zip(found, self._tasks.steps(self._engine, call.ref), strict=True):
+                expected = {"task": call.task.name, "call_state": call.state} | _comparable(asdict(step))
+                expected |= {name: pytest.approx(expected[name], abs=1e-5) for name in _TIMES if expected[name]}
+                assert {name: row[name] for name in expected} == expected
 
     def check_swept(self) -> None:
         """After a sweep, only rows that still count are left."""
@@ -155,6 +176,10 @@ class Rows:
 
 def _is_secret(call: Call) -> bool:
     return call.was_deleted or not call.task.options.get("keep_arguments", True)
+
+
+def _comparable(step: dict[str, Any]) -> dict[str, Any]:
+    return step | {name: step[name] and step[name].timestamp() for name in _TIMES}
 
 
 def _fields(status: qstore.StepStatus) -> tuple[object, ...]:

@@ -34,6 +34,15 @@ def resume(app, session, task):
     assert task.resume_schedule(session, "touched")
 
 
+def pause_in_code(app, session, task):
+    assert app.tasks.pause_schedule(session, f"{task.queue} touched")
+
+
+def resume_in_code(app, session, task):
+    pause_in_code(app, app.engine, task)
+    assert app.tasks.resume_schedule(session, f"{task.queue} touched")
+
+
 CHANGES = {
     "schedule": ([replace], "new"),
     "unschedule": ([lambda app, session, task: task.unschedule(session, "touched")], None),
@@ -43,6 +52,9 @@ CHANGES = {
     "run_schedule": ([lambda app, session, task: task.run_schedule(session, "touched")], "old"),
     "group_then_schedule": ([send, replace], "new"),
     "schedule_then_group": ([replace, send], "new"),
+    "pause_in_code": ([pause_in_code], None),
+    "resume_in_code": ([resume_in_code], "old"),
+    "group_then_pause_in_code": ([send, pause_in_code], None),
 }
 """The writes of a transaction, and the version of the ticks after its commit. None: there are no more ticks."""
 
@@ -65,16 +77,20 @@ def wait_for_two_ticks(app, keys, version="old"):
 
 
 def touched_calls(app):
-    return {call.ref for queue in QUEUES for call in app.tasks.find(app.engine, arguments={"name": f"{queue} touched"})}
+    searches = [{"name": f"{queue} touched", "version": "old"} for queue in QUEUES]
+    return {call.ref for each in searches for call in app.tasks.find(app.engine, arguments=each)}
 
 
 @pytest.mark.parametrize(("name", "kind", "ending"), CASES)
 def test_an_open_transaction_holds_back_only_the_schedules_that_it_has_touched(app, name, ending):
     (writes, version), tasks = CHANGES[name], [app.tasks[f"{queue}_atomic"] for queue in QUEUES]
     if ending == "rollback":
-        version = None if resume in writes else "old"
+        version = None if name.startswith("resume") else "old"
     for task, key in product(tasks, ["touched", *NEIGHBOURS]):
-        task.schedule(app.engine, key, every=0.5, arguments=arguments(task, key))
+        if name.endswith("in_code"):
+            app.tasks.schedule(task, name=f"{task.queue} {key}", every=0.5, arguments=arguments(task, key))
+        else:
+            task.schedule(app.engine, key, every=0.5, arguments=arguments(task, key))
 
     with app.working() as worker, Session(app.engine) as session:
         for write in writes:
