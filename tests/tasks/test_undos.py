@@ -100,9 +100,12 @@ def test_steps_are_undone_newest_first_after_the_last_attempt(each_app):
             flow.note("uncommitted")
 
     call = trip(app, then, before_undo=app.calls.append)
-    for _ in range(2):  # the retry runs no step
+    for beginning in ("LookupError", "the retry has run no step"):
         app.drain()
-        assert (app.notes(), app.reasons()) == (UNDONE, ["LookupError: no rooms"])
+        [reason] = app.reasons()
+        assert app.notes() == UNDONE
+        assert reason.startswith(beginning)
+        assert reason.endswith("LookupError: no rooms")
         app.tasks.retry(app.engine, call)
 
     assert app.calls == ["left", "left", "car", "flight", "left"]
