@@ -75,7 +75,9 @@ def test_a_failure_that_an_earlier_release_has_left_in_the_message_is_not_shown(
     assert (name, error[:14], len(error)) == ("pay", "OSError: ? ? €", 300)
 
     with_runs = StoredCall.with_runs
-    monkeypatch.setattr(StoredCall, "with_runs", lambda call, *args: with_runs(call, *args[:2], call.step_failure))
+    monkeypatch.setattr(
+        StoredCall, "with_runs", lambda call, start, seconds, _: with_runs(call, start, seconds, call.step_failure)
+    )
     app.tasks.retry(app.engine, sent)
     app.drain()
     assert (timeline(app, sent), failed_step(app, sent)) == ([("pay", None)], None)
