@@ -383,7 +383,9 @@ def test_the_replay_of_an_undone_call_commits_nothing(app, in_test):
             app.tasks.drain(session)
     app.drain()
 
-    assert (app.notes(), app.reasons()) == (UNDONE, ["no visa"])
+    [reason] = app.reasons()
+    assert app.notes() == UNDONE
+    assert reason.endswith("The undos had begun after: no visa")
 
 
 def test_an_async_undo_can_read_the_objects_that_the_task_has_loaded(app):
