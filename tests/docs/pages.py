@@ -46,7 +46,7 @@ TUTORIAL = DOCS / "getting-started.md"
 
 CONTINUES = {
     *("application", "calls", "coming-from", "dashboard", "limits", "middleware", "migrations", "model-changes"),
-    *("models", "postgresql", "retries", "schedules", "slow-tasks", "sqlite", "tasks", "testing", "workers"),
+    *("postgresql", "retries", "schedules", "slow-tasks", "sqlite", "tasks", "testing", "workers"),
     "workflows",
 }
 """Pages that use the names of the tutorial's `shop.py`, with an empty database."""
@@ -54,9 +54,16 @@ CONTINUES = {
 AFTER_THE_TUTORIAL = {"monitoring", "notebooks", "troubleshooting"}
 """Pages that also use the calls which the tutorial has sent."""
 
+CONTINUES_THE_DATA_LAYER = {"models", "stores"}
+"""Pages that import the `database.py` of the tutorial for the data layer, with empty tables."""
+
 
 def blocks_to_run(page: Path) -> list[Block]:
     """Return the blocks of a page, after the blocks of the tutorial on which the page builds."""
+    if page.stem in CONTINUES_THE_DATA_LAYER:
+        [database] = [block for block in blocks_of(DOCS / "data-layer.md") if block.title == "database.py"]
+        create_tables = "import database\ndatabase.Base.metadata.create_all(database.engine)\n"
+        return [database, replace(database, title=None, code=create_tables), *blocks_of(page)]
     if page.stem not in CONTINUES | AFTER_THE_TUTORIAL:
         return blocks_of(page)
     shop, *later = (block for block in blocks_of(TUTORIAL) if block.language == "python")

@@ -73,6 +73,7 @@ LIBRARIES = {
     "application": ["fastapi", "flask_sqlalchemy"],
     "coming-from": ["celery"],
     "dashboard": ["fastapi", "flask", "litestar"],
+    "data-layer": ["pandas"],
     "file-formats": ["turso"],
     "monitoring": ["prometheus_client", "opentelemetry.trace", "sentry_sdk"],
     "notebooks": ["pandas", "matplotlib"],
