@@ -95,7 +95,7 @@ def test_each_feature_works(setup, database, tmp_path, caplog):
 
 
 def test_the_manual_names_the_setups_of_the_tour():
-    page = (Path(__file__).parents[2] / "docs" / "contributing.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "guarantees.md").read_text(encoding="utf-8")
     section = page.partition("\n## Tested set-ups\n")[2].partition("\n## ")[0]
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in section.splitlines() if line.startswith("|")]
     assert [row[:3] for row in rows[2:]] == [

@@ -52,7 +52,7 @@ _TAKE = f"""
 
 
 class Checkpoint(NamedTuple):
-    """A stored step, sleep or wait of a call. `docs/contributing.md` describes the JSON in `result` for each kind.
+    """A stored step, sleep or wait of a call. `docs/stored-calls.md` describes the JSON in `result` for each kind.
 
     `until` is its end. While a wait is `waiting` for its signal, `until` is its timeout.
 
