@@ -41,43 +41,58 @@ extra_css:
 nav:
   - Overview: index.md
   - Start:
+      - data-layer.md
       - getting-started.md
+  - Guides:
+      - The data layer:
+          - models.md
+          - stores.md
+          - migrations.md
+          - notebooks.md
+          - postgresql.md
+          - sqlite.md
+      - Tasks:
+          - tasks.md
+          - slow-tasks.md
+          - retries.md
+          - calls.md
+          - limits.md
+          - workflows.md
+          - schedules.md
+          - model-changes.md
+          - testing.md
+          - coming-from.md
+      - Operations:
+          - workers.md
+          - application.md
+          - middleware.md
+          - dashboard.md
+          - monitoring.md
+          - troubleshooting.md
+  - How it works:
+      - leases.md
+      - replay.md
+      - locks.md
+  - Reference:
       - concepts.md
-      - coming-from.md
-  - The data layer:
-      - models.md
-      - stores.md
-      - migrations.md
-      - file-formats.md
-      - stored-calls.md
-  - Write tasks:
-      - tasks.md
-      - slow-tasks.md
-      - retries.md
-      - calls.md
-      - limits.md
-      - workflows.md
-      - schedules.md
-      - model-changes.md
-      - testing.md
-  - Integrate:
-      - application.md
-      - middleware.md
-  - Operate:
-      - workers.md
-      - postgresql.md
-      - sqlite.md
-      - dashboard.md
-      - monitoring.md
-      - notebooks.md
-      - troubleshooting.md
+      - api.md
       - command-line.md
-      - upgrading.md
-  - Look up:
+      - size-limits.md
       - guarantees.md
       - benchmarks.md
-      - api.md
-      - contributing.md
+      - upgrading.md
+      - file-formats.md
+      - stored-calls.md
+      - Rare cases:
+          - store-details.md
+          - migration-details.md
+          - database-details.md
+          - task-details.md
+          - workflow-details.md
+          - schedule-details.md
+          - worker-details.md
+          - tool-details.md
+  - contributing.md
 
 markdown_extensions:
   - pymdownx.highlight
