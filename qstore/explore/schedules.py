@@ -76,7 +76,10 @@ class Operator:
                 return remove(localkv, key)
             has_changed = set_paused(localkv, key, is_paused=action == "pause")
             if has_changed is None:
-                unknown = f"No worker has stored a schedule in code with the name {short_repr(key)}"
+                unknown = (
+                    f"No worker has stored a schedule in code with the name {short_repr(key)}. If it is new, start a"
+                    " worker first, or use tasks.pause_schedule"
+                )
                 raise InvalidInput("--task", f"expected the task of the key, found none. {unknown}")
             return has_changed
 

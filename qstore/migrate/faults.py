@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple
 
 from sqlalchemy import Connection
 
-from qstore.backends.database.inspection import find_earlier_naming, inspect_store
+from qstore.backends.database.inspection import MARKER, find_earlier_naming, inspect_store
 from qstore.backends.database.schema import (
     count_differences,
     lost_revisions,
@@ -54,6 +54,9 @@ def faults_of(connection: Connection, naming: Naming, store: str) -> Iterator[No
     elif state.leftovers:
         old = ", ".join(sorted(state.leftovers))
         yield Note(naming, store, f"it still has {old} of an earlier release; migrate.upgrade replaces them", "upgrade")
+    elif state.missing == {MARKER} and not state.missing_extras and not lost_revisions(state):
+        what = "its format marker is missing, as after its tables were emptied; migrate.upgrade writes it"
+        yield Note(naming, store, what, "repair")
     elif (lost := later_tables(lost_revisions(state))) or not state.is_complete:
         missing = ", ".join(sorted({*state.missing, *state.missing_extras, *(naming.name(store, it) for it in lost)}))
         what = f"the tables, indexes or triggers {missing} are missing; migrate.upgrade creates them"
