@@ -10,7 +10,7 @@ from tests.plans import worker_costs
 MOST_CALLS = {"empty task": 133, "task with a row": 344}
 
 SLACK = 1.15
-"""The versions of the libraries differ, and a busy machine has smaller batches and more rounds of renewals."""
+"""The versions of the libraries differ, and so does the number of times that the worker's threads wake each other."""
 
 UNUSED = ("contextlib.py", "tasks/steps/", "admission.py", "private_scopes.py", "tasks/current.py")
 

@@ -1,14 +1,18 @@
 """Counts the calls of Python functions, in all threads, for each task while a worker drains a backlog on PostgreSQL.
 
 `python -m tests.plans.worker_costs` prints the counts, and with `-v` also the functions.
+The worker's clock stands still, because the size of its batches and its periodic work depend on the speed of the machine.
 """
 
 from __future__ import annotations
 
 import sys
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable
+from itertools import repeat
+from unittest import mock
 
 from sqlalchemy import URL, create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
@@ -66,7 +70,8 @@ def counted(url: URL) -> dict[str, dict[str, float]]:
 
     def drain(task, count):
         task.send_many(engine, [{"kind": "row", "number": number} for number in range(count)])
-        return calls_of(tasks.worker(sessions).drain)
+        with mock.patch("time.monotonic", repeat(time.monotonic()).__next__):  # not a Python function, which would count
+            return calls_of(tasks.worker(sessions).drain)
 
     def for_each(task):
         """Subtract a small backlog, which has the start and the end of the worker."""
