@@ -11,7 +11,7 @@ from typing import Any
 
 import aiosqlite
 import pytest
-from sqlalchemy import event
+from sqlalchemy import Connection, event
 from sqlalchemy.exc import DatabaseError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 
@@ -89,16 +89,20 @@ def test_error_of_a_savepoint_is_an_error_of_sqlalchemy(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("statement", ["SAVEPOINT", "RELEASE"])
-def test_sync_call_that_is_cancelled_at_its_savepoint_cannot_be_committed(tmp_path: Path, statement: str) -> None:
+@pytest.mark.parametrize("statement", ["SAVEPOINT", "RELEASE", "INSERT"])
+def test_sync_call_that_is_cancelled_at_a_statement_cannot_be_committed(tmp_path: Path, statement: str) -> None:
     """Nothing shields a sync repository in `run_sync` from a cancellation."""
+
+    def write(connection: Connection) -> object:
+        queue = LocalQueueRepository(connection, naming=MOUNTED)
+        if statement == "INSERT":
+            return queue.send("text")  # it needs no savepoint
+        return queue.send_many(["text", "text"])
 
     async def main() -> None:
         tracing, loop = Tracing(), asyncio.get_running_loop()
         async with connected(tmp_path / "app.sqlite", tracing) as connection:
-            task = asyncio.ensure_future(
-                connection.run_sync(lambda sync: LocalQueueRepository(sync, naming=MOUNTED).send("text"))
-            )
+            task = asyncio.ensure_future(connection.run_sync(write))
             tracing.on_statement = lambda sql: sql.startswith(statement) and loop.call_soon_threadsafe(task.cancel)
             with pytest.raises(asyncio.CancelledError):
                 await task
