@@ -1,7 +1,7 @@
 """Counts the calls of Python functions, in all threads, for each task while a worker drains a backlog on PostgreSQL.
 
 `python -m tests.plans.worker_costs` prints the counts, and with `-v` also the functions.
-The worker's clock stands still, because the size of its batches and its periodic work depend on the speed of the machine.
+The worker's clock stands still. Otherwise its batches and its periodic work would depend on the machine's speed.
 """
 
 from __future__ import annotations
@@ -70,7 +70,8 @@ def counted(url: URL) -> dict[str, dict[str, float]]:
 
     def drain(task, count):
         task.send_many(engine, [{"kind": "row", "number": number} for number in range(count)])
-        with mock.patch("time.monotonic", repeat(time.monotonic()).__next__):  # not a Python function, which would count
+        clock = repeat(time.monotonic()).__next__  # the calls of a Python function would be counted
+        with mock.patch("time.monotonic", clock):
             return calls_of(tasks.worker(sessions).drain)
 
     def for_each(task):
