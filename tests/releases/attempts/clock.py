@@ -18,7 +18,7 @@ def freeze() -> None:
 
 
 def advance(seconds: float) -> None:
-    global _now  # noqa: PLW0603
+    global _now  # noqa: PLW0603  the process has one clock
     _now += seconds
 
 
