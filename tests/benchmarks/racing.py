@@ -1,4 +1,4 @@
-"""What `tasks`, `light_load` and `workflows` share: the server, worker processes, their costs, and the table."""
+"""Helpers of `tasks`, `light_load` and `workflows`: the server, worker processes, their costs, and the table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the tests of schedules share."""
+"""Helpers for the tests of schedules."""
 
 import asyncio
 import time

@@ -69,7 +69,7 @@ class WorkerQueue(NamedTuple):
 
 
 class TaskPlan:
-    """What all calls of a task need in a worker. `task` is None for the calls of unknown tasks."""
+    """A worker's shared state for the calls of a task. `task` is None for the calls of unknown tasks."""
 
     def __init__(self, task: Task[..., Any] | None, worker_rules: Rules, *, is_async: bool) -> None:
         self.task = task

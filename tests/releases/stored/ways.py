@@ -20,7 +20,7 @@ class Way:
     schema: str | None = None
     stores: tuple[str, ...] = STORES
     feature: str | None = None
-    """What it uses of the features in `features.py`, `calls.py`, `workflows.py` and `undos.py`."""
+    """The features that it uses from `features.py`, `calls.py`, `workflows.py` and `undos.py`."""
     kv_format: str = "localkv.v1"
 
     @property
