@@ -150,8 +150,9 @@ def test_an_ack_in_a_session_and_a_schedule_end_their_silent_connections(on_serv
                 session.add(Note(text="written"))
 
         app.recorder(every=0.05, queue="reports")
-        write.send(on_server.engine)
         with app.running(visibility=5):
+            wait_until(has_ticked)  # no time limit covers the statements with which SQLAlchemy sets up a new engine
+            write.send(on_server.engine)
             wait_until(on_server.notes)
             app.calls.clear()
             wait_until(has_ticked)
