@@ -11,6 +11,7 @@ import pytest
 
 from qstore import AsyncTransportRepository, AsyncWorker, Event, Lease, StoreBusy, WorkerEvent
 from qstore.worker.runtime import Greenlets, Threads
+from qstore.worker.store.queue import Queue
 from tests.worker.shop import Effect, Shop, id_of
 
 
@@ -135,6 +136,24 @@ def test_worker_logs_that_it_cannot_claim_and_pauses(
     assert file_shop.worker(lambda _: None, in_session=False).drain() == 1
     assert "the server may be starting" in caplog.text
     assert times[1] - times[0] >= 1
+
+
+def test_drain_goes_on_after_a_failed_claim_whose_pause_has_already_passed(
+    file_shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A slow log handler can use up the pause."""
+    errors = [StoreBusy("it is locked")]
+    original = Queue.claim
+
+    def claim(*arguments: Any, **named: Any) -> Any:
+        if errors:
+            raise errors.pop()
+        return original(*arguments, **named)
+
+    monkeypatch.setattr(Queue, "claim", claim)
+    monkeypatch.setattr("qstore.worker.lanes.claiming.CLAIM_INTERVAL", 0)
+    file_shop.send("a")
+    assert file_shop.worker(lambda _: None, in_session=False).drain() == 1
 
 
 def test_drain_seldom_claims_while_it_waits_for_the_last_handler(

@@ -166,6 +166,11 @@ class Dispatcher:
         for lane in lanes:  # find the queue that fails, such as one without its table
             self._poll([lane])
 
+    @property
+    def failed_at(self) -> float:
+        """For a drain: when a claim has last failed."""
+        return max(lane.claiming.failed_at for lane in self._lanes)
+
     def load(self) -> tuple[int, int]:
         """For a drain: return how many messages it holds, and how many queues cannot take another thread now."""
         held = sum(lane.handling.count_held for lane in self._lanes)

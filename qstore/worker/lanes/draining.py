@@ -23,6 +23,10 @@ class Drained(Protocol):
     def is_stopped(self) -> bool:
         """Whether the worker claims no more messages."""
 
+    @property
+    def failed_at(self) -> float:
+        """When a claim has last failed."""
+
     def load(self) -> tuple[int, int]:
         """Return how many messages it holds, and how many of its queues cannot take another thread now."""
 
@@ -66,13 +70,14 @@ class Drain:
             return
         load = dispatcher.load()
         is_last_claim = self._is_idle(dispatcher)
+        began = time.monotonic()
         if claim(is_last_claim):
             self._found_nothing.discard(dispatcher)
             return
         self._found_nothing.add(dispatcher)
         if not is_last_claim:
             self._wait_for_change(dispatcher, load)
-        elif dispatcher.load() == load and not dispatcher.is_stopped:  # otherwise, the claim has failed
+        elif dispatcher.failed_at < began and dispatcher.load() == load and not dispatcher.is_stopped:
             self._wake_or_end(dispatcher, latest)
 
     def _is_idle(self, dispatcher: Drained) -> bool:
