@@ -126,19 +126,11 @@ def write_in_savepoint(connection: Connection) -> Iterator[None]:
         raise
 
 
-def ensure_write_lock(connection: Connection) -> None:
-    """Take the write lock for the caller's transaction, unless its next write cannot wait for the lock anyway.
-
-    With its default settings, the driver begins a transaction only at a write. After a read, SQLite does not wait.
-    With an async driver and under gevent, `take_write_lock` polls, and so waits in more cases than a statement does.
-    """
-    driver: Any = connection.connection.driver_connection or _driver(connection)  # usually saves a call
-    has_begun = can_write_at_once(connection) and not connection.in_nested_transaction()
-    has_defaults = driver.isolation_level is not None and _autocommit_setting(connection, driver) is not False
-    if has_begun and has_defaults and not (connection.dialect.is_async or threads_are_greenlets()):
-        ensure_rollback(connection)
-    else:
-        take_write_lock(connection)
+def lock_for_one_write(connection: Connection) -> None:
+    """Take the write lock, for a statement that needs no savepoint and becomes part of the caller's transaction."""
+    if connection.in_nested_transaction() and is_in_transaction(connection) and savepoint_can_commit(connection):
+        _begin_below_savepoints(connection)
+    take_write_lock(connection)
 
 
 def can_write_at_once(connection: Connection) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Callable
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import pytest
 from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
-from qstore import Event, LocalKvRepository, StoreBusy, TransportRepository, open_engine
+from qstore import Event, LocalKvRepository, LocalQueueRepository, StoreBusy, TransportRepository, open_engine
 from tests.integration.situations import ENGINES, disposed, host_engine, new_store, plain
 
 
@@ -96,3 +97,22 @@ def test_two_sessions_that_read_and_then_write_never_lose_an_update_silently(
                     session.rollback()
                     conflicts += 1
         assert int(LocalKvRepository(engine).get("counter") or b"") + conflicts == 2
+
+
+def test_a_send_after_an_explicit_begin_reads_the_clock_with_the_write_lock(tmp_path: Path) -> None:
+    """Otherwise the wait for the lock would shorten its delay, and it could overtake the messages of that time."""
+    path = new_store(tmp_path, "localqueue")
+    readings = []
+
+    def clock() -> float:
+        with plain(path) as other:
+            other.execute("PRAGMA busy_timeout = 0")
+            with pytest.raises(sqlite3.OperationalError, match="locked"):
+                other.execute("BEGIN IMMEDIATE")
+        readings.append(None)
+        return 1000.0
+
+    with disposed(host_engine(path)) as engine, engine.begin() as connection:
+        connection.exec_driver_sql("BEGIN")
+        LocalQueueRepository(connection, clock=clock).send("text")
+    assert readings
