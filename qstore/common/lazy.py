@@ -12,6 +12,9 @@ from importlib import import_module
 from importlib.util import find_spec
 from pkgutil import iter_modules
 
+_SOURCES: dict[str, dict[str, str]] = {}
+"""For each package, the module that has each of its names."""
+
 
 def load_on_use(
     package: str, names: Mapping[str, Collection[str]] | None = None, *, modules: Collection[str] | None = None
@@ -25,6 +28,7 @@ def load_on_use(
     """
     attributes = vars(sys.modules[package])
     sources = {name: module for module, exported in (names or {}).items() for name in exported}
+    _SOURCES[package] = sources
 
     def is_module(name: str) -> bool:
         if modules is not None:
@@ -33,7 +37,7 @@ def load_on_use(
 
     def get(name: str) -> object:
         if name in sources:
-            attributes[name] = getattr(import_module(sources[name]), name)
+            attributes[name] = _definition(sources[name], name)
             return attributes[name]
         if is_module(name):
             return import_module(f"{package}.{name}")
@@ -45,3 +49,11 @@ def load_on_use(
 
     attributes["__getattr__"] = get
     attributes["__dir__"] = list_names
+
+
+def _definition(module: str, name: str) -> object:
+    """Return an object from the module that defines it. In a package that exports it, a test can have patched it."""
+    imported = import_module(module)
+    if source := _SOURCES.get(module, {}).get(name):
+        return _definition(source, name)
+    return getattr(imported, name)

@@ -107,6 +107,16 @@ print(View is view, doctor.__name__, qstore.write_session.__name__, qstore.worke
     assert printed(script, tmp_path) == "True doctor write_session backoff"
 
 
+def test_a_name_that_is_first_used_during_a_patch_does_not_keep_the_mock(tmp_path: Path) -> None:
+    script = """
+import qstore
+from unittest import mock
+with mock.patch("qstore.tasks.current_message"):
+    qstore.current_message
+print(qstore.current_message())"""
+    assert printed(script, tmp_path) == "None"
+
+
 def test_each_module_that_is_loaded_later_is_an_attribute_of_its_package(tmp_path: Path) -> None:
     script = """
 import sys, qstore
