@@ -99,7 +99,7 @@ class LocalKvOperations(Protocol):
     def purge_expired(self, tx: Transaction) -> int:
         """Delete all expired keys. Returns their number."""
 
-    def sweep(self, tx: Transaction, units: int, /) -> int:
+    def sweep_for_worker(self, tx: Transaction, units: int, /) -> int:
         """Delete some expired keys, with the work that `sweep.py` calls `units`. Returns their number."""
 
     def scan(self, tx: Transaction, prefix: str, offset: int, limit: int) -> Items:

@@ -10,6 +10,7 @@ import qstore
 from qstore import steps
 from qstore.calls import origins
 from tests.tasks.application import message
+from tests.tasks.conftest import only_sqlite
 
 DAY = 86400
 
@@ -134,7 +135,8 @@ def test_an_unfinished_or_dead_call_keeps_its_origins(app, queue):
     assert reader.sent_calls(ref) == []
 
 
-def test_a_worker_deletes_expired_keys_also_under_serializable(app):
+def test_a_worker_deletes_expired_keys_also_under_serializable(on_server):
+    app = on_server
     engine = create_engine(app.engine.url, isolation_level="SERIALIZABLE")
     with Session(engine) as session, session.begin():
         app.tasks.localkv(session).put_many({f"code:{number}": b"" for number in range(2500)}, ttl=60)
@@ -145,3 +147,14 @@ def test_a_worker_deletes_expired_keys_also_under_serializable(app):
     engine.dispose()
 
     assert keys_of(app) == ["live"]
+
+
+@only_sqlite
+def test_a_worker_with_a_clock_leaves_the_keys_of_the_application_alone(app):
+    """The application can have written them with another clock."""
+    app.tasks.localkv(app.engine).put_many({"code": b"", "qstore:code": b""}, ttl=60)
+    app.clock.advance(61)
+
+    app.drain()
+
+    assert keys_of(app) == ["code"]
