@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from sqlalchemy import Connection, inspect, text
 
+from qstore.backends.access import may_read
 from qstore.backends.database.inspection import inspect_store
 from qstore.formats import ACTIVITY, ALL_FORMATS, LOCALQUEUE
 from qstore.formats.activity import LATER_TABLES_WITH_QUEUES
@@ -57,10 +58,11 @@ def _repair_queue(connection: Connection, naming: Naming, store: str) -> Iterato
         mount, queue = found
         existing = inspect(connection).get_table_names(schema=mount.schema)
         tables = [table for table in _TABLES_WITH_IDS if mount.name(ACTIVITY.store, table) in existing]
+        tables = [table for table in tables if may_read(connection, mount.of(ACTIVITY.store)[table])]
         # A new call with the id of an ended one would get its history and its result.
         ids += [_highest(connection, mount.of(ACTIVITY.store)[table], "message_id", queue) for table in tables]
         yield from _continue_attempts(connection, mount)
-        if store == LOCALQUEUE.store:
+        if store == LOCALQUEUE.store and "attempts" in tables:
             condition = f"({_HAS_FAILED} OR {_IS_PARKED})" if "parked" in tables else _HAS_FAILED
             statement = naming.of(store).render(_MARK_GIVEN_BACK[connection.dialect.name])
             statement += mount.of(ACTIVITY.store).render(condition)
@@ -71,7 +73,10 @@ def _repair_queue(connection: Connection, naming: Naming, store: str) -> Iterato
 
 
 def _continue_attempts(connection: Connection, mount: Naming) -> Iterator[str]:
-    highest = _highest(connection, mount.of(ACTIVITY.store)["attempts"], "id")
+    attempts = mount.of(ACTIVITY.store)["attempts"]
+    if not may_read(connection, attempts):
+        return
+    highest = _highest(connection, attempts, "id")
     if _advance_sequence(connection, mount, ACTIVITY.store, "attempts", "id", highest):
         yield "new attempts in the history begin after the highest id"
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
+from qstore.backends.access import may_read
 from qstore.calls.filter import CallFilter
 from qstore.calls.operations import BATCH
 from qstore.calls.search import Scan
@@ -16,6 +17,7 @@ from qstore.discovery import StoreLocation
 from qstore.explore.activity.waiting import activity_rows
 from qstore.explore.rows.calls import dead_among
 from qstore.explore.rows.reading import Reader
+from qstore.stores import ACTIVITY
 
 _UNDOING = f"""
     SELECT message_id, name, kind, substr(result, 1, {len(HAS_UNDO)}), until, kept_at FROM {{steps}}
@@ -55,6 +57,9 @@ def undone_warning(counts: Counter[str]) -> str:
 
 def _restarts(queue: StoreLocation) -> dict[int, str]:
     """Return the step from which to retry each undone call, by its id."""
+    with queue.reading() as connection:
+        if not may_read(connection, queue.mount.of(ACTIVITY.name)["steps"]):  # a redrive itself needs no such privilege
+            return {}
     steps: dict[int, list[Checkpoint]] = {}
     for id, *columns in activity_rows(Reader(queue), _UNDOING):
         steps.setdefault(id, []).append(Checkpoint(*columns))

@@ -125,3 +125,17 @@ def test_a_task_sends_with_a_role_that_cannot_write_the_localkv(shop, revoked):
     parent.send(sessions)
     tasks.worker(sessions).drain()
     assert done == ["child"]
+
+
+def test_a_role_without_the_tables_of_calls_redrives_and_repairs(shop, tmp_path):
+    """The metadata of 0.5.0 lacks these tables, and so do grants that were made from it."""
+    tasks, application, _ = shop
+    work(tasks, application)
+    tables = ", ".join(f"qstore_activity_{name}" for name in ("calls", "steps", "parked", "starts", "signals"))
+    with postgres.connect(postgres.server().set(database=application.database)) as connection:
+        connection.execute(f"REVOKE ALL ON {tables} FROM {application.username}")
+    url = application.render_as_string(hide_password=False)
+
+    for arguments in (["dead-letters", url, "--redrive"], ["repair", url]):
+        done = command(*arguments, "--queue", "default", cwd=tmp_path)
+        assert done.returncode == 0, done
