@@ -122,5 +122,5 @@ def test_without_the_revision_the_sql_view_is_empty(tasks, empty_engine):
         with view.engine.connect() as connection:
             result = connection.execute(text("SELECT * FROM qstore_steps_view"))
             assert (list(result.keys()), result.all()) == (names, [])
-        with pytest.raises(qstore.FormatError, match="migrat"):
+        with pytest.raises(qstore.FormatError, match=r"activity\.v1\.1"):
             view.steps()

@@ -24,6 +24,7 @@ from sqlalchemy import (
     union_all,
 )
 
+from qstore.activity import ActivityRepository
 from qstore.activity.models import UtcDateTime
 from qstore.backends.database.dialects import expand
 from qstore.calls.places import Tables, connected, rows_in, stored_name
@@ -83,6 +84,7 @@ def records(queues: Sequence[Reader], task: str | None) -> list[dict[str, Any]]:
         if task is not None:
             query = query.where(steps.c.task == task)
         with connected(queue.place) as connection:
+            ActivityRepository(connection, naming=queue.place.mount).require_calls()
             rows = connection.execute(query).mappings().all()
         found += [{**row, "result": json.loads(row["result"] or "null")} for row in rows]
     return found
