@@ -35,8 +35,9 @@ def load_program() -> typer.Typer:
     return commands.app
 
 
-def run(program: typer.Typer) -> None:
+def run(program: typer.Typer | None = None) -> None:
     """Run the program. After an error, print the reason in one line and exit with code 2."""
+    program = program or load_program()
     try:
         program()
     except (QstoreError, OSError, UnicodeEncodeError, MemoryError, *ERRORS) as error:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from qstore import LocalKvRepository, LocalQueueRepository
-from qstore.cli import app, run
+from qstore.cli import run
 from tests.transfer.stores import run_on_file
 
 
@@ -52,7 +52,7 @@ def qstore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Command:
             for name, text in texts.items():
                 patch.setattr(sys, name, text)
             with pytest.raises(SystemExit) as ended:
-                run(app)
+                run()
         out, err = (streams[name].getvalue().decode() for name in ("stdout", "stderr"))
         return Done(ended.value.code, out, err, streams["stdin"].tell())
 
