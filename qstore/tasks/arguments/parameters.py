@@ -52,6 +52,7 @@ _PLAIN_TYPES = (str, int, bool)
 """With such an annotation, a value of exactly this type is its own JSON value, unless it is unusually large."""
 
 _LONGEST_PLAIN = 2**20
+"""A longer text takes the full check, which enforces the limit on the size of arguments."""
 
 
 class Parameters:
