@@ -46,7 +46,7 @@ class Errands:
         self._runtime.spawn(copy_context() if context is None else context, run)
 
     def enqueue(self, function: Callable[[], None]) -> None:
-        """Run a function that only reports. Hooks that all ran at once would use up the application's connections."""
+        """Run a function that calls hooks. Hooks that all ran at once would use up the application's connections."""
         with self._changing:
             self._queued.append(partial(self._runtime.run_in, copy_context(), function))
             if self.is_busy:
@@ -54,14 +54,28 @@ class Errands:
             self._reporters += 1
         self.start(self._run_queued)
 
+    def start_queued(self) -> None:
+        """Start all functions of `enqueue` that are still waiting. A stopped worker has no time to let them wait."""
+        with self._changing:
+            waiting = list(self._queued)
+            self._queued.clear()
+        for function in waiting:
+            self.start(function)
+
     def _run_queued(self) -> None:
         try:
             while function := self._next_or_leave():
                 self._call(function)
         except BaseException:  # a hook has raised CancelledError, for example
-            with self._changing:
-                self._reporters -= 1
+            self._replace_or_leave()
             raise
+
+    def _replace_or_leave(self) -> None:
+        with self._changing:
+            if not self._queued:
+                self._reporters -= 1
+                return
+        self.start(self._run_queued)
 
     def _next_or_leave(self) -> Callable[[], None] | None:
         with self._changing:

@@ -59,3 +59,49 @@ def test_cancellations_of_prefetched_calls_are_reported_by_few_threads(app, monk
         wait_until(lambda: hook.count == 10)
 
     assert hook.most <= 3
+
+
+def cancel_running_calls(app, count, hook, has_reported):
+    """Cancel `count` calls while an async worker runs them. Stop the worker as soon as `has_reported()` is true."""
+    app.is_async = True
+
+    @app.task()
+    async def hang() -> None:
+        app.calls.append(None)
+        await asyncio.Event().wait()
+
+    hang.send_many(app.engine, [{}] * count)
+    with app.running(queues=["default"], concurrency=count, on_event=hook, grace=1):
+        wait_until(lambda: len(app.calls) == count)
+        app.tasks.cancel_all(app.engine, task=hang)
+        wait_until(has_reported)
+
+
+def test_a_stopped_worker_begins_all_waiting_reports_at_once(app):
+    """Two at a time, slow hooks would not finish before the run ends."""
+    begun, finished = [], []
+    all_hooks = asyncio.Barrier(6)
+
+    async def hook(event):
+        if event.name == "cancelled":
+            begun.append(event)
+            await all_hooks.wait()
+            finished.append(event)
+
+    cancel_running_calls(app, 6, hook, lambda: begun)
+
+    assert len(finished) == 6
+
+
+def test_a_hook_that_raises_a_cancellation_holds_back_no_other_report(app):
+    begun = []
+
+    async def hook(event):
+        if event.name == "cancelled":
+            begun.append(event)
+            await asyncio.sleep(0.05)
+            raise asyncio.CancelledError
+
+    cancel_running_calls(app, 6, hook, lambda: len(begun) == 6)
+
+    assert len({event.message.id for event in begun}) == 6
