@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from qstore.backends.access import may_read
 from qstore.calls.filter import CallFilter
-from qstore.calls.operations import BATCH
+from qstore.calls.reading import BATCH
 from qstore.calls.search import Scan
 from qstore.calls.steps import Checkpoint
 from qstore.calls.steps.recovery import Recovery, named_steps
