@@ -78,13 +78,13 @@ def test_retry_all_from_a_step_needs_a_name_and_a_condition(app):
         app.tasks.retry_all(app.engine, from_step="card")
 
 
-def test_a_plain_retry_of_an_undone_call_says_that_it_has_run_no_step(app, trips):
+def test_a_plain_retry_of_an_undone_call_says_that_it_has_run_no_step(app, trips, caplog):
     sent = trips.start(trips.trip, "hotel")
     for _ in range(2):
         app.tasks.retry(app.engine, sent)
         assert trips.work() == []
-    error = app.tasks.status(app.engine, sent).error
-    assert (error.count("Retry it from the step '<flight>'"), error.endswith("OSError: hotel is down")) == (1, True)
+    assert app.tasks.status(app.engine, sent).error == "OSError: hotel is down"
+    assert caplog.text.count("Retry it from the step '<flight>'") == 2
     assert_refused(app, sent, "found 'hotle'. The call has undone its steps. Retry from '<flight>'", from_step="hotle")
 
 

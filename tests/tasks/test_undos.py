@@ -89,7 +89,7 @@ async def returns(flow):
     pass
 
 
-def test_steps_are_undone_newest_first_after_the_last_attempt(each_app):
+def test_steps_are_undone_newest_first_after_the_last_attempt(each_app, caplog):
     app = each_app
 
     async def then(flow):
@@ -100,15 +100,13 @@ def test_steps_are_undone_newest_first_after_the_last_attempt(each_app):
             flow.note("uncommitted")
 
     call = trip(app, then, before_undo=app.calls.append)
-    for beginning in ("LookupError", "the retry has run no step"):
+    for _ in range(2):  # the retry runs no step
         app.drain()
-        [reason] = app.reasons()
-        assert app.notes() == UNDONE
-        assert reason.startswith(beginning)
-        assert reason.endswith("LookupError: no rooms")
+        assert (app.notes(), app.reasons()) == (UNDONE, ["LookupError: no rooms"])
         app.tasks.retry(app.engine, call)
 
     assert app.calls == ["left", "left", "car", "flight", "left"]
+    assert caplog.text.count("the call had undone its steps. Retry it from the step 'flight'") == 1
 
 
 @pytest.mark.parametrize("then", [waits, retries, asks_for_retries])
@@ -383,9 +381,7 @@ def test_the_replay_of_an_undone_call_commits_nothing(app, in_test):
             app.tasks.drain(session)
     app.drain()
 
-    [reason] = app.reasons()
-    assert app.notes() == UNDONE
-    assert reason.endswith("The undos had begun after: no visa")
+    assert (app.notes(), app.reasons()) == (UNDONE, ["no visa"])
 
 
 def test_an_async_undo_can_read_the_objects_that_the_task_has_loaded(app):
