@@ -61,6 +61,30 @@ def test_cancellations_of_prefetched_calls_are_reported_by_few_threads(app, monk
     assert hook.most <= 3
 
 
+def test_a_stopped_worker_reports_more_successes_at_once(app, monkeypatch):
+    """Three at a time, slow hooks would not finish before the run ends."""
+    monkeypatch.setattr("qstore.worker.lanes.claiming.BATCH_TIME", 1000)
+    app.is_async = True
+    begun, finished = [], []
+    all_hooks = asyncio.Barrier(6)
+
+    async def hook(event):
+        if event.name == "succeeded" and event.message.id > 1:
+            begun.append(event)
+            await all_hooks.wait()
+            finished.append(event)
+
+    @app.task()
+    async def quick() -> None:
+        pass
+
+    quick.send_many(app.engine, [{}] * 7)  # after the first call, the worker prefetches the others
+    with app.running(queues=["default"], on_event=hook, grace=10):
+        wait_until(lambda: len(begun) == 3)
+
+    assert len(finished) == 6
+
+
 def cancel_running_calls(app, count, hook, has_reported):
     """Cancel `count` calls while an async worker runs them. Stop the worker as soon as `has_reported()` is true."""
     app.is_async = True
