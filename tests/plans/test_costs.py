@@ -13,6 +13,7 @@ from qstore.backends.database.transaction import Transaction
 from qstore.localkv import sqlite as localkv
 from tests.plans import costs
 from tests.plans.costs import Cost, Operations
+from tests.plans.fresh_process import in_fresh_process
 
 SLACK = 1.1
 """Allowed increase of calls, because versions of the libraries differ slightly."""
@@ -22,7 +23,7 @@ HOW = "if this is intended, run python -m tests.plans.costs > tests/plans/costs.
 
 @pytest.fixture(scope="module")
 def found() -> dict[str, Cost]:
-    return costs.table()
+    return in_fresh_process(costs.table)
 
 
 @pytest.fixture

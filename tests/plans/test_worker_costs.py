@@ -6,6 +6,7 @@ import pytest
 
 from tests import postgres
 from tests.plans import worker_costs
+from tests.plans.fresh_process import in_fresh_process
 
 MOST_CALLS = {"empty task": 133, "task with a row": 344}
 
@@ -18,7 +19,7 @@ UNUSED = ("contextlib.py", "tasks/steps/", "admission.py", "private_scopes.py", 
 @pytest.fixture(scope="module")
 def found():
     url = postgres.empty_database()
-    yield worker_costs.counted(url)
+    yield in_fresh_process(worker_costs.counted, url)
     postgres.drop(url)
 
 

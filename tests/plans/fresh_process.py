@@ -1,0 +1,13 @@
+"""Counts in a process of its own. Other tests leave listeners and imported modules behind, which add calls."""
+
+import multiprocessing
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from typing import TypeVar
+
+R = TypeVar("R")
+
+
+def in_fresh_process(function: Callable[..., R], *arguments: object) -> R:
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as executor:
+        return executor.submit(function, *arguments).result()
