@@ -187,7 +187,8 @@ class CallFailed(QstoreError):
 
     def __init__(self, message: str, *, state: str, error: str | None) -> None:
         super().__init__(message)
-        self.state, self.error = state, error
+        self.state = state
+        self.error = error
 
 
 class NoResult(QstoreError):

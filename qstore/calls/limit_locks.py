@@ -23,7 +23,8 @@ WAIT, WARN_AFTER, NO_WAIT_FOR = 1.0, 5.0, 2 * IDLE_TIMEOUT
 """Seconds of a wait. After a wait in vain, the seconds until a warning, and until the next wait."""
 
 _KEY = "CAST(:key AS text), CAST(CAST('{starts}' AS regclass) AS bigint)"
-_LOCK, _TRY_LOCK = f"<lock key {_KEY}>", f"<try key {_KEY}>"
+_LOCK = f"<lock key {_KEY}>"
+_TRY_LOCK = f"<try key {_KEY}>"
 
 _timed_out_at: dict[str, float] = {}
 _not_logged: dict[str, bool] = {}
@@ -57,7 +58,8 @@ class LimitLocks(Table):
             return bool(self._returning(f"{_LOCK} WHERE {only_if}", key=key, timeout=lock_timeout(WAIT), **binds))
         except Exception as error:
             if is_lock_timeout(error):
-                _timed_out_at[key], _not_logged[key] = monotonic(), True
+                _timed_out_at[key] = monotonic()
+                _not_logged[key] = True
             raise
 
 

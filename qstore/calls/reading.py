@@ -51,7 +51,8 @@ class CallReader:
     """
 
     def __init__(self, places: Iterable[Place], clock: Clock | None = None) -> None:
-        self._places, self._clock = list(places), clock
+        self._places = list(places)
+        self._clock = clock
         self._queues = {place.name: place for place in self._places if place.store in QUEUES}
 
     def status(self, ref: str) -> CallStatus | None:
@@ -148,7 +149,8 @@ class CallReader:
         self, filter: CallFilter = ALL, limit: int = 100, *, after: str | None = None, seconds: float = inf
     ) -> CallPage:
         """Return a page of calls, newest first. `after`: `next` of the page before. `seconds`: how long to search."""
-        limit, deadline = check_int("limit", limit, at_least=1, at_most=HIGHEST_INTEGER - 1), time.monotonic() + seconds
+        limit = check_int("limit", limit, at_least=1, at_most=HIGHEST_INTEGER - 1)
+        deadline = time.monotonic() + seconds
         page = search.page(self._chosen(filter), self._clock, filter, limit, after, deadline)
         return replace(page, calls=self._with_progress(page.calls))
 
@@ -159,9 +161,11 @@ class CallReader:
 
         `to`: "cancel", "retry" or "retry-steps", to count only the calls that this action would change.
         """
-        number, deadline = 0, time.monotonic() + seconds
+        number = 0
+        deadline = time.monotonic() + seconds
         scans = [self._scan(queue, filter, to) for queue in self._chosen(filter)]
-        most, up_to = HIGHEST_INTEGER if cap is None else cap, dict[str, int]()
+        most = HIGHEST_INTEGER if cap is None else cap
+        up_to = dict[str, int]()
         while scans:
             for scan in scans:
                 if found := scan.step():
@@ -245,7 +249,8 @@ class CallReader:
     def _values(self, queue: Place, keys: list[str]) -> dict[str, bytes]:
         if not keys or (localkv := self._localkv(queue)) is None:
             return {}
-        kv, values = table(localkv.naming, LOCALKV.name, "kv", "key", "value", "expires_at").c, dict[str, bytes]()
+        kv = table(localkv.naming, LOCALKV.name, "kv", "key", "value", "expires_at").c
+        values = dict[str, bytes]()
         is_live = or_(kv.expires_at.is_(None), kv.expires_at > rows_in(queue, self._clock).now * 1000)
         with connected(localkv) as connection:
             for batch in in_batches(keys, BATCH):

@@ -71,7 +71,8 @@ class Link(Process):
         quota = Quota() if max_messages is None else Quota(max_messages)
         for settings in worker.all_settings:
             settings.worker_id += f"-{self._number}"
-            settings.process, settings.quota = self, quota
+            settings.process = self
+            settings.quota = quota
         ignore_further_signals()
         with stop_on_signals(worker.stop):
             with self._lock:

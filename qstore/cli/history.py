@@ -100,7 +100,8 @@ def history(
         if not (sources := [source for name in names for source in view.activity.sources(name)]):
             say_that_nothing_is_recorded(place, prefix, schema)
             raise typer.Exit(0 if id is None else 1)
-        has_several, uncounted = len(queues) > 1, []
+        has_several = len(queues) > 1
+        uncounted = []
         if totals:
             first_hour = _hour(sources[0].time(DAY if start is None else start))
             minutes = [each for name in names for each in view.activity.totals(queue=name, since=first_hour)]

@@ -55,7 +55,8 @@ class Child:
 
     def poll(self) -> int | None:
         """Read the child's reports, and kill it if its heartbeat is overdue. Return its exit code if it has ended."""
-        code, now = self.process.poll(), time.monotonic()
+        code = self.process.poll()
+        now = time.monotonic()
         with suppress(OSError):  # the child has sent nothing more
             while received := self._socket.recv(4096):
                 *lines, self._unread = (self._unread + received).split(b"\n")
@@ -145,7 +146,9 @@ class Slot:
 
     def _retire(self, child: Child) -> None:
         self._retired.append(child)
-        self.child, self._backoff, self._starts_left = None, SHORTEST_BACKOFF, STARTS
+        self.child = None
+        self._backoff = SHORTEST_BACKOFF
+        self._starts_left = STARTS
         when = "" if len(self._retired) < PROCESSES_PER_SLOT else " when an earlier one has finished its handlers"
         if child.retires_for == "quota":
             logger.info("process %d has reached --max-messages; a new one starts%s", child.process.pid, when)
@@ -173,7 +176,8 @@ class Parent:
     """Keeps `count` children running, until a signal comes or they cannot start."""
 
     def __init__(self, arguments: list[str], count: int) -> None:
-        self._arguments, self._count = arguments, count
+        self._arguments = arguments
+        self._count = count
         self._slots: list[Slot] = []
         self._signals: list[int] = []
 

@@ -38,7 +38,8 @@ def workers(
     Loops of your own that call claim or receive are not listed. The command reads the activity store, and never writes.
     """  # noqa: D301  click does not wrap the paragraph after \b
     with viewing(place, queue, prefix, schema) as view:
-        sources, found = view.activity.sources(None), view.activity.workers()
+        sources = view.activity.sources(None)
+        found = view.activity.workers()
         if not sources:
             say_that_nothing_is_recorded(place, prefix, schema)
         elif json:

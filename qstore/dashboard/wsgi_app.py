@@ -35,7 +35,8 @@ class WsgiDashboard:
         self._site.checkups.wait(timeout)
 
     def _respond(self, environ: WSGIEnvironment) -> Response:
-        request, body = Request(environ, populate_request=False), b""
+        request = Request(environ, populate_request=False)
+        body = b""
         while len(body) <= LARGEST_FORM and (part := request.stream.read(LARGEST_FORM + 1)):
             body += part
         incoming = HttpRequest(

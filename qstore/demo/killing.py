@@ -49,7 +49,8 @@ class Workers:
     def __init__(self, path: str, engine: Engine) -> None:
         self._engine = engine
         context = multiprocessing.get_context("spawn")
-        self._killed_in_charge, self._killed_in_ship = context.RawValue(c_int), context.RawValue(c_int)
+        self._killed_in_charge = context.RawValue(c_int)
+        self._killed_in_ship = context.RawValue(c_int)
         arguments = (path, self._killed_in_charge, self._killed_in_ship)
         self.processes: list[BaseProcess] = [
             context.Process(target=_work, args=arguments, daemon=True) for _ in range(WORKERS)
@@ -60,7 +61,8 @@ class Workers:
         with Session(self._engine) as session, session.begin():
             for order_id in range(1, ORDERS + 1):
                 place_order(session, f"customer-{order_id % CUSTOMERS}", order_id)
-        charges, killed = self._rows_at_the_end(Charge), self._killed_in_charge.value
+        charges = self._rows_at_the_end(Charge)
+        killed = self._killed_in_charge.value
         events = [f"{self._name(killed)} was killed while it charged order {FATAL_ORDER}, before the commit"]
         events += [
             f"{self._name(row.pid)} charged order {FATAL_ORDER}" for row in charges if row.order_id == FATAL_ORDER
@@ -70,7 +72,8 @@ class Workers:
     def ship_order(self) -> Report:
         """Ship an order, and check its steps."""
         ship.send(self._engine, order_id=17)
-        rows, killed = self._rows_at_the_end(Tracking), self._killed_in_ship.value
+        rows = self._rows_at_the_end(Tracking)
+        killed = self._killed_in_ship.value
         events = [f"{self._name(row.pid)} {row.status} parcel {row.parcel}" for row in rows]
         kill = f'{self._name(killed)} was killed in the step "send", before the commit'
         events.insert(sum(row.pid == killed for row in rows), kill)

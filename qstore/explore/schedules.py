@@ -43,7 +43,8 @@ class Operator:
     """Changes the schedules of one localkv. Without a `task`, the `key` is the name of a schedule in code."""
 
     def __init__(self, view: View, writable: Sequence[StoreLocation], store: str | None = None) -> None:
-        self._view, self._localkv = view, chosen_localkv(writable, store)
+        self._view = view
+        self._localkv = chosen_localkv(writable, store)
         self._queues = [each for each in task_queues(writable) if each.mount == self._localkv.mount]
 
     def run(self, task: str | None, key: str) -> str:

@@ -36,7 +36,8 @@ def send(tx: Transaction, payload_type: str, payload_data: str, delay: int) -> i
 
 def send_many(tx: Transaction, payloads: Sequence[tuple[str, str]], delay: int) -> list[int]:
     """Add messages in order, all with the same time. Returns their ids."""
-    types, datas = [kind for kind, _ in payloads], [data for _, data in payloads]
+    types = [kind for kind, _ in payloads]
+    datas = [data for _, data in payloads]
     rows = tx.rows(
         statements.SEND_MANY, payload_types=types, payload_datas=datas, delay=delay, notify=tx.notify_in_send()
     )

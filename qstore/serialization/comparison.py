@@ -150,7 +150,8 @@ class Comparison:
         """Map each member of `sent` that `arrived` lacks to an equivalent member there. None if a member has none."""
         if len(sent) != len(arrived):
             return None
-        pairs, left = {}, [member for member in arrived if member not in sent]
+        pairs = {}
+        left = [member for member in arrived if member not in sent]
         for member in sent - arrived:
             index = next((index for index, other in enumerate(left) if not self.difference(member, other)), None)
             if index is None:

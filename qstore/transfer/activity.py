@@ -108,7 +108,8 @@ def activity_of(places: Iterable[StoreLocation]) -> dict[str, QueueActivity]:
 
 def activity_to_read(places: Iterable[StoreLocation], *, with_signals: bool) -> dict[str, QueueActivity]:
     """Return the result of `activity_of`, in which at most one queue of each activity store includes the signals."""
-    parts, first = activity_of(places), dict[object, str]()
+    parts = activity_of(places)
+    first = dict[object, str]()
     for name, part in parts.items():
         first.setdefault((part.store.engine, part.store.naming), name)
     return {name: replace(it, has_signals=with_signals and name in first.values()) for name, it in parts.items()}
@@ -184,10 +185,12 @@ class ActivityWriter:
     def _write_batch(self, kind: ActivityTable, batch: list[Line]) -> None:
         rows: dict[object, tuple[StoreLocation, list[Row]]] = {}
         for line in batch:
-            part, is_later = self._parts.get(line.store), kind.is_later or line.row.keys() & kind.added.keys()
+            part = self._parts.get(line.store)
+            is_later = kind.is_later or line.row.keys() & kind.added.keys()
             if part is None or (is_later and not part.has_revision):
                 raise InvalidInput("source", f"found the row {line}, but the first line counts none of its kind")
-            store, row = self._stores[line.store], kind.checked(line)
+            store = self._stores[line.store]
+            row = kind.checked(line)
             present = self._present[line.store, kind.name].get(kind.key(row))
             if present is not None and present >= _attempts_in(row):
                 continue

@@ -67,7 +67,8 @@ class TextFile:
         Bytes that are not UTF-8 become lone surrogates. If a long line is the first one, or is clearly not JSON, only
         its beginning is yielded.
         """
-        number, is_first = 0, True
+        number = 0
+        is_first = True
         try:
             with self._text() as text:
                 while piece := text.readline(_PIECE):
@@ -131,7 +132,8 @@ def open_text(file: File) -> Iterator[TextFile]:
                 raise InvalidInput("file", f"expected a file that export has written, found a SQLite database: {name}")
             stream = closing.enter_context(open(name, "rb"))
         else:
-            name, stream = str(getattr(file, "name", "the stream")), binary_stream(file, "read")
+            name = str(getattr(file, "name", "the stream"))
+            stream = binary_stream(file, "read")
         if stream is file or not stream.seekable():
             stream = io.BufferedReader(_Recorded(stream, closing.enter_context(TemporaryFile())), _PIECE)
         yield TextFile(name, stream)
@@ -141,7 +143,9 @@ class _Recorded(io.RawIOBase):
     """A seekable wrapper for a pipe. It keeps a copy of all that it has read in a file."""
 
     def __init__(self, source: IO[bytes], copy: IO[bytes]) -> None:
-        self._source, self._copy, self._has_ended = source, copy, False
+        self._source = source
+        self._copy = copy
+        self._has_ended = False
 
     def readable(self) -> bool:
         return True

@@ -28,7 +28,8 @@ class BaseWorker(ABC):
     """A worker for one queue or several."""
 
     def __init__(self, settings: Settings, *others: Settings) -> None:
-        self.settings, self._others = settings, others
+        self.settings = settings
+        self._others = others
         self._run: Run | None = None
         self._is_running = self._is_stopped = False
         if settings.session is not None:
@@ -130,7 +131,9 @@ class BaseWorker(ABC):
         try:
             yield
         finally:
-            self._run, self._is_running, self._is_stopped = None, False, False
+            self._run = None
+            self._is_running = False
+            self._is_stopped = False
 
     def _stopping_on_signals(self, *, repeat: bool = False) -> AbstractContextManager[None]:
         is_wanted = all(each.handle_signals for each in self.all_settings)

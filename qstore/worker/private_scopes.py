@@ -48,7 +48,8 @@ class PrivateScopes:
         if self._thread != threading.get_ident() or (self._task is not None and self._task is not _current_task()):
             self._foreign.add(place)
         elif (session := _session(registry, scope)) is not None and session.info.pop(IS_FREE, False):
-            self._keys[place], self._borrowed[place] = scope, session
+            self._keys[place] = scope
+            self._borrowed[place] = session
         else:
             self._keys[place] = self, scope
         return self._keys.get(place, scope)
@@ -72,7 +73,11 @@ class PrivateScopes:
     def close(self) -> None:
         """Close and forget the sessions that are left in these scopes, and give that of the lifespan back."""
         self._give_back()
-        keys, self._keys, self._foreign, self._thread, self._task = self._keys, {}, set(), None, None
+        keys = self._keys
+        self._keys = {}
+        self._foreign = set()
+        self._thread = None
+        self._task = None
         for (registry, _), key in keys.items():
             if (session := _session(registry, key)) is not None:
                 del registry.registry[key]
@@ -140,7 +145,8 @@ def rolling_back_on_error(registries: Iterable[Any]) -> Iterator[None]:
 
 def commit_without_expiry(session: Session) -> None:
     """Commit where the application has not asked for it, and so can still need the values of its objects."""
-    expires, session.expire_on_commit = session.expire_on_commit, False
+    expires = session.expire_on_commit
+    session.expire_on_commit = False
     try:
         session.commit()
     finally:

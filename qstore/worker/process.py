@@ -94,7 +94,8 @@ def stop_on_signals(stop: Callable[[], object], *, repeat: bool = False) -> Iter
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    process, listener = _processes.setdefault(os.getpid(), _SignalState()), _Listener(stop)
+    process = _processes.setdefault(os.getpid(), _SignalState())
+    listener = _Listener(stop)
     process.listeners.append(listener)
     if process.listeners == [listener]:
         _take_over(process)

@@ -103,7 +103,8 @@ class _Bridge:
     def __init__(self, engine: Engine, loop: asyncio.AbstractEventLoop) -> None:
         if not loop.is_running():
             raise _LoopEnded
-        self._engine, self._loop = engine, loop
+        self._engine = engine
+        self._loop = loop
         self._open: set[PoolProxiedConnection] = set()
         self._calls: asyncio.Queue[tuple[Callable[[], Any], Future[Any]] | None] = asyncio.Queue()
         self._task = asyncio.run_coroutine_threadsafe(self._serve(), loop)

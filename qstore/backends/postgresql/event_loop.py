@@ -34,9 +34,11 @@ def use_running_loop(engine: Engine) -> None:
     """
     if engine not in _loops:
         return
-    running, last = asyncio.get_running_loop(), _loops[engine]
+    running = asyncio.get_running_loop()
+    last = _loops[engine]
     if last is not None:
-        process, loop = last[0], last[1]()
+        process = last[0]
+        loop = last[1]()
         if loop is running:
             return
         if loop is not None and process == os.getpid() and loop.is_running():

@@ -26,7 +26,8 @@ async def call_in_thread(driver: Any, function: Callable[[sqlite3.Cursor], R]) -
     A row factory is the public way to run code in that thread. A cancelled task waits until the function has ended, so
     that its clean-up sees the final state of the connection.
     """
-    context, usual_factory = copy_context(), driver.row_factory
+    context = copy_context()
+    usual_factory = driver.row_factory
 
     def call(selecting: sqlite3.Cursor, row: tuple[Any, ...]) -> Any:
         if selecting.description[0][0] != _COLUMN:  # another task's statement was ahead in the thread's queue

@@ -57,7 +57,8 @@ class DataVersionWatcher(Watcher):
             interval = min(max((now - self._changed_at) / 10, self._first_interval), LONGEST_INTERVAL)
             is_announced = self._change.acquire(timeout=min(interval, timeout))
             cursor.execute("PRAGMA data_version")
-            last, self._version = self._version, cursor.fetchone()
+            last = self._version
+            self._version = cursor.fetchone()
             now = time.monotonic()
             if is_announced or self._version != last:
                 self._changed_at = now
@@ -124,7 +125,8 @@ class HostEngineWatcher(DataVersionWatcher, EngineWatcher):
             try:
                 yield
             finally:
-                cursor, self._plain = self._plain, None
+                cursor = self._plain
+                self._plain = None
                 if cursor is not None:
                     cursor.close()
 

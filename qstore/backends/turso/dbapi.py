@@ -130,7 +130,8 @@ class Connection:
 
     def close(self) -> None:
         """Roll back and close. Does nothing if the connection is closed already."""
-        opened, self._opened = self._opened, None
+        opened = self._opened
+        self._opened = None
         if opened is not None:
             close_shared(opened, self)
 

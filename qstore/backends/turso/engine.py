@@ -69,7 +69,8 @@ def probe_shared(path: str, inspect: Callable[[SQLAlchemyConnection], T]) -> T |
 class TursoFile(StoreFile):
     """A database file that this process opens with turso."""
 
-    driver, async_driver = TURSO, ASYNC_TURSO
+    driver = TURSO
+    async_driver = ASYNC_TURSO
 
     def connect(self, *, timeout: float = BUSY_TIMEOUT) -> Any:  # noqa: ARG002  the driver has its own timeout
         """Open a connection with the settings that the stores need."""

@@ -27,7 +27,8 @@ class Runs(Table):
         if failure is not None and not (failure.name + failure.error).isascii():
             failure = self._storable(failure)
         key, tables = self._stores.tables_of(call.queue, "messages", "dead_letters")
-        column, of_call = "event" if key == "seq" else "payload_data", f"{key} = CAST(:id AS bigint)"
+        column = "event" if key == "seq" else "payload_data"
+        of_call = f"{key} = CAST(:id AS bigint)"
         for table in tables:
             # The task can have changed the objects in `call`, such as its headers.
             for (text,) in self._returning(f"SELECT {column} FROM {table} WHERE {of_call}", id=call.id):

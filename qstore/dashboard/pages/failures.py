@@ -14,7 +14,8 @@ from qstore.explore.browse import Matches, Page
 
 def failures(visit: Visit) -> str:
     """Show the failed attempts, the newest first. Without a search, the frequent errors come before them."""
-    view, args = visit.view, visit.args
+    view = visit.view
+    args = visit.args
     queue = chosen_queue(visit).name if "queue" in args else None
     is_search = any(name in args for name in ("kind", "error", "before"))
     page = view.browse.failures(queue=queue, kind=args.get("kind"), error=args.get("error"), before=args.get("before"))

@@ -20,7 +20,8 @@ def indented(text: str) -> str:
         json.loads(text, parse_int=str)
     except (ValueError, RecursionError):
         return text
-    parts, depth = [], 0
+    parts = []
+    depth = 0
     for token in _TOKEN.findall(text):
         depth += (token in ("{", "[")) - (token in ("}", "]"))
         new_line = "\n" + "  " * min(depth, DEEPEST)

@@ -16,8 +16,11 @@ MOST_ATTEMPTS = 20
 
 def queue(visit: Visit) -> str:
     """Show the counts of a queue, its last hour and its messages."""
-    view, args, place = visit.view, visit.args, chosen_queue(visit, "name")
-    now, group = view.browse.now(), args.get("group")
+    view = visit.view
+    args = visit.args
+    place = chosen_queue(visit, "name")
+    now = view.browse.now()
+    group = args.get("group")
     page = view.browse.messages(
         place.name, state=args.get("state"), kind=args.get("kind"), group_id=group, after=after_id(visit)
     )
@@ -37,7 +40,9 @@ def queue(visit: Visit) -> str:
 
 def about_message(visit: Visit, queue: str, id: int, *, has_left: bool = False) -> dict[str, Any]:
     """Read a message, its explanation and its attempts, for a template. `has_left`: the message no longer exists."""
-    view, found, explanation = visit.view, None, None
+    view = visit.view
+    found = None
+    explanation = None
     if not has_left:
         found = view.browse.message(queue, id)
         has_groups = view.place(queue).kind.has_groups

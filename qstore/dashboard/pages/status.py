@@ -46,7 +46,8 @@ def read_statuses(view: View, now: datetime, queue: str | None = None) -> list[S
     places = {place.name: place for place in view.places}
     recorded = {name for source in view.activity.sources(queue) for name in source.names.values()}
     pauses = {each["queue"]: each for each in view.activity.pauses(queue=queue)}
-    workers, minutes = view.activity.workers(queue=queue), view.browse.minutes(queue)
+    workers = view.activity.workers(queue=queue)
+    minutes = view.browse.minutes(queue)
     errors = view.browse.errors(queue, most=50)
     return [
         Status(

@@ -106,7 +106,8 @@ def _held_write_lock(path: str, connection: Connection) -> Iterator[str]:
     def commits() -> object:
         return connection.exec_driver_sql("PRAGMA data_version").scalar()
 
-    holders, before = _writers(path), commits()
+    holders = _writers(path)
+    before = commits()
     for _ in range(10):
         if not holders:
             return
@@ -154,7 +155,8 @@ def _network(path: str) -> Iterator[str]:
 
 def _file_system(path: str) -> str | None:
     """Return the type of the file system that contains a path. Only Linux has this information."""
-    found, longest = None, -1
+    found = None
+    longest = -1
     try:
         with open("/proc/mounts", encoding="utf-8", errors="replace") as mounts:
             for line in mounts:

@@ -29,8 +29,11 @@ def with_activity(reader: Reader, found: Explanation) -> Explanation:
     if state == "delayed" and (reason := waits_for(reader, situation, id)):
         group = " The other messages of its group wait behind it." if "held" in found.data else ""
         sentence = f"The call {reader.place.name}:{id} waits for {reason}.{group}"
-        found, until = Explanation(found.state, sentence, {**found.data, "waits_for": reason}), None
-    sentences, commands, data = [found.sentence], [found.command], dict(found.data)
+        found = Explanation(found.state, sentence, {**found.data, "waits_for": reason})
+        until = None
+    sentences = [found.sentence]
+    commands = [found.command]
+    data = dict(found.data)
     is_stub = any(states.is_stub(data.get(name)) for name in ("holder", "lost_by"))
     failure = situation.last_attempt(id) if situation and not is_stub else None
     waited = data["now"] - data["visible_at"] if state == "ready" and "visible_at" in data else 0

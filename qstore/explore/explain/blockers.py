@@ -23,12 +23,15 @@ def with_blockers(reader: Reader, places: Sequence[StoreLocation], found: Explan
     id = found.data.get("id", found.data.get("seq"))
     if id is None or not ("waits_for" in found.data or (found.state == "behind" and is_call(reader, id))):
         return found
-    graph, call = WaitGraph(reader, places), CallId(stored_name(reader.place), id)
+    graph = WaitGraph(reader, places)
+    call = CallId(stored_name(reader.place), id)
     graph.follow([id])
-    ref, blockers = graph.ref(call), [graph.ref(each) for each in graph.blockers.get(call, ())]
+    ref = graph.ref(call)
+    blockers = [graph.ref(each) for each in graph.blockers.get(call, ())]
     chain = [graph.ref(each) for each in graph.chain_to(graph.dead[0])] if graph.dead else []
     cycle = [graph.ref(each) for each in next(graph.cycles(), [])]
-    sentences, commands = [found.sentence], [found.command]
+    sentences = [found.sentence]
+    commands = [found.command]
     if blockers and found.state != "behind" and found.data["waits_for"] != f"the call {some_refs(blockers)}":
         sentences.append(f"Now it is held back by {some_refs(blockers)}.")
     elif blockers and found.state == "behind" and "waits_for" in found.data:

@@ -40,8 +40,10 @@ def frame(
     kind: str, readers: Sequence[Reader], *, library: Library | None, payload: Payload | None, prefix: str = ""
 ) -> Any:
     """Return all rows in one data frame."""
-    writer, readers = _writer(library), _with_versions(readers)
-    columns, pages = _columns(kind, readers, payload), _pages(kind, readers, payload, prefix, PAGE)
+    writer = _writer(library)
+    readers = _with_versions(readers)
+    columns = _columns(kind, readers, payload)
+    pages = _pages(kind, readers, payload, prefix, PAGE)
     if payload == "json":
         rows = [row for page in pages for row in page]
         return writer.frame(*expanded(columns, rows))
@@ -58,7 +60,8 @@ def frames(
     prefix: str = "",
 ) -> Iterator[Any]:
     """Yield data frames of at most `chunk` rows each. If there are no rows, yield one empty data frame."""
-    writer, readers = _writer(library), _with_versions(readers)
+    writer = _writer(library)
+    readers = _with_versions(readers)
     columns = _columns(kind, readers, payload)
     for rows in _pages(kind, readers, payload, prefix, min(chunk, sys.maxsize)):
         parts = expanded(columns, rows) if payload == "json" else (columns, transposed(columns, rows))
@@ -67,7 +70,8 @@ def frames(
 
 def records(kind: str, readers: Sequence[Reader], most: int, prefix: str, after: int | None) -> list[dict[str, Any]]:
     """Return the first rows of each store, or those after a key, as dicts with UTC datetimes and payloads as text."""
-    most, readers = min(most, sys.maxsize), _with_versions(readers)
+    most = min(most, sys.maxsize)
+    readers = _with_versions(readers)
     pages = (_named(first_rows(kind, reader, most, prefix, after), reader, readers) for reader in readers)
     return to_dicts(_columns(kind, readers, "text"), [row for page in pages for row in page])
 

@@ -32,11 +32,13 @@ def expanded(columns: Sequence[Column], rows: Rows) -> tuple[list[Column], list[
     are numbers, the column contains numbers.
     """
     values = transposed(columns, rows)
-    all_columns, all_values = list(columns), list(values)
+    all_columns = list(columns)
+    all_values = list(values)
     for place, column in enumerate(columns):
         if column.kind == "payload":
             if numbers := _numbers(values[place]):
-                all_columns[place], all_values[place] = Column(column.name, _kind_of(numbers)), numbers
+                all_columns[place] = Column(column.name, _kind_of(numbers))
+                all_values[place] = numbers
                 continue
             found = _columns(column.name, values[place])
             all_columns += [Column(name, _kind_of(each)) for name, each in found.items()]

@@ -51,7 +51,8 @@ def blockage(reader: Reader, long: timedelta, parked: Sequence[int] = ()) -> Blo
 
 def largest_groups(readers: Sequence[Reader], most: int) -> tuple[list[tuple[str, str, int]], int]:
     """Return the label, state and number of messages of the largest groups, and the number of all groups."""
-    largest, total = [], 0
+    largest = []
+    total = 0
     for reader in readers:
         rows, count = _largest_groups(reader, most)
         queue = f"{reader.place.name}: " if len(readers) > 1 else ""

@@ -19,7 +19,8 @@ def long_waits(inquiry: Inquiry) -> Iterator[Problem]:
         return
     for name, keys in by_limit(limits_of([inquiry.reader])).items():
         if (since := keys[0]["waiting_since"]) and facts.since(since) >= LONG:
-            count, first = sum(each["waiting"] for each in keys), keys[0]["first_call"]
+            count = sum(each["waiting"] for each in keys)
+            first = keys[0]["first_call"]
             yield Problem(
                 "limit",
                 f"the limit {short_repr(name)} holds back {count:,} call{'' if count == 1 else 's'}, and {first} has"

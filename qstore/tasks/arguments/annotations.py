@@ -60,7 +60,8 @@ def maker_of(function: Any) -> str:
 
 def underlying(annotation: Any, *, or_none: bool) -> Any:
     """Return the class behind `NewType`, type aliases, `Annotated` and type arguments. `or_none`: also `| None`."""
-    origin, arguments = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
     if origin is Annotated:
         inner = arguments[0]
     elif origin in (Union, UnionType):

@@ -69,7 +69,8 @@ class Parameters:
             raise InvalidType(
                 "function", f"expected a function, found a generator: remove `yield` from {inner.__name__}"
             )
-        self._name, self._globals = inner.__name__, inner.__globals__
+        self._name = inner.__name__
+        self._globals = inner.__globals__
         self._is_async = inspect.iscoroutinefunction(inner)
         self._returns = return_annotation(inner)
         self._decorators = decorators_of(function)
@@ -324,7 +325,8 @@ class Parameters:
         if equal(value, checked):
             return dump_with_types(name, checked, adapter, marks)
         if type(checked) is not type(value):
-            expected, found = type(checked).__name__, type(value).__name__
+            expected = type(checked).__name__
+            found = type(value).__name__
             raise InvalidType(name, f"expected {expected}, as {self._name} has it, found {found}. Convert it first")
         return dump_with_types(name, value, adapter, marks)  # its error names the part that differs
 

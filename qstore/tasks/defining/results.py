@@ -38,7 +38,8 @@ class Source(Protocol):
 def read(task: Source, bind: Any, call: AnyCall, timeout: Seconds) -> Any:
     """Implement `Task.result`."""
     check_bind(bind)
-    naming, wait = task.tasks.stores.naming, seconds("timeout", timeout)
+    naming = task.tasks.stores.naming
+    wait = seconds("timeout", timeout)
     if wait and not has_own_transactions(bind, naming):
         reason = "it would hold a connection while it waits. Pass the engine, and commit the call first"
         raise InvalidInput("timeout", f"expected none with a session or a connection, because {reason}")
@@ -51,8 +52,10 @@ def _sleep_on_loop(pause: float) -> None:
 
 
 def _wait(task: Source, bind: Bind, call: AnyCall, wait: float, sleep: Callable[[float], None]) -> Any:
-    ends, pause = time.monotonic() + wait, FIRST_PAUSE
-    calls, ref = task.tasks.calls_on(bind), ref_of(call)
+    ends = time.monotonic() + wait
+    pause = FIRST_PAUSE
+    calls = task.tasks.calls_on(bind)
+    ref = ref_of(call)
     while True:
         if (status := calls.status(ref)) is None:
             found = short_repr(ref)

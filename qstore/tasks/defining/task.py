@@ -75,7 +75,9 @@ class Task(Scheduler[P], Generic[P, F]):
     def __init__(self, tasks: Catalog, function: F, options: Mapping[str, Any]) -> None:
         parameters = Parameters(function, takes_context=_takes_context(options))
         update_wrapper(self, function, updated=())
-        self.tasks, self.function, self.parameters = tasks, function, parameters
+        self.tasks = tasks
+        self.function = function
+        self.parameters = parameters
         self.name: str = check_text("name", options.get("name", function.__name__), at_most=LONGEST_NAME)
         """The name of the task in messages, logs and the dashboard."""
         if self.name == "<lambda>":

@@ -35,13 +35,16 @@ class Admission:
     """Applies concurrency and rate limits for one worker. `on_woken` gets the queues in which calls became due."""
 
     def __init__(self, tasks: Catalog, stores: CallStores, on_woken: Callable[[set[str]], None]) -> None:
-        self._tasks, self._stores, self._on_woken = tasks, stores, on_woken
+        self._tasks = tasks
+        self._stores = stores
+        self._on_woken = on_woken
 
     def enter(
         self, task: Task[..., Any], call: StoredCall, time_left: float, write_with_lease: Callable[[Write], None]
     ) -> Callable[[], None] | None:
         """Let a call start, or raise Park. Returns a function that frees its concurrency slots, if it has any."""
-        limit_queues, token = [limit.queue_of(call) for limit in task.task_limits], uuid4().hex
+        limit_queues = [limit.queue_of(call) for limit in task.task_limits]
+        token = uuid4().hex
         with_slots = [limit_queue for limit_queue in limit_queues if limit_queue.rule.at_once is not None]
         call_id = CallId(call.queue, call.id)
         full: LimitQueue | None = None
@@ -69,7 +72,8 @@ class Admission:
 
         despite_locked_limit(write_with_lease, decide)
         if full is not None:
-            reason, seconds = full.reason(call.task, resumes=resumes), until_deadline(PARKED_FOR, time_left)
+            reason = full.reason(call.task, resumes=resumes)
+            seconds = until_deadline(PARKED_FOR, time_left)
             raise Park(self._stores, call, reason, seconds, partial(after_parking, limit_queue=full))
         if not with_slots:
             return None
@@ -94,7 +98,9 @@ class Admission:
         Parked one by one, thousands of calls would hold up the other calls for a long time. This does not lock the
         limit's key: on PostgreSQL, a claim can wait for a worker that has locked its message and wants that lock.
         """
-        queue, count, now = stores.queue(first.queue), FIRST_BATCH, stores.now()
+        queue = stores.queue(first.queue)
+        count = FIRST_BATCH
+        now = stores.now()
         others: list[Any] = []  # leases or received messages, as the queue returns them
         while count <= LAST_BATCH:
             claimed = (

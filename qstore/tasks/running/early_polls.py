@@ -59,7 +59,8 @@ class EarlyPolls:
         is_in_vain = has_dependencies and not has_advanced
         self._paused_until = began + (max(SHORTEST_PAUSE, PAUSE_FACTOR * min(self._durations)) if is_in_vain else 0)
         if has_dependencies:
-            self._has_dependencies, self._speculated_at = True, -math.inf
+            self._has_dependencies = True
+            self._speculated_at = -math.inf
 
     def _allowed_at(self) -> float:
         return self._paused_until if self._has_dependencies else self._speculated_at + SPECULATIVE_PAUSE

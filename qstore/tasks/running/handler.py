@@ -51,12 +51,18 @@ class TaskHandler(Handler):
         is_async: bool,
         has_around: bool,
     ) -> None:
-        self._tasks, self._schedules, self._queue = schedules.tasks, schedules, queue
-        self.localkv, self.waker, self.shared_periodic = localkv, waker, periodic
+        self._tasks = schedules.tasks
+        self._schedules = schedules
+        self._queue = queue
+        self.localkv = localkv
+        self.waker = waker
+        self.shared_periodic = periodic
         self._plans: dict[Task[..., Any] | None, TaskPlan] = {}
         self.prune = partial(_prune_keys, stores)
-        admission, order = Admission(self._tasks, stores, waker.notify), OrderAcrossNames(stores, queue)
-        keys, self.early_waking = UniqueKeys(stores), waker.early
+        admission = Admission(self._tasks, stores, waker.notify)
+        order = OrderAcrossNames(stores, queue)
+        keys = UniqueKeys(stores)
+        self.early_waking = waker.early
         self._shared = WorkerQueue(
             queue, self._tasks, stores, admission, keys, order, waker.early, history, is_async, has_around
         )
@@ -64,7 +70,8 @@ class TaskHandler(Handler):
     @override
     def capabilities(self) -> Capabilities:
         """Return the tasks that the worker can run, also those of other queues, and the schedules of its queue."""
-        tasks, schedules = self._tasks.registered.copy(), self._schedules.registered.copy()
+        tasks = self._tasks.registered.copy()
+        schedules = self._schedules.registered.copy()
         runnable = [task for task in tasks.values() if not task.session_mismatch(is_async=self._shared.is_async)]
         return Capabilities(
             [name for task in runnable for name in (task.name, *task.former_names)],

@@ -17,7 +17,8 @@ class OrderAcrossNames:
     """Postpones the calls of one queue while an earlier call waits under another name of their task."""
 
     def __init__(self, stores: CallStores, queue: str) -> None:
-        self._stores, self._queue = stores, queue
+        self._stores = stores
+        self._queue = queue
         self._behind: dict[str | None, tuple[int, list[str]]] = {}
         """For each group, the call that was postponed, and the other names."""
 

@@ -12,7 +12,8 @@ from qstore.localkv.keys import try_key
 from qstore.tasks.patience import Patience
 from qstore.worker.outcomes import Retry
 
-SHORTEST_DELAY, LONGEST_DELAY = 1.0, 60.0
+SHORTEST_DELAY = 1.0
+LONGEST_DELAY = 60.0
 
 SPACING = 20
 """The time between the returns of two postponed calls, in statements. A postponement takes about five.
@@ -45,7 +46,8 @@ class UniqueKeys:
         """Return the seconds by which to postpone a call, or None if its key was not locked."""
         if not call.unique_key:
             return None
-        began, wait = time.monotonic(), self._patience.seconds()
+        began = time.monotonic()
+        wait = self._patience.seconds()
         if try_key(self._stores.localkv, call.unique_key, b"%d" % call.id, wait=wait, delete=delete):
             self._patience.note_free(call.ref)
             return None

@@ -33,18 +33,21 @@ PAUSE, IDLE_PAUSE, SHORTEST_PAUSE = 0.6, 1.0, 0.01
 They apply while the tables of parked calls, steps and limits have rows, while they are empty, and as the minimum.
 """
 
-SWEEP_INTERVAL, FORGET_INTERVAL = 20.0, 3600.0
+SWEEP_INTERVAL = 20.0
+FORGET_INTERVAL = 3600.0
 
 
 class Waker:
     """A periodic function that polls for parked calls and due ticks, with a constant number of statements."""
 
     def __init__(self, tasks: Catalog) -> None:
-        self._tasks, self.early = tasks, EarlyPolls()
+        self._tasks = tasks
+        self.early = EarlyPolls()
         self.on_woken: dict[str, Callable[[], None]] = {}
         """For each queue, a function that ends the wait of its claim, so that a woken call starts at once."""
         self._stores: tuple[Engine, CallStores] | None = None
-        self._ticks, self._first_due_keys = DueTicks(tasks, self.on_woken), first_due_keys(tasks.stores.naming)
+        self._ticks = DueTicks(tasks, self.on_woken)
+        self._first_due_keys = first_due_keys(tasks.stores.naming)
         self._swept_at = self._forgotten_at = self._due_at = -math.inf
 
     def __repr__(self) -> str:
@@ -67,7 +70,8 @@ class Waker:
         """Wake the parked calls that can go on. Returns whether any was woken, or more are left to check."""
         if self._stores is None or self._stores[0] is not engine:
             self._stores = engine, self._tasks.call_stores(engine)
-        stores, now = self._stores[1], time.monotonic()
+        stores = self._stores[1]
+        now = time.monotonic()
         self._due_at = now + IDLE_PAUSE
         self.early.begin_poll()
         if not stores.activity.has_calls():
@@ -77,7 +81,8 @@ class Waker:
         has_more = len(found.dependency_ended) >= BATCH
         if found.has_rows:
             self._due_at = now + (SHORTEST_PAUSE if has_more else PAUSE)
-        woken, timeouts = set[str](), list[StoreBusy]()
+        woken = set[str]()
+        timeouts = list[StoreBusy]()
         with _collecting_lock_timeout(timeouts):
             woken |= wake_due(stores, found)
         with _collecting_lock_timeout(timeouts):
@@ -120,7 +125,8 @@ class Waker:
             for limit in task.task_limits
             for name in (task.name, *task.former_names)
         }
-        due, outdated = dict[str, LimitQueue](), set[str]()
+        due = dict[str, LimitQueue]()
+        outdated = set[str]()
         for backlog in Starts(stores).backlogs(rules, PAUSE):
             if (task := self._tasks.lookup(backlog.task)) is None:
                 continue

@@ -33,7 +33,8 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
         raise InvalidType.of("sessions", sessions, "a sessionmaker, an async_sessionmaker or a scoped session")
     if "session" in options:
         raise InvalidType("session", "a worker of tasks has no such argument. It uses its first argument, `sessions`")
-    awaited, has_around = is_async(sessions), options.get("around") is not None
+    awaited = is_async(sessions)
+    has_around = options.get("around") is not None
     check_callbacks(options, awaited=awaited)
     given = tasks.all_queues if queues is None else check_list("queues", queues, "names of queues")
     if not (names := list(dict.fromkeys(tasks.check_queue(name, "queues") for name in given))):
@@ -52,7 +53,8 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
     shared = {"history": HISTORY, **options}
     if shared.get("worker_id") is None:
         shared["worker_id"] = new_worker_id()
-    waker, periodic = Waker(tasks), check_periodic(shared.pop("periodic", ()))
+    waker = Waker(tasks)
+    periodic = check_periodic(shared.pop("periodic", ()))
     factory = getattr(sessions, "session_factory", sessions)
     kind: Any = AsyncWorker if awaited else Worker
     try:
@@ -62,7 +64,8 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
         )
     except RuntimeError as error:  # as Flask-SQLAlchemy raises
         raise InvalidInput("sessions", NO_ENGINE) from error
-    stores, workers = CallStores(tasks.all_queues, repositories.__getitem__, lambda: localkv), []
+    stores = CallStores(tasks.all_queues, repositories.__getitem__, lambda: localkv)
+    workers = []
     history = None if shared["history"] is None else seconds("history", shared["history"])
     for name in names:
         own = {"concurrency": concurrency[name], "periodic": schedules.periodic(name)}

@@ -35,7 +35,8 @@ def key_of(scope: str, task: str, unique: str, *, has_period: bool) -> str:
 
 def take_key(stores: CallStores, message: OutgoingMessage) -> Sent | None:
     """Lock the unique key of a message. Returns the earlier call that it duplicates, or None if it must be sent."""
-    localkv, period = stores.localkv, message.options.unique_for
+    localkv = stores.localkv
+    period = message.options.unique_for
     if period is None:
         id = localkv.increment(message.key, 0)
         for key in _former_keys(message):  # old code must not give newer arguments to a call that this send supersedes
@@ -72,7 +73,9 @@ def _supersede(stores: CallStores, message: OutgoingMessage, call: CallId, delay
 
 def _former_keys(message: OutgoingMessage) -> list[str]:
     """With `replace`, return the keys that a message would have under the former names of its task."""
-    tasks, name, unique = message.tasks, message.fields["kind"], message.options.unique
+    tasks = message.tasks
+    name = message.fields["kind"]
+    unique = message.options.unique
     if unique is None or not message.options.replace:
         return []
     names = sorted(set(tasks.former_names_of(name)) - {name})
@@ -90,7 +93,9 @@ def _holder(stores: CallStores, message: OutgoingMessage, id: int) -> StoredCall
 
 def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> bool:
     """Give a waiting call the contents of a message. Returns False if the message must be sent as a new call."""
-    queue, options, fields = stores.queue(old.queue), message.options, message.fields.copy()
+    queue = stores.queue(old.queue)
+    options = message.options
+    fields = message.fields.copy()
     parked = Parked(stores).get(old.queue, old.id) if stores.activity.has_calls() else None
     limit_queues = message.tasks.limit_queues_of(StoredCall(old.queue, old.id, old.task, dict(fields)))
     is_moved = old.group != (message.group if options.is_ordered else None)
@@ -122,7 +127,8 @@ def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> b
 def _debounce(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> float:
     """Postpone a waiting call if the message has `max_delay`. Returns when the call is due, at the earliest now."""
     queue = stores.queue(old.queue)
-    rows, now = internals(queue).lock([old.id]), stores.now()
+    rows = internals(queue).lock([old.id])
+    now = stores.now()
     if not (isinstance(queue, LocalQueueRepository) and rows and (due_at := rows[0].due_at) and due_at > now):
         return now
     delay = message.debounced(due_at - now, age=now - (rows[0].enqueued_at or 0) / 1000)

@@ -247,13 +247,15 @@ class Scheduler(DefaultSender[P]):
             charge.run_schedule(engine, "order:7")
             ```
         """
-        task, ids = self._task, self._schedule_ids(bind, key)
+        task = self._task
+        ids = self._schedule_ids(bind, key)
 
         def send(stores: CallStores, transaction: CallerTransaction) -> Sent:
             stores.begin_writing()
             if (found := StoredSchedules(stores.localkv).get(*ids)) is None:
                 raise InvalidInput("key", f"expected a schedule of {task.name}, found none for {short_repr(key)}")
-            record, now = self.with_present_options(found[1]), stores.now()
+            record = self.with_present_options(found[1])
+            now = stores.now()
             fields = cast("Fields", record.at(datetime.fromtimestamp(now, UTC), now))
             # Unlike a tick, this call can come from a task, and its commit can be forgotten.
             outgoing = Outgoing(task.tasks, task.name, self._options, [(record.group or "", fields)])
@@ -281,7 +283,8 @@ class Scheduler(DefaultSender[P]):
             assert charge.get_schedule(engine, "order:7").cron == "@monthly"
             ```
         """
-        tasks, ids = self._task.tasks, self._schedule_ids(bind, key)
+        tasks = self._task.tasks
+        ids = self._schedule_ids(bind, key)
 
         def get(bind: Bind) -> ScheduleStatus | None:
             found = StoredSchedules(tasks.localkv(bind)).get(*ids)
@@ -291,7 +294,8 @@ class Scheduler(DefaultSender[P]):
 
     def with_present_options(self, record: Record) -> Record:
         """Return a schedule with the task's present name and options. InvalidInput if the queue would refuse a tick."""
-        task, fields = self._task, record.message | {"kind": self._task.name, "keep_arguments": False}
+        task = self._task
+        fields = record.message | {"kind": self._task.name, "keep_arguments": False}
         if self.keep_arguments:
             del fields["keep_arguments"]
         group = task.name if self._options.is_ordered else None

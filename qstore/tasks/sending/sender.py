@@ -71,7 +71,8 @@ class Sender(Generic[P]):
     """
 
     def __init__(self, task: Definition, options: SendOptions) -> None:
-        self._task, self._options = task, options
+        self._task = task
+        self._options = options
 
     @overload
     def send(self, bind: Bind, /, *args: P.args, **kwargs: P.kwargs) -> Sent: ...
@@ -355,7 +356,8 @@ class Outgoing:
             yield sending
 
     def _messages(self, headers: Mapping[str, Any]) -> list[OutgoingMessage]:
-        options, key = self.options, ""
+        options = self.options
+        key = ""
         if options.unique is not None:
             scope = self.tasks.all_queues[0]  # not the queue of the task, which a deployment can change within a period
             key = deduplication.key_of(scope, self.name, options.unique, has_period=options.unique_for is not None)

@@ -78,7 +78,9 @@ def _add_times(all_stores: dict[TaskQueues, CallStores], messages: list[Outgoing
     """Compute the delay and the deadline of each message, and the time of sending, which a transport does not store."""
     now_of: dict[TaskQueues, float] = {}
     for message in messages:
-        tasks, options, fields = message.tasks, message.options, message.fields
+        tasks = message.tasks
+        options = message.options
+        fields = message.fields
         message.delay = message.debounced(options.delay or 0)
         if options.expires is not None or options.after or options.at:
             if tasks not in now_of:
@@ -122,7 +124,8 @@ def _rank(tasks: TaskQueues, name: str) -> tuple[str, str, str]:
 
 
 def _write_to_queue(stores: CallStores, name: str, messages: Sequence[OutgoingMessage]) -> dict[OutgoingMessage, Sent]:
-    queue, sent = stores.queue(name), {}
+    queue = stores.queue(name)
+    sent = {}
     for delay, run in groupby(messages, lambda message: message.delay):
         batch = list(run)
         if isinstance(queue, TransportRepository):
@@ -136,7 +139,8 @@ def _write_to_queue(stores: CallStores, name: str, messages: Sequence[OutgoingMe
             if message.key:
                 deduplication.save_key(stores, message, sent[message], delay)
             if (options := message.options).after:
-                task, call = message.fields["kind"], CallId(name, id)
+                task = message.fields["kind"]
+                call = CallId(name, id)
                 rules = {"despite_dead": options.despite_dead, "is_strict": not options.despite_cancelled}
                 Dependencies(stores).add(call, task, options.after, delay, **rules)
     return sent

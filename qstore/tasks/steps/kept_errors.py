@@ -47,7 +47,9 @@ def load(stored: str, refuse: Refuse) -> BaseException:
 
 
 def _dump_error(error: BaseException, depth: int) -> Stored:
-    classes, attributes, text = type(error).__mro__[:-1], dict(vars(error)), "<exception str() failed>"
+    classes = type(error).__mro__[:-1]
+    attributes = dict(vars(error))
+    text = "<exception str() failed>"
     for each in classes[:-1]:  # slots, and fields of C types such as `errno`
         for name, member in vars(each).items():
             if isinstance(member, MemberDescriptorType) and (value := getattr(error, name, None)) is not None:
@@ -197,7 +199,8 @@ class _NotStored:
     """A placeholder for an attribute of a replayed error that was not stored. It can only be printed."""
 
     def __init__(self, name: str, loader: _Loader) -> None:
-        self._name, self._loader = name, loader
+        self._name = name
+        self._loader = loader
 
     def _refuse(self, *_args: object, **_kwargs: object) -> Never:
         self._loader.refuse(self._name)

@@ -87,7 +87,9 @@ def sent(tasks: Catalog, bind: CallerTransaction) -> list[SentCall]:
 
 def drain(tasks: Catalog, session: Session, given: object, around: Around | None, *, time_out: bool) -> int:
     """Implement `Tasks.drain`. `given` is the session that tasks get: `session` itself, or its AsyncSession."""
-    count, last_ids, stores = 0, dict[str, int](), tasks.call_stores(session)
+    count = 0
+    last_ids = dict[str, int]()
+    stores = tasks.call_stores(session)
     session.flush()
     loaded = {} if given is session else {state: set(state.dict) for state in session.identity_map.all_states()}
     pending = deque(_Entry(*each, 1) for each in _waiting(tasks, session, last_ids))
@@ -153,7 +155,8 @@ def _reload(session: Session, loaded: dict[InstanceState[Any], set[str]]) -> Non
     Async code cannot read an expired attribute.
     """
     for state in session.identity_map.all_states():
-        earlier, mapper = loaded.get(state, set()), state.mapper
+        earlier = loaded.get(state, set())
+        mapper = state.mapper
         names = {each.key for each in mapper.column_attrs if not each.deferred} | earlier.intersection(
             mapper.attrs.keys()
         )
@@ -179,7 +182,8 @@ def _run(
     tasks: Catalog, stores: CallStores, session: Session, given: object, around: Around | None, entry: _Entry
 ) -> bool:
     """Run one call in a savepoint. False if a task has removed its message. Dropped if it is expired or cancelled."""
-    queue, is_async = stores.queue(entry.queue), given is not session
+    queue = stores.queue(entry.queue)
+    is_async = given is not session
     rows = [row for row in internals(queue).lock([entry.message.id]) if row.attempts is None]
     if not rows:
         return False
@@ -237,7 +241,8 @@ def _call(call: RunningCall, session: object, context: object, *, is_async: bool
 
 def _as_received(message: QueuedMessage, payload: bytes | str) -> Received:
     """Return the message as a worker has it, but without a valid lease."""
-    data, attempt = payload.encode() if isinstance(payload, str) else payload, message.attempts + 1
+    data = payload.encode() if isinstance(payload, str) else payload
+    attempt = message.attempts + 1
     if message.group_id is None:
         return ReceivedMessage(message.id, "", attempt, previous_lease_expired=False, _type=b"json", _data=data)
     return Lease(

@@ -37,9 +37,12 @@ class Savepoints:
     """
 
     def __init__(self, session: Session, connection: Connection, *, atomic: bool, has_watches: bool) -> None:
-        self._connection, self._has_watches = connection, has_watches
+        self._connection = connection
+        self._has_watches = has_watches
         self._identity = identity_of(connection) if backend_of(connection).has_roles_and_schemas else None
-        self._session, self._atomic, self._begin = session, atomic, session.begin
+        self._session = session
+        self._atomic = atomic
+        self._begin = session.begin
         self._call = self._begin(nested=True)
         self._current = self._begin(nested=True)
 
@@ -146,7 +149,8 @@ class _Transaction:
     """The return value of `session.begin()` in a task with `atomic=False`."""
 
     def __init__(self, savepoints: Savepoints) -> None:
-        self.commit, self.rollback = savepoints.commit, savepoints.rollback
+        self.commit = savepoints.commit
+        self.rollback = savepoints.rollback
 
     def __enter__(self) -> Self:
         return self
@@ -184,7 +188,8 @@ def in_place_of_zope(session: Session, savepoints: Savepoints) -> Iterator[Calla
     Yields a function that finds managers with which the session was registered since. If `around` or the task registers
     the session, this registration lasts for one call.
     """
-    of_test, followed = _registrations(session), set[Any]()
+    of_test = _registrations(session)
+    followed = set[Any]()
 
     def follow(*_: object) -> None:
         for registration in _registrations(session) - followed:
