@@ -20,6 +20,7 @@ RELEASES = [
     "392be8a",  # 0.3.0
     "6306b6ba",  # 0.4.0
     "9a989ddf",  # 0.5.0
+    "90a8251e",  # 0.6.0
 ]
 """The commit of each release. All tests of this folder run for each of them."""
 

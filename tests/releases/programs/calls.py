@@ -15,6 +15,7 @@ import qstore
 from qstore import migrate
 from tests.releases.in_process import error_of, new_directory
 from tests.releases.programs.names import resolve
+from tests.releases.programs.pauses import call_pauses
 from tests.releases.programs.tasks import call_tasks
 from tests.releases.programs.undos import call_undos
 from tests.releases.programs.workflows import call_workflows
@@ -135,6 +136,9 @@ def calls(release: dict[str, Any]) -> dict[str, str | None]:
     if "qstore.ScheduleStatus" in release:
         for twin in ("", "async "):
             parts[f"the {twin}undos"] = partial(call_undos, caller, is_async=bool(twin))
+    if "qstore.Tasks.pause_schedule" in release:
+        for twin in ("", "async "):
+            parts[f"the {twin}pauses"] = partial(call_pauses, caller, is_async=bool(twin))
     for name, function in parts.items():
         with new_directory():
             caller.errors[name] = error_of(function)

@@ -28,6 +28,7 @@ from tests.releases.stored.application import Application
 from tests.releases.stored.calls import WithCalls
 from tests.releases.stored.contents import expect
 from tests.releases.stored.features import NamedQueues, Shop
+from tests.releases.stored.pauses import WithPauses
 from tests.releases.stored.undos import WithUndos
 from tests.releases.stored.ways import Way
 from tests.releases.stored.workflows import WithWorkflows
@@ -40,6 +41,7 @@ def application_class(way: Way) -> type[Application]:
         "calls": WithCalls,
         "workflows": WithWorkflows,
         "undos": WithUndos,
+        "pauses": WithPauses,
     }
     return classes[way.feature] if way.feature else Application
 

@@ -26,13 +26,15 @@ DUE_KEY = "shop:zäh 🦆 100%"
 ASKED = ("killed", "rejected, failing", "reminder of rejected", "dependent")
 """The texts of the calls about which `qstore calls REF` is asked. The command is too slow for all calls."""
 
-EXPLAINED = ("why_cancelled", "is_cancelling", "pending_undos", "failed_steps", "running_step")
 RELATED = ("sent_by", "sent_calls", "cancelled_by")
-"""The keys of `qstore calls REF --json` that no upgrade and no import may change. The second ones list other calls."""
+"""The keys of `qstore calls REF --json` that list other calls."""
 
 
 class WithUndos(WithCalls):
     """The release stops before, in and between undos, between two attempts of a step, and before a tick."""
+
+    EXPLAINED: tuple[str, ...] = ("why_cancelled", "is_cancelling", "pending_undos", "failed_steps", "running_step")
+    """The keys of `qstore calls REF --json` that no upgrade and no import may change, besides `RELATED`."""
 
     def mount(self) -> Any:
         from qstore import steps  # earlier releases import this module, too
@@ -109,7 +111,7 @@ class WithUndos(WithCalls):
     def explained(self, ref: str) -> str:
         call = json.loads(succeed("calls", self.place(), ref, "--json"))
         related = {key: [(other["ref"], other["step"]) for other in call[key]] for key in RELATED}
-        return as_text(ref, {key: call[key] for key in EXPLAINED}, related)
+        return as_text(ref, {key: call[key] for key in self.EXPLAINED}, related)
 
     def schedule(self, key: str, **ticks: Any) -> None:
         self.report.schedule(self.engine, key, arguments={"key": key, "address": ADDRESS}, **ticks)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 STORES = ("transport", "localkv", "localqueue")
 
-FIRST_STORED_BY = {"calls": "392be8a", "workflows": "6306b6ba", "undos": "9a989ddf"}
+FIRST_STORED_BY = {"calls": "392be8a", "workflows": "6306b6ba", "undos": "9a989ddf", "pauses": "90a8251e"}
 """The features that have cases of their own, each with the release that has added it."""
 
 
@@ -20,7 +20,7 @@ class Way:
     schema: str | None = None
     stores: tuple[str, ...] = STORES
     feature: str | None = None
-    """The features that it uses from `features.py`, `calls.py`, `workflows.py` and `undos.py`."""
+    """The features that it uses from `features.py`, `calls.py`, `workflows.py`, `undos.py` and `pauses.py`."""
     kv_format: str = "localkv.v1"
 
     @property
@@ -61,4 +61,6 @@ WAYS = [
     Way("postgresql", "create_all", feature="workflows"),
     Way("sqlite", "autogenerate", feature="undos"),
     Way("postgresql", "create_all", feature="undos", kv_format="localkv.v2"),
+    Way("sqlite", "create_all", feature="pauses", kv_format="localkv.v2"),
+    Way("postgresql", "autogenerate", feature="pauses"),
 ]
