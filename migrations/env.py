@@ -98,11 +98,14 @@ class Command:
 
     def configured_place(self) -> dict[str, str]:
         """Return the `url` or the `data_dir` of the configuration. A command that changes the database names it."""
-        config, is_online = context.config, not context.is_offline_mode()
+        config = context.config
+        is_online = not context.is_offline_mode()
         if url := config.get_main_option("sqlalchemy.url"):
-            place, description = {"url": url}, f"the database {hide_passwords(url)}"
+            place = {"url": url}
+            description = f"the database {hide_passwords(url)}"
         elif (data_dir := config.get_main_option("data_dir")) and is_online and self.naming.native:
-            place, description = {"data_dir": data_dir}, f"the directory {data_dir}"
+            place = {"data_dir": data_dir}
+            description = f"the directory {data_dir}"
         else:
             return {}
         if self.writes and is_online:

@@ -105,7 +105,8 @@ class Link(Process):
             self._send_heartbeat(self._timeout)
 
     def _send_heartbeat(self, timeout: float) -> None:
-        self._timeout, self._beat_at = timeout, time.monotonic()
+        self._beat_at = time.monotonic()
+        self._timeout = timeout
         idle = STOP_TIME if self.has_timed_out else "inf"  # the end of a lifespan can wait for the handler that hangs
         self._send(Report.PATIENCE, timeout + BLOCKED_TIME if timeout else idle)
         if self._reason is not None:  # each time, because a line can get lost

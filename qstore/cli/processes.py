@@ -28,8 +28,11 @@ logger = logging.getLogger("qstore.worker")
 INTERVAL = 0.05
 """Seconds between two polls of the children."""
 
-SHORTEST_BACKOFF, LONGEST_BACKOFF = 0.5, 10
+SHORTEST_BACKOFF = 0.5
 """Seconds before a child is replaced. The backoff doubles while children end within `LONGEST_BACKOFF`."""
+
+LONGEST_BACKOFF = 10
+"""Seconds at which the backoff stops growing."""
 
 STARTS = 3
 """How many replacements in a row may fail to start. A deployment may be changing the application's files."""
@@ -157,7 +160,8 @@ class Slot:
 
     def _replace_later(self, child: Child, code: int) -> bool:
         """Schedule the replacement of a child that has ended. Return False if children keep failing to start."""
-        self.child, now = None, time.monotonic()
+        self.child = None
+        now = time.monotonic()
         # The lifespan of a replacement can fail for as long as another service is down.
         if child.has_started or (child.has_loaded and self._starts_left is not None):
             self._starts_left = STARTS
@@ -168,7 +172,8 @@ class Slot:
         if now - child.started_at > LONGEST_BACKOFF:
             self._backoff = SHORTEST_BACKOFF
         logger.warning("process %d %s; a new one starts in %g s", child.process.pid, _ending(code), self._backoff)
-        self._starts_at, self._backoff = now + self._backoff, min(2 * self._backoff, LONGEST_BACKOFF)
+        self._starts_at = now + self._backoff
+        self._backoff = min(2 * self._backoff, LONGEST_BACKOFF)
         return True
 
 

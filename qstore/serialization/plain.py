@@ -9,8 +9,11 @@ from qstore.common.scalars import plain_number
 from qstore.errors import InvalidInput, InvalidType, PayloadTooLarge, short_repr
 from qstore.serialization.losses import SURROGATE, Loss, has_surrogate, not_finite
 
-MOST_VALUES, MOST_BYTES = 1_000_000, 128 * 2**20
-"""The limits up to which an oversized value is measured exactly. More would take too much time or memory."""
+MOST_VALUES = 1_000_000
+"""An oversized value is measured exactly up to this number of nested values. More would take too much time."""
+
+MOST_BYTES = 128 * 2**20
+"""An oversized value is measured exactly up to this size. More would take too much memory."""
 
 _ENCODER = json.JSONEncoder(
     ensure_ascii=False, allow_nan=False, check_circular=False, separators=(",", ":"), default=plain_number

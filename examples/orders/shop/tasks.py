@@ -97,7 +97,8 @@ def record_balance(session: Session) -> None:
 @tasks.task(queue="reports", atomic=False, keep_result=3600, expires=600)
 def export_orders(session: Session) -> list[OrderShown]:
     """Return all orders. With `atomic=False`, this slow task does not hold the write lock."""
-    orders, message = session.scalars(select(Order).order_by(Order.id)).all(), current_message()
+    orders = session.scalars(select(Order).order_by(Order.id)).all()
+    message = current_message()
     exported: list[OrderShown] = []
     for order in orders:
         if message:

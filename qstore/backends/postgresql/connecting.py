@@ -11,8 +11,11 @@ from weakref import WeakSet
 
 from sqlalchemy import Dialect, Engine, event
 
-ONE_HOST, EACH_HOST = 30, 5
-"""The default connect timeouts in seconds: for a URL with one host, and for each of several hosts."""
+ONE_HOST = 30
+"""The default connect timeout in seconds, for a URL with one host."""
+
+EACH_HOST = 5
+"""The default connect timeout in seconds, for each host of a URL with several hosts."""
 
 _limited: WeakSet[Dialect] = WeakSet()
 

@@ -25,8 +25,11 @@ from qstore.backends.database.errors import ERRORS
 
 CHANNEL = "qstore"
 
-NOTIFY_INTERVAL, TRANSACTION_NOTIFY_INTERVAL = 0.01, 0.2
-"""Seconds between two notifications without the lock: after a commit of qstore, and in transactions of the caller."""
+NOTIFY_INTERVAL = 0.01
+"""Seconds between two notifications without the lock, after a commit of qstore."""
+
+TRANSACTION_NOTIFY_INTERVAL = 0.2
+"""Seconds between two notifications without the lock, in transactions of the caller."""
 
 CHECK_INTERVAL = 1.0
 """Seconds after which a process checks again whether another process listens."""

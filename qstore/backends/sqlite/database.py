@@ -65,7 +65,8 @@ class SQLiteDatabase(EngineDatabase):
                         raise
                     result = retry_while_busy(lambda: operation(transaction, *args))
             except BaseException:
-                failed, cursor = cursor, cursor.connection.cursor()  # as in `GroupCommit._write_now`
+                failed = cursor
+                cursor = failed.connection.cursor()  # as in `GroupCommit._write_now`
                 failed.close()
                 raise
             finally:

@@ -257,7 +257,8 @@ class GroupCommit:
             cursor.connection.rollback()
             # An unfinished statement would keep its snapshot. Replace the cursor before closing it: otherwise, another
             # exception could put a closed cursor into the pool.
-            failed, cursor = cursor, cursor.connection.cursor()
+            failed = cursor
+            cursor = failed.connection.cursor()
             failed.close()
             raise
         finally:

@@ -23,8 +23,11 @@ T = TypeVar("T")
 OLDEST_SQLITE = (3, 35, 0)
 """The oldest supported SQLite. It is the first with RETURNING."""
 
-TURSO, ASYNC_TURSO = "sqlite+qstore_turso", "sqlite+qstore_aioturso"
-"""The names under which SQLAlchemy knows qstore's dialects for turso."""
+TURSO = "sqlite+qstore_turso"
+"""The name under which SQLAlchemy knows qstore's sync dialect for turso."""
+
+ASYNC_TURSO = "sqlite+qstore_aioturso"
+"""The name under which SQLAlchemy knows qstore's async dialect for turso."""
 
 _TRY_NEXT_MODE = (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
 """SQLite's results if a file can perhaps be opened in another mode."""

@@ -20,8 +20,11 @@ from qstore.backends.database.watcher import Available, CountAvailable, Watcher
 from qstore.backends.sqlite.aiosqlite_calls import call_in_thread, plain_cursor
 from qstore.backends.sqlite.group_commit import GroupCommit, SQLiteTransaction
 
-SHORTEST_INTERVAL, LONGEST_INTERVAL = 0.001, 0.018
-"""Seconds between two polls: a tenth of the time since the last change, within these limits."""
+SHORTEST_INTERVAL = 0.001
+"""The fewest seconds between two polls. The interval is a tenth of the time since the last change."""
+
+LONGEST_INTERVAL = 0.018
+"""The most seconds between two polls."""
 
 
 LONGEST_FIRST_INTERVAL = 0.005
@@ -84,7 +87,8 @@ class FileWatcher(DataVersionWatcher):
         try:
             yield
         except sqlite3.Error:
-            failed, self._cursor = self._cursor, self._cursor.connection.cursor()  # as in `GroupCommit._write_now`
+            failed = self._cursor
+            self._cursor = failed.connection.cursor()  # as in `GroupCommit._write_now`
             failed.close()
             raise
         finally:

@@ -48,8 +48,11 @@ LARGE_LOG = 2 * max(CHECKPOINT.values())
 LITTLE_SPACE = 10_000_000
 """Bytes: with less space on the disk, `doctor` reports a problem."""
 
-READ_LOCKS, WRITE_LOCK = range(123, 128), range(120, 121)
-"""The bytes of the `-shm` file on which SQLite holds a lock during a read or write transaction."""
+READ_LOCKS = range(123, 128)
+"""The bytes of the `-shm` file on which SQLite holds a lock during a read transaction."""
+
+WRITE_LOCK = range(120, 121)
+"""The byte of the `-shm` file on which SQLite holds a lock during a write transaction."""
 
 WRITE_LOCK_WITHOUT_WAL = range(0x40000000, 0x40000002)
 """The bytes of the database file on which SQLite holds a lock during a write transaction without WAL."""
@@ -164,7 +167,8 @@ def _file_system(path: str) -> str | None:
                 point = point.replace("\\040", " ")
                 inside = os.path.realpath(path).startswith(point.rstrip("/") + "/")
                 if inside and len(point) >= longest:
-                    found, longest = kind, len(point)
+                    found = kind
+                    longest = len(point)
     except OSError:
         return None
     return found

@@ -12,11 +12,14 @@ from qstore.explore.rows.columns import Column, Kind, Rows, transposed
 
 SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
 
-MANY_COLUMNS, COLUMNS_PER_FIELD = 500, 10
-"""The fields get at most 500 columns, or 10 times as many as an average payload has fields, if that is more.
+MANY_COLUMNS = 500
+"""The most columns that the fields get, unless `COLUMNS_PER_FIELD` allows more.
 
 Each column has a cell in each row. Without a limit, objects with ids as keys would need memory for rows times rows.
 """
+
+COLUMNS_PER_FIELD = 10
+"""How many columns are allowed for each field of an average payload."""
 
 DEEPEST = 50
 """Objects that are nested more deeply stay in one column."""
