@@ -31,8 +31,9 @@ def use_stores(session: Session) -> Iterator[tuple[str, object]]:
     yield "only due messages", [each.payload for each in queue.receive(10)]
 
     kv = stores.localkv(session)
-    puts = [kv.put("leader", name, if_not_exists=True) for name in (b"a", b"b")]
-    yield "one conditional put wins", puts
+    first = kv.put("leader", b"a", if_not_exists=True)
+    second = kv.put("leader", b"b", if_not_exists=True)
+    yield "one conditional put wins", [first, second]
 
     query = select(stores.QueueMessage).order_by(stores.QueueMessage.id)
     yield "a model", {row.payload: row.state for row in session.scalars(query)}
