@@ -155,22 +155,28 @@ class ActivityWriter:
 
     def __init__(self, places: Iterable[StoreLocation], contents: Mapping[str, Content]) -> None:
         places = list(places)
-        queues = [place for place in places if contents[place.name].activity]
-        for queue in queues:
-            if (store := queue.activity()) is None or (contents[queue.name].calls and store.state().lacking):
-                migrate.upgrade(queue.bind, naming=queue.mount, stores=(ACTIVITY.name,))
+        _upgrade_activity_stores(places, contents)
         parts = activity_of(places)
         for name, part in parts.items():
             part.forget_calls(contents[name].last_id)
+
         self._parts = {name: part for name, part in parts.items() if contents[name].activity}
+        """The queues that get rows, by name."""
         self._stores = {name: (part.store.engine, part.store.naming) for name, part in self._parts.items()}
-        self._last_ids = {self._stores[name]: _lock(part) for name, part in self._parts.items()}
-        self._present = {
-            (name, kind.name): {kind.key(row): _attempts_in(row) for row in part.rows(kind)}
-            for name, part in self._parts.items()
-            for kind in part.tables
-        }
-        self._written: dict[tuple[str, str], set[int]] = {each: set() for each in self._present}
+        """What identifies the activity store of each queue. Several queues can share one."""
+        self._last_ids: dict[object, int] = {}
+        """The highest id of an attempt in each activity store."""
+        for name, part in self._parts.items():
+            self._last_ids[self._stores[name]] = _lock(part)
+
+        self._present: dict[tuple[str, str], dict[object, int]] = {}
+        """For each queue and table: the key of each row that the target has, and the attempts that the row counts."""
+        self._written: dict[tuple[str, str], set[int]] = {}
+        """For each queue and table: the hashes of the rows that were written, for `finish`."""
+        for name, part in self._parts.items():
+            for kind in part.tables:
+                self._present[name, kind.name] = {kind.key(row): _attempts_in(row) for row in part.rows(kind)}
+                self._written[name, kind.name] = set()
 
     def write(self, lines: Iterable[Line]) -> None:
         """Write lines of the activity store. InvalidInput if one of them cannot be stored."""
@@ -218,6 +224,17 @@ class ActivityWriter:
             if part.store.engine.name == "postgresql" and (last_id := self._last_ids[self._stores[name]]):
                 sequence = "pg_get_serial_sequence('{attempts}', 'id')"
                 _execute(part.store, f"SELECT setval({sequence}, greatest(nextval({sequence}) - 1, {last_id}))")
+
+
+def _upgrade_activity_stores(places: Iterable[StoreLocation], contents: Mapping[str, Content]) -> None:
+    """Create or upgrade each activity store that cannot take the rows of its queue."""
+    for place in places:
+        content = contents[place.name]
+        if not content.activity:
+            continue
+        store = place.activity()
+        if store is None or (content.calls and store.state().lacking):
+            migrate.upgrade(place.bind, naming=place.mount, stores=(ACTIVITY.name,))
 
 
 def _attempts_in(row: Mapping[str, Any]) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from qstore.calls.places import stored_name
@@ -19,39 +19,67 @@ MOST_LISTED = 20
 
 
 def with_blockers(reader: Reader, places: Sequence[StoreLocation], found: Explanation) -> Explanation:
-    """Return the explanation of a message with more sentences and data. Its state stays the same."""
+    """If a message is a call that waits for other calls, add these calls to its explanation. The state stays."""
     id = found.data.get("id", found.data.get("seq"))
-    if id is None or not ("waits_for" in found.data or (found.state == "behind" and is_call(reader, id))):
+    if id is None or not _is_waiting_call(reader, id, found):
         return found
     graph = WaitGraph(reader, places)
-    call = CallId(stored_name(reader.place), id)
     graph.follow([id])
-    ref = graph.ref(call)
-    blockers = [graph.ref(each) for each in graph.blockers.get(call, ())]
-    chain = [graph.ref(each) for each in graph.chain_to(graph.dead[0])] if graph.dead else []
-    cycle = [graph.ref(each) for each in next(graph.cycles(), [])]
-    sentences = [found.sentence]
+    call = CallId(stored_name(reader.place), id)
+    blockers = _refs(graph, graph.blockers.get(call, ()))
+    dead_chain = _refs(graph, graph.chain_to(graph.dead[0])) if graph.dead else []
+    cycle = _refs(graph, next(graph.cycles(), []))
+
+    sentences = _with_direct_blockers(found, graph, call, blockers)
     commands = [found.command]
-    if blockers and found.state != "behind" and found.data["waits_for"] != f"the call {some_refs(blockers)}":
-        sentences.append(f"Now it is held back by {some_refs(blockers)}.")
-    elif blockers and found.state == "behind" and "waits_for" in found.data:
-        sentences.insert(0, f"The call {ref} is behind {blockers[0]}, the head of its group.")
-    elif call in graph.blockers and not blockers and not graph.unread:
-        sentences.append("All its dependencies have ended since, and a worker has yet to wake it.")
-    if chain:
-        through = f" through {some_refs(chain[:-1])}" if chain[1:] else ""
-        sentences.append(f"The call {chain[-1]} is dead, and holds back {ref}{through}: retry or cancel the dead call.")
-        commands.append(f"calls PLACE {chain[-1]}")
+    if dead_chain:
+        sentences.append(_describe_dead_chain(dead_chain, graph.ref(call)))
+        commands.append(f"calls PLACE {dead_chain[-1]}")
     if cycle:
         sentences.append(f"The {describe_cycle(cycle)}: {ADVICE}.")
-    if graph.unread and not (chain or cycle):
-        sentences.append(f"The chain was followed only up to {graph.ref(graph.unread[0])}.")
-        commands.append(f"explain PLACE --ref {graph.ref(graph.unread[0])}")
+    has_found_cause = bool(dead_chain or cycle)
+    if graph.unread and not has_found_cause:
+        last = graph.ref(graph.unread[0])
+        sentences.append(f"The chain was followed only up to {last}.")
+        commands.append(f"explain PLACE --ref {last}")
+
     data: dict[str, Any] = {
+        **found.data,
         "blocked_by": blockers[:MOST_LISTED],
         "blocked_by_count": len(blockers),
-        "dead_chain": chain,
+        "dead_chain": dead_chain,
         "cycle": cycle,
         "signal": graph.signals.get(call),
     }
-    return Explanation(found.state, " ".join(sentences), {**found.data, **data}, "\n".join(filter(None, commands)))
+    return Explanation(found.state, " ".join(sentences), data, "\n".join(filter(None, commands)))
+
+
+def _is_waiting_call(reader: Reader, id: int, found: Explanation) -> bool:
+    """Whether a message is a parked call, or a call behind the head of its group."""
+    if "waits_for" in found.data:
+        return True
+    return found.state == "behind" and is_call(reader, id)
+
+
+def _refs(graph: WaitGraph, calls: Iterable[CallId]) -> list[str]:
+    return [graph.ref(call) for call in calls]
+
+
+def _with_direct_blockers(found: Explanation, graph: WaitGraph, call: CallId, blockers: list[str]) -> list[str]:
+    """Return the sentence of an explanation, and one about the call's blockers if that says something new."""
+    if not blockers:
+        if call in graph.blockers and not graph.unread:
+            return [found.sentence, "All its dependencies have ended since, and a worker has yet to wake it."]
+    elif found.state == "behind":
+        if "waits_for" in found.data:
+            return [f"The call {graph.ref(call)} is behind {blockers[0]}, the head of its group.", found.sentence]
+    elif found.data["waits_for"] != f"the call {some_refs(blockers)}":
+        return [found.sentence, f"Now it is held back by {some_refs(blockers)}."]
+    return [found.sentence]
+
+
+def _describe_dead_chain(chain: list[str], ref: str) -> str:
+    """Say that the last call of a chain of dependencies is dead, and holds back the call `ref`."""
+    *between, dead = chain
+    through = f" through {some_refs(between)}" if between else ""
+    return f"The call {dead} is dead, and holds back {ref}{through}: retry or cancel the dead call."
