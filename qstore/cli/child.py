@@ -42,8 +42,8 @@ class Report(StrEnum):
     """The child's worker has entered its lifespans."""
     CANNOT_START = auto()
     """The child's worker cannot run, although the application has been loaded."""
-    PATIENCE = auto()
-    """A heartbeat. The value is the seconds without a further report after which the parent kills the child."""
+    HEARTBEAT = auto()
+    """The child is alive. The value is the seconds without a further report after which the parent kills the child."""
     RETIRING = auto()
     """The child claims no more messages. The value is the `Reason`."""
 
@@ -108,7 +108,7 @@ class Link(Process):
         self._beat_at = time.monotonic()
         self._timeout = timeout
         idle = STOP_TIME if self.has_timed_out else "inf"  # the end of a lifespan can wait for the handler that hangs
-        self._send(Report.PATIENCE, timeout + BLOCKED_TIME if timeout else idle)
+        self._send(Report.HEARTBEAT, timeout + BLOCKED_TIME if timeout else idle)
         if self._reason is not None:  # each time, because a line can get lost
             self._send(Report.RETIRING, self._reason)
 

@@ -65,7 +65,7 @@ class Child:
                 *lines, self._unread = (self._unread + received).split(b"\n")
                 self._reports.update(line.decode().partition(" ")[::2] for line in lines)
                 self._heard_at = now
-        if code is None and now > self._heard_at + float(self._reports.get(Report.PATIENCE, "inf")):
+        if code is None and now > self._heard_at + float(self._reports.get(Report.HEARTBEAT, "inf")):
             logger.error("process %d is blocked beyond the timeout of a handler, and is killed", self.process.pid)
             self._reports.setdefault(Report.RETIRING, "timeout")
             self.close()

@@ -7,8 +7,8 @@ import threading
 from time import monotonic
 
 from qstore.backends.database.errors import hide_passwords, in_one_line
+from qstore.dashboard.request_context import Checkup
 from qstore.dashboard.source import Source
-from qstore.dashboard.visit import Checkup
 from qstore.explore.doctor import examine
 from qstore.explore.rules.records import Problem
 

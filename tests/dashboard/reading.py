@@ -13,7 +13,7 @@ import qstore
 from qstore import dashboard
 from qstore.activity.records import Attempt
 from qstore.dashboard.pages import PAGES
-from qstore.dashboard.visit import Checkup, Visit
+from qstore.dashboard.request_context import Checkup, RequestContext
 from qstore.explore import open_view
 
 
@@ -76,7 +76,7 @@ class Shop:
     def overview(self, findings, show_payloads=True):
         checkup = None if findings is None else Checkup(findings, 12)
         with open_view(self.engine) as view:
-            return Html(PAGES[""](Visit(view, {}, True, show_payloads, checkup, "my shop.sqlite")))
+            return Html(PAGES[""](RequestContext(view, {}, True, show_payloads, checkup, "my shop.sqlite")))
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from sqlalchemy.orm import sessionmaker
 import qstore
 from qstore import Limit, steps
 from qstore.dashboard.pages import PAGES
-from qstore.dashboard.visit import Checkup, Visit
+from qstore.dashboard.request_context import Checkup, RequestContext
 from qstore.explore.doctor import examine
 from tests.dashboard.reading import Html, Shop, browsing
 
@@ -150,7 +150,7 @@ def test_doctor_hints_at_a_limit_after_an_hour_also_if_the_call_was_parked_again
     assert finding.severity == "hint"
     assert "the limit 'each' holds back 1 call, and default:2 has waited for" in str(finding)
     with qstore.open_view(shop.engine) as view:
-        visit = Visit(view, {}, True, True, Checkup(examine(shop.engine), 0), "shop")
+        visit = RequestContext(view, {}, True, True, Checkup(examine(shop.engine), 0), "shop")
         assert Html(PAGES[""](visit)).link("See the limits") == "limits"
         shop.tasks.cancel_all(shop.engine, queue="default")
         assert Html(PAGES[""](visit)).link("See the limits") is None

@@ -17,17 +17,17 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from qstore import InvalidType, LocalQueueRepository, migrate, mount
 from qstore.dashboard import checkup, pages
-from qstore.dashboard.visit import Visit
+from qstore.dashboard.request_context import RequestContext
 from tests.dashboard.calling import SAME_ORIGIN, add, call, call_asgi, contents, text_of
 from tests.databases import empty_database
 
 
 @pytest.fixture
-def visits(monkeypatch: pytest.MonkeyPatch) -> list[Visit]:
+def visits(monkeypatch: pytest.MonkeyPatch) -> list[RequestContext]:
     """What the overview has got."""
     seen, overview = [], pages.PAGES[""]
 
-    def recording(visit: Visit) -> str:
+    def recording(visit: RequestContext) -> str:
         seen.append(visit)
         return overview(visit)
 
@@ -85,7 +85,7 @@ def test_the_dashboard_recovers_after_an_outage_and_shows_no_password(engine: En
     ],
 )
 def test_an_async_engine_is_used_outside_of_the_applications_loop(
-    create: Any, tmp_path: Path, visits: list[Visit], driver: str
+    create: Any, tmp_path: Path, visits: list[RequestContext], driver: str
 ) -> None:
     async def browse(sync: Engine) -> None:
         engine, threads = create_async_engine(sync.url.set(drivername=driver)), set()
@@ -125,7 +125,7 @@ def test_a_session_and_a_database_in_memory_are_refused(create: Any) -> None:
 
 @pytest.mark.usefixtures("queue")
 def test_doctor_runs_in_the_background_once_a_minute_and_its_failure_is_a_finding(
-    create: Any, visits: list[Visit], monkeypatch: pytest.MonkeyPatch
+    create: Any, visits: list[RequestContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     may_end, runs, now = threading.Event(), [], 0.0
 

@@ -29,7 +29,7 @@ except ImportError:  # Windows, which the turso backend does not support
 IN_USE = "a file in use with turso"
 """`FormatError.found` if a file cannot be opened with SQLite because it is open with turso."""
 
-PATIENCE = 1.0
+OPEN_LOCK_TIMEOUT = 1.0
 """Seconds to wait until the other backend closes the file. It may have opened the file only for a short read."""
 
 RETRY_INTERVAL = 0.002
@@ -89,7 +89,7 @@ def _os_errors_as_format_error(path: str, sentence: str) -> Iterator[None]:
 
 
 @contextmanager
-def sqlite_open_lock(path: str, patience: float = PATIENCE) -> Iterator[None]:
+def sqlite_open_lock(path: str, timeout: float = OPEN_LOCK_TIMEOUT) -> Iterator[None]:
     """Keep turso from opening a file. Inside, open it with SQLite and run the first statement.
 
     FormatError if a process has the file open with turso. StoreBusy if the lock file stays locked for another reason.
@@ -108,7 +108,7 @@ def sqlite_open_lock(path: str, patience: float = PATIENCE) -> Iterator[None]:
         while (file >= 0 and not _try_lock(file, fcntl.LOCK_EX)) or is_open_in_turso(path):
             # A process has the file open with turso, or is opening it with SQLite or turso.
             waited = time.monotonic() - began
-            if waited > patience and is_open_in_turso(path):
+            if waited > timeout and is_open_in_turso(path):
                 raise FormatError(
                     "a process has the file open with turso, so it cannot be opened with SQLite at the same time. Close"
                     " it in turso first, or open it with turso here, too: backend='turso', or the URL sqlite+turso:///",
@@ -198,7 +198,7 @@ def _prepare(path: str) -> None:
     each process that opens it with turso would create its own database.
     """
     _refuse_journal(path)
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + OPEN_LOCK_TIMEOUT
     while True:
         with (
             translating_errors(path),

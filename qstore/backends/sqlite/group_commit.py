@@ -123,7 +123,7 @@ class SQLiteTransaction(Transaction):
         self._sql = context.sql
 
     @override
-    def for_guest(self, context: StoreContext, *, is_optional: bool = False) -> Transaction:
+    def for_joined_store(self, context: StoreContext, *, is_optional: bool = False) -> Transaction:
         return SQLiteTransaction(self._cursor, context)
 
     @override

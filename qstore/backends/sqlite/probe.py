@@ -14,7 +14,7 @@ from sqlalchemy import URL, Connection, StaticPool, create_engine
 from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.database.errors import BUSY_TIMEOUT, primary_code, translating_errors, translating_probe_errors
-from qstore.backends.sqlite.file_lock import PATIENCE, sqlite_open_lock, uri
+from qstore.backends.sqlite.file_lock import OPEN_LOCK_TIMEOUT, sqlite_open_lock, uri
 from qstore.backends.sqlite.fork import short_connection
 from qstore.errors import FormatError
 
@@ -66,16 +66,16 @@ def refuse_other_files(path: str) -> None:
         )
 
 
-def probe(path: str, inspect: Callable[[Connection], T], *, patience: float = PATIENCE) -> T | None:
+def probe(path: str, inspect: Callable[[Connection], T], *, timeout: float = OPEN_LOCK_TIMEOUT) -> T | None:
     """Return what `inspect` finds in a file; None if there is no file. FormatError if it is not a database.
 
-    `patience`: how many seconds to wait if the file is open in turso.
+    `timeout`: how many seconds to wait if the file is open in turso.
     """
     check_version(lambda: path)
     refuse_other_files(path)
     if not os.path.exists(path):
         return None
-    with sqlite_open_lock(path, patience=patience), short_connection(path):
+    with sqlite_open_lock(path, timeout=timeout), short_connection(path):
         return _probe(path, inspect)
 
 

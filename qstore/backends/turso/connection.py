@@ -144,11 +144,11 @@ class SharedConnection:
         self._statements.run(f"PRAGMA user_version = {version}")
         self._has_failed_commit = False
 
-    def acquire(self, user: object, patience: float) -> None:
-        """Wait until the connection is free, and reserve it. Raises SQLITE_BUSY after `patience` seconds."""
+    def acquire(self, user: object, timeout: float) -> None:
+        """Wait until the connection is free, and reserve it. Raises SQLITE_BUSY after `timeout` seconds."""
         self.check()
         with self._free:
-            if not self._free.wait_for(lambda: self._owner in (None, user), patience):
+            if not self._free.wait_for(lambda: self._owner in (None, user), timeout):
                 raise busy_error()
             self._owner = user
 

@@ -59,7 +59,7 @@ def probe_shared(path: str, inspect: Callable[[SQLAlchemyConnection], T]) -> T |
             with translating_errors(path), view(path).connect() as connection:
                 return inspect(connection)
         try:
-            return probe(path, inspect, patience=0)
+            return probe(path, inspect, timeout=0)
         except FormatError as error:
             if error.found != IN_USE or time.monotonic() > deadline:  # a process is opening it with turso now
                 raise

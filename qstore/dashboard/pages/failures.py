@@ -8,72 +8,74 @@ from typing import Any
 from qstore.dashboard.pages.arguments import after_id, chosen_queue, given_filters
 from qstore.dashboard.reasons import dead_filters, exactly, part_in, shared_parts, with_similar
 from qstore.dashboard.rendering import allowed, render
-from qstore.dashboard.visit import Visit
+from qstore.dashboard.request_context import RequestContext
 from qstore.explore.browse import Matches, Page
 
 
-def failures(visit: Visit) -> str:
+def failures(context: RequestContext) -> str:
     """Show the failed attempts, the newest first. Without a search, the frequent errors come before them."""
-    view = visit.view
-    args = visit.args
-    queue = chosen_queue(visit).name if "queue" in args else None
+    view = context.view
+    args = context.args
+    queue = chosen_queue(context).name if "queue" in args else None
     is_search = any(name in args for name in ("kind", "error", "before"))
     page = view.browse.failures(queue=queue, kind=args.get("kind"), error=args.get("error"), before=args.get("before"))
     return render(
         "failures.html",
-        visit,
+        context,
         "failures",
         page=page,
-        dead_reason=_dead_reason(visit, page) if "error" in args else None,
-        errors=[] if is_search else [with_search(visit, each) for each in view.browse.errors(queue)],
+        dead_reason=_dead_reason(context, page) if "error" in args else None,
+        errors=[] if is_search else [with_search(context, each) for each in view.browse.errors(queue)],
         has_activity=bool(view.activity.sources(queue)),
     )
 
 
-def dead_letters(visit: Visit) -> str:
+def dead_letters(context: RequestContext) -> str:
     """Show the dead letters of each queue by their error. If they are all in one queue, also list them."""
-    browse = visit.view.browse
-    queues = [chosen_queue(visit).name] if "queue" in visit.args else visit.view.queues
-    filters = {queue: dead_filters(browse, queue, visit.args) for queue in queues}
+    browse = context.view.browse
+    queues = [chosen_queue(context).name] if "queue" in context.args else context.view.queues
+    filters = {queue: dead_filters(browse, queue, context.args) for queue in queues}
     matches = {queue: browse.dead_matches(queue, **filters[queue]) for queue in queues}
     matches = {queue: found for queue, found in matches.items() if found.count or found.stopped}
     listed = next(iter(matches)) if len(matches) == 1 else None
     return render(
         "dead_letters.html",
-        visit,
+        context,
         "dead-letters",
-        filters=given_filters(visit),
+        filters=given_filters(context),
         matches=matches,
-        groups={queue: _groups(visit, queue, filters[queue], found) for queue, found in matches.items()},
+        groups={queue: _groups(context, queue, filters[queue], found) for queue, found in matches.items()},
         listed=listed,
-        page=browse.dead_letters(listed, **filters[listed], after=after_id(visit)) if listed else None,
+        page=browse.dead_letters(listed, **filters[listed], after=after_id(context)) if listed else None,
     )
 
 
-def with_search(visit: Visit, error: dict[str, Any]) -> dict[str, Any]:
+def with_search(context: RequestContext, error: dict[str, Any]) -> dict[str, Any]:
     """Return a group of similar errors with the key `search`: the text that finds its failures."""
-    return error | {"search": next(shared_parts(allowed(visit, error["pattern"])), "")}
+    return error | {"search": next(shared_parts(allowed(context, error["pattern"])), "")}
 
 
-def _dead_reason(visit: Visit, page: Page) -> str | None:
+def _dead_reason(context: RequestContext, page: Page) -> str | None:
     """Return the search text for the dead letters that belong to the failures on a page. None if there are none."""
     ended = [row for row in page.rows if row["outcome"] == "dead-lettered"]
     # A search can exceed the budget of 12 statements: two for each queue, and two for each row that was redriven.
     for row in ended[:5]:
-        message = visit.view.browse.message(row["queue"], row["message_id"])
+        message = context.view.browse.message(row["queue"], row["message_id"])
         if message and message["reason"]:
-            return part_in(allowed(visit, message["reason"]), visit.args["error"])
-    return visit.args["error"] if ended[5:] else None
+            return part_in(allowed(context, message["reason"]), context.args["error"])
+    return context.args["error"] if ended[5:] else None
 
 
-def _groups(visit: Visit, queue: str, filters: dict[str, Any], found: Matches) -> list[dict[str, Any]]:
+def _groups(context: RequestContext, queue: str, filters: dict[str, Any], found: Matches) -> list[dict[str, Any]]:
     """Return the rows of the error table, each with its `filters`. Similar errors are merged, except in a search."""
     groups = found.reasons
-    if "reason" not in filters and "after" not in visit.args:
-        groups = with_similar(visit.view.browse, queue, filters, found, partial(allowed, visit))
+    if "reason" not in filters and "after" not in context.args:
+        groups = with_similar(context.view.browse, queue, filters, found, partial(allowed, context))
     rows = []
     for group in groups:
         reason = group["reason"] or ""
-        own = exactly(reason, is_hidden=allowed(visit, reason) != reason)
-        rows.append(group | {"filters": given_filters(visit) | ({"reason": group["part"]} if "part" in group else own)})
+        own = exactly(reason, is_hidden=allowed(context, reason) != reason)
+        rows.append(
+            group | {"filters": given_filters(context) | ({"reason": group["part"]} if "part" in group else own)}
+        )
     return rows

@@ -9,19 +9,19 @@ from datetime import datetime
 from qstore.backends.database.errors import display_name
 from qstore.dashboard.pages.status import Status, read_statuses
 from qstore.dashboard.rendering import render, url
-from qstore.dashboard.visit import Visit
+from qstore.dashboard.request_context import RequestContext
 from qstore.explore.rules import quick_problems
 from qstore.explore.rules.records import Facts, Problem
 
 
-def overview(visit: Visit) -> str:
+def overview(context: RequestContext) -> str:
     """Show what needs attention, and then the queues."""
-    now = visit.view.browse.now()
-    statuses = read_statuses(visit.view, now)
-    concerns = find_concerns(visit, statuses, now)
+    now = context.view.browse.now()
+    statuses = read_statuses(context.view, now)
+    concerns = find_concerns(context, statuses, now)
     return render(
         "overview.html",
-        visit,
+        context,
         "",
         now=now,
         statuses=statuses,
@@ -43,24 +43,24 @@ class Concern:
     is_hint: bool = False
 
 
-def find_concerns(visit: Visit, statuses: list[Status], now: datetime) -> list[Concern]:
+def find_concerns(context: RequestContext, statuses: list[Status], now: datetime) -> list[Concern]:
     """Return the problems and hints of all queues, and then those of other stores and of the databases."""
-    earlier = visit.checkup.findings if visit.checkup else []
+    earlier = context.checkup.findings if context.checkup else []
     concerns: list[Concern] = []
     for status in statuses:
         if status.counts.error:
             concerns.append(Concern(status.name, "The queue cannot be read:", quote=status.counts.error))
             continue
-        facts = _facts(visit, status, now)
-        held = [each for each in earlier if each.queue == status.name and _holds(visit, each, facts)]
+        facts = _facts(context, status, now)
+        held = [each for each in earlier if each.queue == status.name and _holds(context, each, facts)]
         concerns += [_in_words(each, status.name) for each in quick_problems(facts) + held]
-    names = {str(place): place.name for place in visit.view.places}
-    for engine in {place.engine for place in visit.view.places}:
+    names = {str(place): place.name for place in context.view.places}
+    for engine in {place.engine for place in context.view.places}:
         names[display_name(engine)] = os.path.basename(engine.url.database or "database")
     return concerns + [_in_words(each, names.get(each.subject, each.subject)) for each in earlier if not each.queue]
 
 
-def _facts(visit: Visit, status: Status, now: datetime) -> Facts:
+def _facts(context: RequestContext, status: Status, now: datetime) -> Facts:
     return Facts(
         place=status.place,
         now=now,
@@ -72,18 +72,18 @@ def _facts(visit: Visit, status: Status, now: datetime) -> Facts:
         failed=status.hour.failed,
         errors=status.errors,
         failing_minutes=[each.start for each in status.hour.minutes if each.failed],
-        has_dead_calls=visit.has_calls(status.name),
+        has_dead_calls=context.has_calls(status.name),
     )
 
 
-def _holds(visit: Visit, problem: Problem, facts: Facts) -> bool:
+def _holds(context: RequestContext, problem: Problem, facts: Facts) -> bool:
     """Whether a problem from `doctor`, which can be a minute old, is still true according to the current facts."""
     if not problem.holds(facts):
         return False
     if problem.is_hint or problem.message_id is None:
         return True
     # This costs a statement, but a problem must disappear as soon as an operator has deleted its message.
-    return visit.view.browse.message(problem.queue, problem.message_id) is not None
+    return context.view.browse.message(problem.queue, problem.message_id) is not None
 
 
 def _in_words(problem: Problem, subject: str) -> Concern:

@@ -8,25 +8,25 @@ from qstore.dashboard.pages.arguments import after_id, chosen_queue
 from qstore.dashboard.pages.payloads import indented
 from qstore.dashboard.pages.status import read_statuses
 from qstore.dashboard.rendering import render
-from qstore.dashboard.visit import Visit
+from qstore.dashboard.request_context import RequestContext
 from qstore.explore.rows import states
 
 MOST_ATTEMPTS = 20
 
 
-def queue(visit: Visit) -> str:
+def queue(context: RequestContext) -> str:
     """Show the counts of a queue, its last hour and its messages."""
-    view = visit.view
-    args = visit.args
-    place = chosen_queue(visit, "name")
+    view = context.view
+    args = context.args
+    place = chosen_queue(context, "name")
     now = view.browse.now()
     group = args.get("group")
     page = view.browse.messages(
-        place.name, state=args.get("state"), kind=args.get("kind"), group_id=group, after=after_id(visit)
+        place.name, state=args.get("state"), kind=args.get("kind"), group_id=group, after=after_id(context)
     )
     return render(
         "queue.html",
-        visit,
+        context,
         "queue",
         now=now,
         status=read_statuses(view, now, place.name)[0],
@@ -38,9 +38,9 @@ def queue(visit: Visit) -> str:
     )
 
 
-def about_message(visit: Visit, queue: str, id: int, *, has_left: bool = False) -> dict[str, Any]:
+def about_message(context: RequestContext, queue: str, id: int, *, has_left: bool = False) -> dict[str, Any]:
     """Read a message, its explanation and its attempts, for a template. `has_left`: the message no longer exists."""
-    view = visit.view
+    view = context.view
     found = None
     explanation = None
     if not has_left:
@@ -52,7 +52,7 @@ def about_message(visit: Visit, queue: str, id: int, *, has_left: bool = False) 
         "queue": queue,
         "id": id,
         "message": found,
-        "payload": indented(found["payload"]) if found and visit.show_payloads else None,
+        "payload": indented(found["payload"]) if found and context.show_payloads else None,
         "explanation": explanation,
         "attempts": attempts[:MOST_ATTEMPTS],
         "has_more_attempts": len(attempts) > MOST_ATTEMPTS,

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from qstore.common.validation import check_text
 from qstore.dashboard.rendering import render
-from qstore.dashboard.visit import Visit
+from qstore.dashboard.request_context import RequestContext
 from qstore.explore.activity.signals import awaited_signals, kept_signals
 from qstore.explore.charts.task_figures import records_calls
 
 MOST_SIGNALS = 50
 
 
-def signals(visit: Visit) -> str:
+def signals(context: RequestContext) -> str:
     """List the signals that calls wait for, and those that have come and are kept."""
-    search = check_text("search", text) if (text := visit.args.get("search", "").strip()) else None
-    sources = visit.view.activity.sources(None) if visit.task_queues else []
+    search = check_text("search", text) if (text := context.args.get("search", "").strip()) else None
+    sources = context.view.activity.sources(None) if context.task_queues else []
     with_signals = list(filter(records_calls, sources))
     return render(
         "signals.html",
-        visit,
+        context,
         "signals",
         has_signals=bool(with_signals),
         awaited=awaited_signals(with_signals, search, MOST_SIGNALS + 1),

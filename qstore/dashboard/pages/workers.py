@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 from qstore.dashboard.rendering import render
-from qstore.dashboard.visit import Visit
+from qstore.dashboard.request_context import RequestContext
 
 MOST_ENDED = 50
 """The number of stopped and lost workers that the page lists."""
 
 
-def workers(visit: Visit) -> str:
+def workers(context: RequestContext) -> str:
     """Show the living workers, and then those that were seen last."""
-    view = visit.view
+    view = context.view
     found = view.activity.workers()
     alive = [each for each in found if each["is_alive"]]
     ended = sorted((each for each in found if not each["is_alive"]), key=lambda each: each["seen_at"], reverse=True)
     served = {name for each in alive for name in each["queues"]}
     return render(
         "workers.html",
-        visit,
+        context,
         "workers",
         workers=alive + ended[:MOST_ENDED],
         left_out=len(ended[MOST_ENDED:]),

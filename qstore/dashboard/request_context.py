@@ -31,8 +31,8 @@ class Words(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Visit:
-    """One request for a page."""
+class RequestContext:
+    """What a page function knows about its request."""
 
     view: View
     args: Mapping[str, str]
