@@ -1,4 +1,7 @@
-"""The operations of the key-value store. The modules `sqlite` and `postgresql` implement these functions."""
+"""The operations of the key-value store. The modules `sqlite` and `postgresql` implement these functions.
+
+Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
+"""
 
 from __future__ import annotations
 

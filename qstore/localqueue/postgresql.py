@@ -1,5 +1,7 @@
 """The operations of the queue on PostgreSQL. Receivers work in parallel and skip messages that another one has locked.
 
+Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
+
 Times are epoch milliseconds of the server's clock. The column `ready` is false after a delivery, until a nack or
 RELEASE_EXPIRED makes the message available again.
 """

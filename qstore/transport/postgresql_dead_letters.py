@@ -1,4 +1,7 @@
-"""The SQL statements for dead letters on PostgreSQL."""
+"""The SQL statements for dead letters on PostgreSQL.
+
+Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
+"""
 
 from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_NOW, Statement, is_chosen
 from qstore.transport.postgresql_leases import HAS_LEASE

@@ -1,5 +1,7 @@
 """Deletes the rows of groups without messages, and adds missing ones, on PostgreSQL.
 
+Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
+
 An ack never deletes its group. So a group keeps its row, and with it its turn: its position in the round robin of
 claims. `tidy` deletes the row once the turn makes no difference, because no waiting group was claimed earlier, or
 because ten minutes have passed. `tidy` also finds messages that another program has inserted, and groups that another
