@@ -1,6 +1,7 @@
 """The lock of a limit's key on PostgreSQL. A frozen worker can hold it, and must hold back only the calls of this key.
 
-Workers queue at the lock, so a transaction waits briefly. After a wait in vain, this process only tries the lock.
+Workers queue at the lock, so a transaction waits briefly. After a lock timeout, this process only tries the lock for a
+while, and does not wait for it.
 """
 
 from __future__ import annotations
@@ -19,15 +20,24 @@ from qstore.worker.logs import log
 Ts = TypeVarTuple("Ts")
 R = TypeVar("R")
 
-WAIT, WARN_AFTER, NO_WAIT_FOR = 1.0, 5.0, 2 * IDLE_TIMEOUT
-"""Seconds of a wait. After a wait in vain, the seconds until a warning, and until the next wait."""
+WAIT = 1.0
+"""Seconds for which a transaction waits for the lock."""
+
+WARN_AFTER = 5.0
+"""Seconds after a lock timeout until a warning, if the key is still locked."""
+
+NO_WAIT_FOR = 2 * IDLE_TIMEOUT
+"""Seconds after a lock timeout until this process waits for the lock again."""
 
 _KEY = "CAST(:key AS text), CAST(CAST('{starts}' AS regclass) AS bigint)"
 _LOCK = f"<lock key {_KEY}>"
 _TRY_LOCK = f"<try key {_KEY}>"
 
 _timed_out_at: dict[str, float] = {}
-_not_logged: dict[str, bool] = {}
+"""The time of the last lock timeout of each key that this process has not locked since."""
+
+_needs_warning: dict[str, bool] = {}
+"""The keys whose lock timeout has not been logged. `pop` lets only one thread log it."""
 
 
 class LimitLocks(Table):
@@ -41,16 +51,17 @@ class LimitLocks(Table):
         """
         if not self._sql[_LOCK].text:  # the write lock is enough
             return True
-        if (seconds := monotonic() - _timed_out_at.get(key, -math.inf)) >= NO_WAIT_FOR:
-            if not self._wait(key, only_if, binds):
-                return False
-        elif not self._returning(_TRY_LOCK, key=key)[0][0]:
-            if seconds >= WARN_AFTER and _not_logged.pop(key, False):
-                text = "calls are held back: another worker has locked their limit %s for %.0f s, and may be frozen"
-                log(logging.WARNING, text, short_repr(key.partition("=")[0].rstrip(":")), WAIT + seconds)
+        since_timeout = monotonic() - _timed_out_at.get(key, -math.inf)
+        if since_timeout >= NO_WAIT_FOR:
+            has_lock = self._wait(key, only_if, binds)
+        else:
+            has_lock = self._returning(_TRY_LOCK, key=key)[0][0]
+            if not has_lock and since_timeout >= WARN_AFTER:
+                _warn_once(key, WAIT + since_timeout)
+        if not has_lock:
             return False
         _timed_out_at.pop(key, None)
-        _not_logged.pop(key, None)
+        _needs_warning.pop(key, None)
         return True
 
     def _wait(self, key: str, only_if: str, binds: dict[str, Any]) -> bool:
@@ -59,8 +70,16 @@ class LimitLocks(Table):
         except Exception as error:
             if is_lock_timeout(error):
                 _timed_out_at[key] = monotonic()
-                _not_logged[key] = True
+                _needs_warning[key] = True
             raise
+
+
+def _warn_once(key: str, locked_for: float) -> None:
+    needs_warning = _needs_warning.pop(key, False)
+    if needs_warning:
+        limit = key.partition("=")[0].rstrip(":")
+        text = "calls are held back: another worker has locked their limit %s for %.0f s, and may be frozen"
+        log(logging.WARNING, text, short_repr(limit), locked_for)
 
 
 def despite_locked_limit(transaction: Callable[[*Ts], R], *args: *Ts) -> R:

@@ -1,0 +1,329 @@
+"""The table `starts`, in which concurrency limits and rate limits count the calls of each key.
+
+A row stays while its call runs, and while a rate limit counts it. `limits.py` decides which calls get a row.
+
+A running call occupies one *slot* of a concurrency limit, and its row then has `has_place` set. A slot is *lost* if no
+worker has a lease on its message any more, for example after a crash.
+
+A call *resumes* when it continues after a sleep, a wait or a shutdown. It then needs a slot, but a rate limit does not
+count it as a start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from qstore.calls.limit_keys import lock_order
+from qstore.calls.parking import HAS_DEPENDENCIES, IS_ASLEEP
+from qstore.calls.steps.undos import UNDOS
+from qstore.calls.stored import CallId
+from qstore.calls.stores import OF_CALL, OF_CALLS, Table
+from qstore.queues import states
+from qstore.queues.internals import internals
+
+MOST = 1_000_000
+"""The highest number in a limit."""
+
+TOKEN_LENGTH = 32
+"""The characters of `starts.token` that identify a delivery. The JSON of the limit's `Rule` follows, for views."""
+
+RESERVED_FOR = 30
+"""Seconds for which a woken call stays ahead of newer calls. Its queue can be paused, or have no worker."""
+
+RESUMING = "+"
+"""The prefix of `parked.key` for a call that resumes, so that an index finds it behind any number of new calls."""
+
+_KEY = "key = CAST(:key AS text)"
+
+_ADD = """
+    INSERT INTO {starts} (key, token, queue, message_id, has_place, started_at, kept_until)
+    SELECT CAST(:key AS text), CAST(:token AS text), CAST(:queue AS text), CAST(:id AS bigint),
+           CAST(:has_place AS boolean), t.now, t.now + CAST(:period AS double precision)
+      FROM (SELECT CASE WHEN CAST(:resumes AS boolean) THEN 0 ELSE <now> END AS now) AS t"""
+
+_RECENT = f"SELECT count(*) FROM {{starts}} WHERE {_KEY} AND started_at > <now> - CAST(:period AS double precision)"
+
+_SLOT = "key, token, queue, message_id"
+_SLOTS = "FROM {starts} WHERE has_place = TRUE"
+
+# For EXISTS, PostgreSQL could read the whole backlog of another key. With the order, it reads one entry of the index.
+_ANY_WAITS = " OR ".join(
+    f"""coalesce((SELECT key FROM {{parked}} WHERE reason = 'limit' AND key >= {key} ORDER BY key LIMIT 1), '')
+        = {key}"""
+    for key in ("CAST(:key AS text)", "CAST(:resuming_key AS text)")
+)
+
+IS_NEW = f"""(SELECT 1 FROM {{parked}} WHERE {OF_CALL}) IS NULL
+    AND (SELECT 1 FROM {{steps}} WHERE {OF_CALL} AND name = '{UNDOS.name}') IS NULL"""
+"""The condition that a call was not parked, and has no undos. Such a call does not resume."""
+
+_ADD_IF_NONE_WAITS = f"{_ADD} WHERE {IS_NEW} AND NOT ({_ANY_WAITS})"
+
+_AND_BELOW_AT_ONCE = f"""
+    AND (SELECT count(*) < CAST(:at_once AS bigint) AND count(CASE WHEN {OF_CALL} THEN 1 END) = 0
+           {_SLOTS} AND {_KEY})"""
+
+_AND_BELOW_RATE = f"""
+    AND (SELECT count(*) FROM {{starts}} WHERE {_KEY} AND started_at > t.now - CAST(:period AS double precision))
+        < CAST(:rate AS bigint)"""
+
+_ROW_OF_SLOT = f"SELECT <row id> FROM {{starts}} WHERE {_KEY} AND token = CAST(:token AS text)"
+
+_DELETE_SLOT = f"""
+    DELETE FROM {{starts}} WHERE <row id> <in> ({_ROW_OF_SLOT} AND kept_until <= started_at <skip locked>)
+    RETURNING {_ANY_WAITS}"""
+
+_KEEP_ONLY_START = f"""
+    UPDATE {{starts}} SET has_place = FALSE WHERE <row id> <in> ({_ROW_OF_SLOT} <skip locked>)
+    RETURNING {_ANY_WAITS}"""
+
+_RESUMING = f"""
+    SELECT message_id FROM {{parked}} AS p WHERE {OF_CALLS} AND CASE
+      WHEN reason = 'limit' THEN substr(key, 1, 1) = '{RESUMING}'
+      WHEN {HAS_DEPENDENCIES} THEN EXISTS (SELECT 1 FROM {{steps}} WHERE queue = p.queue AND message_id = p.message_id)
+      ELSE 1 = 1 END
+    UNION ALL
+    SELECT message_id FROM {{steps}}
+     WHERE {OF_CALLS} AND name = '{UNDOS.name}' AND (kind = 'cancelling' OR result IS NOT NULL)"""
+
+_WAITS_FOR_LIMIT = f"reason = 'limit' AND until > <now> - {RESERVED_FOR}"
+
+_STARTS_OF_KEY = "FROM {starts} AS s WHERE s.key = w.key AND s.started_at > <now> - r.period"
+
+_RUNNING = f"(SELECT count(*) {_SLOTS} AND key = w.key AND NOT <is lost>)"
+
+_BACKLOGS = f"""
+    WITH rules (kind, prefix, at_once, rate, period) AS (VALUES <rules>)
+    SELECT w.line, w.queue, w.kind, w.woken, <now> - w.woken_at, {_RUNNING}, (SELECT count(*) {_STARTS_OF_KEY}),
+           (SELECT min(s.started_at) {_STARTS_OF_KEY}) + r.period - <now>
+      FROM (SELECT key AS line, ltrim(key, '{RESUMING}') AS key, queue, kind,
+                   sum(CASE WHEN {IS_ASLEEP} THEN 0 WHEN <has left> THEN 0 ELSE 1 END) AS woken,
+                   max(CASE WHEN NOT {IS_ASLEEP} THEN until END) AS woken_at
+              FROM {{parked}} AS p WHERE {_WAITS_FOR_LIMIT} GROUP BY p.key, queue, kind HAVING max(until) > <now>) AS w
+      LEFT JOIN rules AS r ON r.kind = w.kind AND substr(w.key, 1, length(r.prefix)) = r.prefix
+     WHERE (r.at_once IS NULL OR {_RUNNING} < r.at_once)
+       AND (r.rate IS NULL OR w.line <> w.key
+            OR (SELECT count(*) {_STARTS_OF_KEY} + CAST(:soon AS double precision)) < r.rate)"""
+
+_RULE_COLUMNS = {"kind": "text", "prefix": "text", "at_once": "bigint", "rate": "bigint", "period": "double precision"}
+
+
+class Rule(NamedTuple):
+    """The numbers of a `Limit`: `at_once` concurrent calls, and `rate` starts within `period` seconds."""
+
+    at_once: int | None
+    rate: int | None
+    period: float
+
+    def free_slots(self, running: int) -> int:
+        """Return how many more calls the concurrency limit allows while `running` calls run."""
+        return MOST if self.at_once is None else max(0, self.at_once - running)
+
+    def room(self, running: int, recent: int) -> int:
+        """Return how many calls can start now, given `running` calls and `recent` starts within the period."""
+        free_starts = MOST if self.rate is None else max(0, self.rate - recent)
+        return min(self.free_slots(running), free_starts)
+
+
+class Slot(NamedTuple):
+    """Identifies the row in `starts` of a call that has started. `token` tells the deliveries of one message apart."""
+
+    key: str
+    token: str
+    queue: str
+    id: int
+
+
+class Waiting(NamedTuple):
+    """A call that waits for a limit. If it is no longer asleep, it has been woken and has not started yet."""
+
+    call: CallId
+    resumes: bool
+    is_asleep: bool
+
+
+class Backlog(NamedTuple):
+    """The calls of one task and queue that wait for one limit key. At least one of them has not been woken."""
+
+    line: str
+    """The value of `parked.key`: the key of the limit, with the prefix `RESUMING` for calls that resume."""
+    queue: str
+    task: str
+    woken: int
+    """The number of calls that were woken, and have not started yet."""
+    woken_ago: float | None
+    """Seconds since the last call was woken."""
+    running: int
+    recent: int
+    """The number of starts within the period of the rate limit."""
+    rate_frees_in: float | None
+    """Seconds until the oldest of these starts no longer counts."""
+
+    @property
+    def key(self) -> str:
+        """The key of the limit, without the prefix `RESUMING`."""
+        return self.line.removeprefix(RESUMING)
+
+    def can_wake(self, rule: Rule) -> bool:
+        """Whether the limit lets more of these calls run than have been woken."""
+        if self.line.startswith(RESUMING):  # a rate limit does not count these calls
+            return rule.free_slots(self.running) > self.woken
+        return rule.room(self.running, self.recent) > self.woken
+
+
+class Starts(Table):
+    """Reads and writes the table `starts`, and reads the rows of `parked` whose calls wait for a limit."""
+
+    name = "starts"
+
+    def add(self, slot: Slot, rule: Rule, *, resumes: bool) -> None:
+        """Record that a call runs. If the call resumes, `started_at` is 0, so that no rate limit counts the row."""
+        period = 0 if resumes or rule.rate is None else rule.period
+        self._change(_ADD, **slot._asdict(), has_place=rule.at_once is not None, period=period, resumes=resumes)
+
+    def add_if_free(self, slot: Slot, rule: Rule) -> bool:
+        """Record the start of a new call, if the limit has room and no call waits for it. Lock the key first.
+
+        This also returns False if lost slots fill the limit, or if the call has a slot from an earlier delivery.
+        """
+        text = _ADD_IF_NONE_WAITS
+        if rule.at_once is not None:
+            text += _AND_BELOW_AT_ONCE
+        if rule.rate is not None:
+            text += _AND_BELOW_RATE
+        added = self._change(
+            text,
+            **slot._asdict(),
+            resuming_key=RESUMING + slot.key,
+            at_once=rule.at_once,
+            rate=rule.rate,
+            has_place=rule.at_once is not None,
+            period=0 if rule.rate is None else rule.period,
+            resumes=False,
+        )
+        return added > 0
+
+    def recent(self, key: str, period: float) -> int:
+        """Return the number of starts of a key in the last `period` seconds."""
+        return int(self._read(_RECENT, key=key, period=period)[0][0])
+
+    def resuming(self, queue: str, ids: Sequence[int]) -> set[int]:
+        """Return the `ids` whose calls run undos, or resume according to a row in `parked`, which `admit` deletes."""
+        return {id for (id,) in self._read(_RESUMING, queue=queue, ids=ids)}
+
+    def keys_with_lost_slots(self) -> list[str]:
+        """Return the keys with a slot whose message no worker has leased."""
+        return [key for (key,) in self._read(f"SELECT DISTINCT key {_SLOTS} AND {self._is_lost()}")]
+
+    def free_lost(self, key: str) -> list[Slot]:
+        """Free the slots of a key whose leases have ended. Returns the slots that are still occupied."""
+        is_lost = self._slots(key)
+        revoked = []
+        for slot in is_lost:
+            if is_lost[slot]:
+                # A frozen worker must not renew its lease.
+                is_revoked = internals(self._stores.queue(slot.queue)).end_lapsed(slot.id)
+                if is_revoked:
+                    revoked.append(slot)
+        if not revoked:
+            return list(is_lost)
+        is_lost = self._slots(key)  # a lease can have been renewed before it was revoked
+        freed = [slot for slot in revoked if is_lost.get(slot)]
+        self.free(freed)
+        return [slot for slot in is_lost if slot not in freed]
+
+    def free(self, slots: Sequence[Slot]) -> None:
+        """Free slots, in the order in which all transactions lock them."""
+        for slot in sorted(slots, key=lambda slot: lock_order(slot.key)):
+            self.free_slot(slot)
+
+    def free_slot(self, slot: Slot) -> bool:
+        """Free a slot, and return whether a call may wait for it. Its row stays while a rate limit counts it.
+
+        This skips a slot that another transaction is freeing. After a rollback, `free_lost` finds that slot.
+        """
+        for text in (_DELETE_SLOT, _KEEP_ONLY_START):
+            rows = self._returning(text, key=slot.key, resuming_key=RESUMING + slot.key, token=slot.token)
+            if rows:
+                return bool(rows[0][0])
+        return True
+
+    def free_calls(self, queue: str, ids: Sequence[int]) -> None:
+        """Free all slots that these calls occupy."""
+        rows = self._read(f"SELECT {_SLOT} {_SLOTS} AND {OF_CALLS}", queue=queue, ids=ids)
+        self.free([Slot(*row) for row in rows])
+
+    def delete_old(self) -> None:
+        """Delete the rows that no limit counts any more. The row of a running call stays, because views count it."""
+        self._delete_where(f"has_place = FALSE AND kept_until <= <now> AND {self._is_lost(if_unknown=True)}")
+
+    def first_in_line(self, key: str, queues: Sequence[str], *, starting: int, resuming: int) -> list[Waiting]:
+        """Return the first calls of each queue that wait to start, and the first that wait to resume.
+
+        This leaves out the calls that cannot be woken, because another transaction has locked them.
+        """
+        parts = []
+        for queue in queues:
+            column, [messages] = self._stores.tables_of(queue, "messages")
+            for parked_key, most in ((":key", ":starting"), (":resuming_key", ":resuming")):
+                parts.append(f"""SELECT * FROM (SELECT * FROM (
+                    SELECT queue, message_id, key, {IS_ASLEEP} AS is_asleep FROM {{parked}} AS p
+                     WHERE {_WAITS_FOR_LIMIT} AND key = CAST({parked_key} AS text) AND queue = '{queue}'
+                       AND (SELECT 1 FROM {messages} AS m WHERE m.{column} = p.message_id) IS NOT NULL
+                     ORDER BY message_id <lazily>) AS p
+                     WHERE CASE WHEN is_asleep THEN {self._gets_lock(queue, "p.message_id")} ELSE 1 = 1 END
+                     ORDER BY message_id LIMIT CAST({most} AS bigint)) AS w""")
+        text = " UNION ALL ".join(parts)
+        rows = self._read(text, key=key, resuming_key=RESUMING + key, starting=starting, resuming=resuming)
+        return [
+            Waiting(CallId(queue, id), resumes=parked_key != key, is_asleep=bool(is_asleep))
+            for queue, id, parked_key, is_asleep in rows
+        ]
+
+    def backlogs(self, rules: Mapping[tuple[str, str], Rule], soon: float) -> list[Backlog]:
+        """Return the groups of waiting calls that may soon be able to run, with one statement.
+
+        This skips a key whose concurrency limit is full, or whose rate limit allows no start within `soon` seconds.
+        `rules`: the limits, by the name of a task and the prefix of their keys.
+        """
+        rules_sql, binds = _as_values(rules)
+        has_left = self._is_absent("p.queue", "p.message_id", "messages")
+        text = _BACKLOGS.replace("<rules>", rules_sql).replace("<has left>", has_left)
+        text = text.replace("<is lost>", self._is_lost())
+        backlogs = [Backlog(*row) for row in self._read(text, soon=soon, **binds)]
+        return [backlog for backlog in backlogs if backlog.queue in self._stores.names]
+
+    def _slots(self, key: str) -> dict[Slot, bool]:
+        """Return the occupied slots of a key, each with whether it is lost."""
+        rows = self._read(f"SELECT {_SLOT}, {self._is_lost()} {_SLOTS} AND {_KEY}", key=key)
+        return {Slot(*row[:-1]): bool(row[-1]) for row in rows}
+
+    def _is_lost(self, *, if_unknown: bool = False) -> str:
+        """Return the SQL condition that no worker has leased the message of a row in `starts`.
+
+        `if_unknown`: the result for a queue that this process does not know.
+        """
+        given_back = self._sql["<given back>"].text
+        cases = []
+        for name in self._stores.names:
+            key, [messages, side_table] = self._stores.tables_of(name, "messages", "given_back")
+            in_localqueue = states.in_localqueue("<now> * 1000", given_back.replace("{given_back}", side_table))
+            state = in_localqueue if key == "id" else states.in_transport("<now>")
+            is_leased = f"SELECT 1 FROM {messages} AS m WHERE m.{key} = {{starts}}.message_id AND {state} = 'in flight'"
+            cases.append(f"WHEN '{name}' THEN ({is_leased}) IS NULL")
+        return f"CASE {{starts}}.queue {' '.join(cases)} ELSE 1 = {if_unknown:d} END"
+
+
+def _as_values(rules: Mapping[tuple[str, str], Rule]) -> tuple[str, dict[str, Any]]:
+    """Return the rows of a VALUES clause with `_RULE_COLUMNS`, and their parameters."""
+    if not rules:  # VALUES needs a row
+        rules = {("", ""): Rule(None, None, 0)}
+    rows = []
+    binds = {}
+    for number, ((task, prefix), rule) in enumerate(rules.items()):
+        casts = [f"CAST(:{column}{number} AS {type})" for column, type in _RULE_COLUMNS.items()]
+        rows.append(f"({', '.join(casts)})")
+        for column, value in zip(_RULE_COLUMNS, (task, prefix, *rule), strict=True):
+            binds[f"{column}{number}"] = value
+    return ", ".join(rows), binds
