@@ -14,9 +14,10 @@ def first_of_each_task(scan: Scan, beginning: str) -> Iterator[str]:
     """Yield each task's first key among those that begin with `RECORDS` or `DUE`."""
     after = beginning
     while found := scan(beginning, after, 1):
-        yield (key := found[0][0])
+        key, _ = found[0]
+        yield key
         name, colon, _ = key.removeprefix(beginning).partition(":")
-        after = f"{beginning}{name};" if colon else key
+        after = f"{beginning}{name};" if colon else key  # `;` follows `:`, so this skips the task's other keys
 
 
 def task_names(scan: Scan) -> list[str]:
@@ -28,10 +29,13 @@ def records(
     scan: Scan, tasks: Iterable[str] | None, prefix: str, size: int, after: ScheduleId | None
 ) -> Iterator[tuple[ScheduleId, bytes]]:
     """Yield the schedules whose keys begin with a prefix, sorted by task and key. Reads `size` at a time."""
-    for task in task_names(scan) if tasks is None else sorted(tasks):
+    names = task_names(scan) if tasks is None else sorted(tasks)
+    for task in names:
         if after is not None and task < after.task:
             continue
-        last = after.record_key if after is not None and after >= (task, prefix) else None
+        last = None
+        if after is not None and after >= (task, prefix):
+            last = after.record_key
         while found := scan(ScheduleId(task, prefix).record_key, last, size):
             yield from ((ScheduleId.of_record_key(key), value) for key, value in found)
             if len(found) < size:

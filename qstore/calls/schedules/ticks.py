@@ -37,12 +37,16 @@ class TickMessage(BaseModel):
 
 def first_tick(ticks: Cron | Interval, since: datetime, last_tick: datetime | None) -> datetime:
     """Return the first tick after `since`. No tick is repeated, even if the clock was set back."""
-    return ticks.around(max(since, last_tick or since))[1]
+    _, following = ticks.around(max(since, last_tick or since))
+    return following
 
 
 def due_tick(ticks: Cron | Interval, next_tick: datetime, now: datetime) -> datetime | None:
     """Return the tick to take now, or None before `next_tick`. Of several missed ticks, only the latest counts."""
-    return max(ticks.around(now)[0], next_tick) if next_tick <= now else None
+    if now < next_tick:
+        return None
+    latest, _ = ticks.around(now)
+    return max(latest, next_tick)
 
 
 def still_alive(stores: CallStores, calls: Iterable[CallId]) -> set[CallId]:
@@ -63,7 +67,9 @@ def send_ticks(stores: CallStores, ticks: Sequence[tuple[TickMessage, datetime]]
         return []
     if any(message.expires is not None for message, _ in ticks):
         stores.activity.require_calls()
-    queue = stores.queue(name := ticks[0][0].queue)
+    first_message, _ = ticks[0]
+    name = first_message.queue
+    queue = stores.queue(name)
     calls = [(message.group or "", message.at(tick, now.timestamp())) for message, tick in ticks]
     if isinstance(queue, TransportRepository):
         ids = queue.publish_many(calls)

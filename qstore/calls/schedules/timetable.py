@@ -88,7 +88,8 @@ def timetable(cron: str | None, every: Seconds | None, timezone: str | tzinfo | 
         raise InvalidInput(
             "timezone", "expected none with every, which counts from the epoch. Use cron for local times"
         )
-    if (interval := seconds("every", every, above_zero=True)) < SHORTEST_INTERVAL:
+    interval = seconds("every", every, above_zero=True)
+    if interval < SHORTEST_INTERVAL:
         raise InvalidInput("every", f"expected at least {SHORTEST_INTERVAL} seconds, found {short_repr(every)}")
     return Interval(timedelta(seconds=interval))
 
@@ -102,13 +103,16 @@ def from_definition(definition: str) -> Cron | Interval:
 
 
 def _cron(expression: str, zone: tzinfo) -> Cron:
-    fields = NICKNAMES.get(check_text("cron", expression).strip().lower(), expression).upper().split()
+    nickname = check_text("cron", expression).strip().lower()
+    fields = NICKNAMES.get(nickname, expression).upper().split()
     expected = "expected five fields (minute, hour, day of month, month, day of week), such as '0 4 * * *'"
     if len(fields) != 5:
-        advice = ". For seconds, use every" if len(fields) == 6 else ""
         if expression.startswith("@"):
             expected += f", or one of {', '.join(NICKNAMES)}"
-        raise InvalidInput("cron", f"{expected}, found {short_repr(expression)}{advice}")
+        problem = f"{expected}, found {short_repr(expression)}"
+        if len(fields) == 6:
+            problem += ". For seconds, use every"
+        raise InvalidInput("cron", problem)
     cron = Cron(" ".join(fields), zone)
     try:
         cron.around(datetime.now(UTC))
