@@ -31,13 +31,16 @@ class Cause(NamedTuple):
         """Return the cause in a stored value, or None if this version cannot read it."""
         try:
             fields = json.loads(value)
-            return cls(fields["by"], fields["ref"] and str(fields["ref"])) if fields["by"] in _SENTENCES else None
+            if fields["by"] not in _SENTENCES:
+                return None
+            ref = fields["ref"]
+            return cls(fields["by"], ref and str(ref))
         except (ValueError, TypeError, KeyError):
             return None
 
 
 BY_CANCEL = Cause("cancel")
-"""The cause of each cancelled call without a key. So `cancel_all` writes no key for each call."""
+"""The cause of a cancelled call that has no `cause_key` in the localkv. So `cancel_all` need not store a cause."""
 
 
 def cause_key(ref: str) -> str:

@@ -14,7 +14,8 @@ MARGIN = 0.01
 
 def time_left(stores: CallStores, call: StoredCall, now: float) -> float:
     """Return the seconds until the deadline of a call: negative if it has expired, and infinite without one."""
-    if (deadline := call.deadline) is None:
+    deadline = call.deadline
+    if deadline is None:
         return math.inf
     if now > deadline and _has_begun(stores, call):
         return math.inf
@@ -30,7 +31,9 @@ def longest_delay(stores: CallStores, call: StoredCall) -> float:
 
 def until_deadline(seconds: float, left: float) -> float:
     """Shorten a delay, so that a worker receives the call when it expires. `left`: the seconds until its deadline."""
-    return min(seconds, left + MARGIN) if left >= 0 else 0
+    if left < 0:
+        return 0
+    return min(seconds, left + MARGIN)
 
 
 def _has_begun(stores: CallStores, call: StoredCall) -> bool:

@@ -1,4 +1,4 @@
-"""Describes the stores in which calls are kept: their names, their tables and their binds."""
+"""Describes the stores in which calls are stored: their names, their tables and their binds."""
 
 from __future__ import annotations
 

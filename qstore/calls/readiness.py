@@ -39,24 +39,36 @@ def readiness(stores: CallStores, call: StoredCall, now: float | None = None) ->
     """Check the deadline and the dependencies of a call, without a write. `now`: the stores' time, if it is known."""
     if call.deadline is None and not call.has_dependencies:
         return READY
-    now = stores.now() if now is None else now
-    if (left := time_left(stores, call, now)) < 0:
+    if now is None:
+        now = stores.now()
+    left = time_left(stores, call, now)
+    if left < 0:
         return Readiness("expired", left)
-    if call.has_dependencies:
-        dependencies = Dependencies(stores)
-        if (row := dependencies.get(call.queue, call.id)) is not None:
-            if is_lost(row):
-                return Readiness("lost", left)
-            pending = dependencies.pending(row)  # first, because a dependency can be cancelled between the two reads
-            if row.is_strict and (failure := dependencies.first_failure(json.loads(row.calls or "{}"))) is not None:
-                # A call that has begun waits in `steps.wait_for`, which raises an error instead.
-                has_begun = Steps(stores).has_begun(call.queue, call.id)
-                return Readiness("ready", left) if has_begun else Readiness("cancelled", left, failure=failure)
-            if pending is not None:
-                return Readiness("waiting", left, waits_for=pending)
-        if call.earliest_start > now:
-            return Readiness("delayed", left, delay=call.earliest_start - now)
+    if not call.has_dependencies:
+        return Readiness("ready", left)
+    dependencies = Dependencies(stores)
+    row = dependencies.get(call.queue, call.id)
+    if row is not None:
+        if is_lost(row):
+            return Readiness("lost", left)
+        pending = dependencies.pending(row)  # first, because a dependency can be cancelled between the two reads
+        failure = None
+        if row.is_strict:
+            failure = dependencies.first_failure(json.loads(row.calls or "{}"))
+        if failure is not None:
+            return _after_failed_dependency(stores, call, failure, left)
+        if pending is not None:
+            return Readiness("waiting", left, waits_for=pending)
+    if call.earliest_start > now:
+        return Readiness("delayed", left, delay=call.earliest_start - now)
     return Readiness("ready", left)
+
+
+def _after_failed_dependency(stores: CallStores, call: StoredCall, failure: Failure, left: float) -> Readiness:
+    """Return `cancelled`, unless the call has begun. It then waits in `steps.wait_for`, which raises an error."""
+    if Steps(stores).has_begun(call.queue, call.id):
+        return Readiness("ready", left)
+    return Readiness("cancelled", left, failure=failure)
 
 
 def is_alive(stores: CallStores, call: StoredCall) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from math import inf
+from typing import NamedTuple
 
 from pydantic_core import from_json, to_json
 from sqlalchemy import inspect, or_, select
@@ -29,8 +30,8 @@ from qstore.calls.stored import (
     progress_key,
     result_key,
     sent_prefix,
+    step_history_key,
     step_key,
-    trail_key,
 )
 from qstore.calls.stores import in_batches
 from qstore.common.clock import Clock
@@ -42,6 +43,18 @@ BATCH = 500
 """The most calls that one statement reads by their ids, or that an action changes in one transaction of its own."""
 
 ALL = CallFilter()
+
+
+class _Located(NamedTuple):
+    """The queue and the id that a ref names."""
+
+    queue: Place
+    id: int
+
+    @property
+    def stored_ref(self) -> str:
+        """The ref under which workers store the keys of the call. A view can show the queue under a longer name."""
+        return f"{stored_name(self.queue)}:{self.id}"
 
 
 class CallReader:
@@ -69,81 +82,119 @@ class CallReader:
         return self._with_progress(found)
 
     def result_json(self, ref: str) -> bytes | None:
-        """Return the JSON of the value that a call has returned. None if none is kept."""
-        return None if (stored := self.stored_result(ref)) is None else to_json(from_json(stored)["data"]["return"])
+        """Return the JSON of the value that a call has returned. None if no result is stored."""
+        stored = self.stored_result(ref)
+        if stored is None:
+            return None
+        return to_json(from_json(stored)["data"]["return"])
 
     def stored_result(self, ref: str) -> bytes | None:
-        """Return the stored bytes of a call's result, which the task decodes. None if no result is kept."""
-        for queue, [id] in self._named([ref]):
-            key = result_key(f"{stored_name(queue)}:{id}")
-            return self._values(queue, [key]).get(key)
-        return None
+        """Return the stored bytes of a call's result, which the task decodes. None if no result is stored."""
+        located = self._locate(ref)
+        if located is None:
+            return None
+        return self._value(located.queue, result_key(located.stored_ref))
 
     def why_cancelled(self, ref: str) -> Cause | None:
         """Return what has cancelled a call. None if the call is not cancelled."""
-        for queue, [id] in self._named([ref]):
-            key = cause_key(f"{stored_name(queue)}:{id}")
-            if (value := self._values(queue, [key]).get(key)) is None:
-                return BY_CANCEL if (call := self.status(ref)) and call.state == "cancelled" else None
-            cause = Cause.decode(value)
-            return cause._replace(ref=self._shown_ref(queue, cause.ref)) if cause and cause.ref else cause
-        return None
+        located = self._locate(ref)
+        if located is None:
+            return None
+        value = self._value(located.queue, cause_key(located.stored_ref))
+        if value is None:
+            call = self.status(ref)
+            is_cancelled = call is not None and call.state == "cancelled"
+            return BY_CANCEL if is_cancelled else None
+        cause = Cause.decode(value)
+        if cause is not None and cause.ref:
+            return cause._replace(ref=self._shown_ref(located.queue, cause.ref))
+        return cause
 
     def steps(self, ref: str) -> list[trail.StepStatus]:
         """Return the steps, sleeps and waits of a call, oldest first. A finished call has its last 100."""
-        return [] if (call := self.status(ref)) is None else self.steps_of(call)[0]
+        call = self.status(ref)
+        if call is None:
+            return []
+        steps, _ = self.steps_of(call)
+        return steps
 
     def steps_of(self, call: CallStatus) -> tuple[list[trail.StepStatus], Recovery]:
         """Return the steps, sleeps and waits of a call whose status the caller has already read, and their state."""
-        for queue, [id] in self._named([call.ref]):
-            checkpoints, now = self._checkpoints(queue, [id])
-            recovery = Recovery(checkpoints.get(id, ()), is_dead=call.state == "dead")
-            if checkpoints:
-                return trail.of_unfinished(recovery, now), recovery
-            key = trail_key(f"{stored_name(queue)}:{id}")
-            return trail.decode(self._values(queue, [key]).get(key, b"[]")), recovery
-        return [], Recovery([], is_dead=False)
+        located = self._locate(call.ref)
+        if located is None:
+            return [], Recovery([], is_dead=False)
+        checkpoints, now = self._checkpoints(located.queue, [located.id])
+        recovery = Recovery(checkpoints.get(located.id, ()), is_dead=call.state == "dead")
+        if checkpoints:
+            return trail.of_unfinished(recovery, now), recovery
+        history = self._value(located.queue, step_history_key(located.stored_ref))
+        if history is None:
+            return [], recovery
+        return trail.decode(history), recovery
 
     def step_failure(self, call: CallStatus) -> StepFailure | None:
         """Return the failure of a step that the message or dead letter of a call has recorded."""
-        for queue, [id] in self._named([call.ref] if call.state in ("queued", "running", "dead") else []):
-            [part] = (it for it in rows_in(queue, self._clock).parts if it.task is None and call.state in it.states)
-            with connected(queue) as connection:
-                text = connection.scalar(select(undecoded(part.json)).where(part.id == id))
-            if text is not None and (stored := StoredCall.parse(queue.name, id, text)) is not None:
-                return stored.step_failure
-        return None
+        if call.state not in ("queued", "running", "dead"):
+            return None
+        located = self._locate(call.ref)
+        if located is None:
+            return None
+        queue, id = located
+        [part] = [part for part in rows_in(queue, self._clock).parts if call.state in part.states]
+        with connected(queue) as connection:
+            text = connection.scalar(select(undecoded(part.json)).where(part.id == id))
+        if text is None:
+            return None
+        stored = StoredCall.parse(queue.name, id, text)
+        return None if stored is None else stored.step_failure
 
     def running_step(self, call: CallStatus) -> trail.RunningStep | None:
         """Return the step or undo that a call is running. Workers write it once a second."""
-        for queue, [id] in self._named([call.ref] if call.state == "running" else []):
-            for fields in map(from_json, self._values(queue, [step_key(f"{stored_name(queue)}:{id}")]).values()):
-                finished = {each.name for each in self.steps_of(call)[0] if each.error is None}
-                if fields["attempt"] == call.attempts and fields["name"] not in finished:
-                    since = datetime.fromtimestamp(fields["since"], UTC) if "since" in fields else None
-                    return trail.RunningStep(fields["name"], since)
-        return None
+        if call.state != "running":
+            return None
+        located = self._locate(call.ref)
+        if located is None:
+            return None
+        value = self._value(located.queue, step_key(located.stored_ref))
+        if value is None:
+            return None
+        fields = from_json(value)
+        steps, _ = self.steps_of(call)
+        finished = {step.name for step in steps if step.error is None}
+        is_outdated = fields["attempt"] != call.attempts or fields["name"] in finished
+        if is_outdated:
+            return None
+        since = datetime.fromtimestamp(fields["since"], UTC) if "since" in fields else None
+        return trail.RunningStep(fields["name"], since)
 
     def sent_by(self, ref: str) -> Origin | None:
         """Return the call that has sent a call, and its step. None if no call has, or if the call is forgotten."""
-        for queue, [id] in self._named([ref]):
-            for value in self._values(queue, [origin_key(f"{stored_name(queue)}:{id}")]).values():
-                sender, step = from_json(value)
-                return Origin(self._shown_ref(queue, sender), step)
-        return None
+        located = self._locate(ref)
+        if located is None:
+            return None
+        value = self._value(located.queue, origin_key(located.stored_ref))
+        if value is None:
+            return None
+        sender, step = from_json(value)
+        return Origin(self._shown_ref(located.queue, sender), step)
 
     def sent_calls(self, ref: str, limit: int = 100) -> list[SentCall]:
         """Return the first `limit` calls that a call has sent, in the order of the sends."""
-        sent: dict[str, str | None] = {}
-        for queue, [id] in self._named([ref]):
-            stored = decode_sent(self._values_under(queue, sent_prefix(f"{stored_name(queue)}:{id}"), limit))
-            sent = {self._shown_ref(queue, each): step for each, step in list(stored.items())[:limit]}
-        known = {call.ref: call for call in self.statuses(list(sent))}
-        return [SentCall(each, step, known.get(each)) for each, step in sent.items()]
+        located = self._locate(ref)
+        if located is None:
+            return []
+        values = self._values_under(located.queue, sent_prefix(located.stored_ref), limit)
+        first_sent = list(decode_sent(values).items())[:limit]
+        steps = {self._shown_ref(located.queue, stored_ref): step for stored_ref, step in first_sent}
+        known = {call.ref: call for call in self.statuses(list(steps))}
+        return [SentCall(sent_ref, step, known.get(sent_ref)) for sent_ref, step in steps.items()]
 
     def describe_state(self, call: CallStatus) -> str:
         """Return the state of a call in words, which include a pending cancellation."""
-        return f"{call.state}, with a pending cancellation" if self.steps_of(call)[1].is_cancelling else call.state
+        _, recovery = self.steps_of(call)
+        if recovery.is_cancelling:
+            return f"{call.state}, with a pending cancellation"
+        return call.state
 
     def find(
         self, filter: CallFilter = ALL, limit: int = 100, *, after: str | None = None, seconds: float = inf
@@ -168,14 +219,16 @@ class CallReader:
         up_to = dict[str, int]()
         while scans:
             for scan in scans:
-                if found := scan.step():
+                found = scan.step()
+                if found:
                     number += len(found)
                     up_to.setdefault(scan.queue.name, found[0].id)
             scans = [scan for scan in scans if scan.last is not None]
             if number > most or time.monotonic() >= deadline:
                 break
         unread = {scan.queue.name: scan.last for scan in scans if scan.last is not None}
-        return CallCount(min(number, most), not scans and number <= most, unread | up_to)
+        is_exact = not scans and number <= most
+        return CallCount(min(number, most), is_exact, unread | up_to)
 
     def _checkpoints(self, queue: Place, ids: Sequence[int]) -> tuple[dict[int, list[Checkpoint]], float]:
         """Return the checkpoints of the calls that have any, and in that case also the time of the store."""
@@ -184,20 +237,36 @@ class CallReader:
         query = select(rows_in(queue, self._clock).now, steps.message_id, *(steps[name] for name in names))
         with connected(queue) as connection:
             rows = connection.execute(query.where(steps.queue == stored_name(queue), steps.message_id.in_(ids))).all()
+        if not rows:
+            return {}, 0
         checkpoints: dict[int, list[Checkpoint]] = {}
         for _, id, *columns in rows:
             checkpoints.setdefault(id, []).append(Checkpoint(*columns))
-        return checkpoints, float(rows[0][0]) if rows else 0
+        now = float(rows[0][0])
+        return checkpoints, now
 
     def _chosen(self, filter: CallFilter) -> list[Place]:
-        names = self._queues if filter.queue is None else [check_choice("queue", filter.queue, tuple(self._queues))]
-        queues = [self._queues[name] for name in names]
+        """Return the queues that a search with this filter reads."""
+        if filter.queue is None:
+            queues = list(self._queues.values())
+        else:
+            name = check_choice("queue", filter.queue, tuple(self._queues))
+            queues = [self._queues[name]]
         if any(queue.naming.queue for queue in queues):  # only named queues can be those of a `Tasks`
             queues = [queue for queue in queues if queue.naming.queue or _has_revision(queue)]
         self._require_revision(queues)
         return queues
 
+    def _locate(self, ref: str) -> _Located | None:
+        """Return the queue and the id in a ref. None if the text is no ref, or names an unknown queue."""
+        named = self._named([ref])
+        if not named:
+            return None
+        [(queue, [id])] = named
+        return _Located(queue, id)
+
     def _named(self, refs: Iterable[str]) -> list[tuple[Place, list[int]]]:
+        """Return each known queue that these refs name, with its sorted ids."""
         ids: dict[str, set[int]] = {}
         for name, id in filter(None, map(parse_ref, check_list("refs", refs, "refs"))):
             ids.setdefault(name, set()).add(id)
@@ -205,17 +274,20 @@ class CallReader:
 
     def _require_revision(self, queues: Sequence[Place]) -> None:
         """Raise FormatError if a queue lacks the revision for calls."""
-        for queue in {(id(queue.bind), queue.mount): queue for queue in queues}.values():
+        one_for_each_mount = {(id(queue.bind), queue.mount): queue for queue in queues}
+        for queue in one_for_each_mount.values():
             if not _has_revision(queue):
                 with connected(queue) as connection:
                     ActivityRepository(connection, naming=queue.mount).require_calls()
 
     def _scan(self, queue: Place, filter: CallFilter, to: str | None) -> Scan:
+        """Return a scan for the calls that match a filter, and that the action `to` would change."""
         if to is None:
             return Scan(queue, self._clock, filter)
-        if check_choice("to", to, ("cancel", "retry", "retry-steps")) == "retry-steps":
+        action = check_choice("to", to, ("cancel", "retry", "retry-steps"))
+        if action == "retry-steps":
             return Scan(queue, self._clock, filter, states=("dead",))
-        return Scan(queue, self._clock, filter, states=("queued", "running", "dead"), to_retry=to == "retry")
+        return Scan(queue, self._clock, filter, states=("queued", "running", "dead"), to_retry=action == "retry")
 
     def _with_progress(self, calls: list[CallStatus]) -> list[CallStatus]:
         reported: dict[str, Progress] = {}
@@ -223,22 +295,32 @@ class CallReader:
             running = (call for call in calls if call.state == "running" and call.queue == name)
             by_key = {progress_key(f"{stored_name(queue)}:{call.id}"): call for call in running}
             for key, value in self._values(queue, list(by_key)).items():
-                if (fields := from_json(value))["attempt"] == by_key[key].attempts:
-                    reported[by_key[key].ref] = Progress(fields["done"], fields.get("of"), fields.get("note"))
+                call = by_key[key]
+                fields = from_json(value)
+                if fields["attempt"] == call.attempts:
+                    reported[call.ref] = Progress(fields["done"], fields.get("of"), fields.get("note"))
         return [replace(call, progress=reported[call.ref]) if call.ref in reported else call for call in calls]
 
     def _localkv(self, queue: Place) -> Place | None:
-        beside = (each for each in self._places if each.bind is queue.bind and each.naming == queue.mount)
-        return next((each for each in beside if each.store == LOCALKV.name), None)
+        """Return the localkv of a queue's mount, if this reader has it."""
+        for place in self._places:
+            is_in_mount = place.bind is queue.bind and place.naming == queue.mount
+            if is_in_mount and place.store == LOCALKV.name:
+                return place
+        return None
 
     def _shown_ref(self, beside: Place, stored: str) -> str:
         """Convert a ref that is stored in the mount of a queue. A view of several mounts has longer names."""
         name, _, id = stored.rpartition(":")
-        queues = (each for each in self._queues.values() if each.bind is beside.bind and each.mount == beside.mount)
-        return next((f"{each.name}:{id}" for each in queues if stored_name(each) == name), stored)
+        for queue in self._queues.values():
+            is_in_mount = queue.bind is beside.bind and queue.mount == beside.mount
+            if is_in_mount and stored_name(queue) == name:
+                return f"{queue.name}:{id}"
+        return stored
 
     def _values_under(self, queue: Place, prefix: str, limit: int) -> list[bytes]:
-        if (localkv := self._localkv(queue)) is None:
+        localkv = self._localkv(queue)
+        if localkv is None:
             return []
         kv = table(localkv.naming, LOCALKV.name, "kv", "key", "value", "expires_at").c
         is_live = or_(kv.expires_at.is_(None), kv.expires_at > rows_in(queue, self._clock).now * 1000)
@@ -246,8 +328,15 @@ class CallReader:
         with connected(localkv) as connection:
             return [bytes(value) for value in connection.scalars(query)]
 
+    def _value(self, queue: Place, key: str) -> bytes | None:
+        return self._values(queue, [key]).get(key)
+
     def _values(self, queue: Place, keys: list[str]) -> dict[str, bytes]:
-        if not keys or (localkv := self._localkv(queue)) is None:
+        """Return the values of these keys in the localkv of a queue's mount."""
+        if not keys:
+            return {}
+        localkv = self._localkv(queue)
+        if localkv is None:
             return {}
         kv = table(localkv.naming, LOCALKV.name, "kv", "key", "value", "expires_at").c
         values = dict[str, bytes]()

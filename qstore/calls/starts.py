@@ -56,7 +56,7 @@ _ANY_WAITS = " OR ".join(
 
 IS_NEW = f"""(SELECT 1 FROM {{parked}} WHERE {OF_CALL}) IS NULL
     AND (SELECT 1 FROM {{steps}} WHERE {OF_CALL} AND name = '{UNDOS.name}') IS NULL"""
-"""The condition that a call was not parked, and has no undos. Such a call does not resume."""
+"""The SQL condition that a call was not parked, and has no undos. Such a call does not resume."""
 
 _ADD_IF_NONE_WAITS = f"{_ADD} WHERE {IS_NEW} AND NOT ({_ANY_WAITS})"
 
@@ -118,12 +118,16 @@ class Rule(NamedTuple):
 
     def free_slots(self, running: int) -> int:
         """Return how many more calls the concurrency limit allows while `running` calls run."""
-        return MOST if self.at_once is None else max(0, self.at_once - running)
+        if self.at_once is None:
+            return MOST
+        return max(0, self.at_once - running)
 
     def room(self, running: int, recent: int) -> int:
         """Return how many calls can start now, given `running` calls and `recent` starts within the period."""
-        free_starts = MOST if self.rate is None else max(0, self.rate - recent)
-        return min(self.free_slots(running), free_starts)
+        free_slots = self.free_slots(running)
+        if self.rate is None:
+            return min(free_slots, MOST)
+        return min(free_slots, max(0, self.rate - recent))
 
 
 class Slot(NamedTuple):
@@ -218,20 +222,20 @@ class Starts(Table):
 
     def free_lost(self, key: str) -> list[Slot]:
         """Free the slots of a key whose leases have ended. Returns the slots that are still occupied."""
-        is_lost = self._slots(key)
+        slots = self._slots(key)
         revoked = []
-        for slot in is_lost:
-            if is_lost[slot]:
-                # A frozen worker must not renew its lease.
+        for slot, is_lost in slots.items():
+            if is_lost:
+                # Revoke the lease first, so that a frozen worker cannot renew it.
                 is_revoked = internals(self._stores.queue(slot.queue)).end_lapsed(slot.id)
                 if is_revoked:
                     revoked.append(slot)
         if not revoked:
-            return list(is_lost)
-        is_lost = self._slots(key)  # a lease can have been renewed before it was revoked
-        freed = [slot for slot in revoked if is_lost.get(slot)]
-        self.free(freed)
-        return [slot for slot in is_lost if slot not in freed]
+            return list(slots)
+        slots = self._slots(key)  # a worker can have renewed its lease since the first read
+        still_lost = [slot for slot in revoked if slots.get(slot)]
+        self.free(still_lost)
+        return [slot for slot in slots if slot not in still_lost]
 
     def free(self, slots: Sequence[Slot]) -> None:
         """Free slots, in the order in which all transactions lock them."""
@@ -308,8 +312,10 @@ class Starts(Table):
         cases = []
         for name in self._stores.names:
             key, [messages, side_table] = self._stores.tables_of(name, "messages", "given_back")
-            in_localqueue = states.in_localqueue("<now> * 1000", given_back.replace("{given_back}", side_table))
-            state = in_localqueue if key == "id" else states.in_transport("<now>")
+            if key == "id":  # a localqueue
+                state = states.in_localqueue("<now> * 1000", given_back.replace("{given_back}", side_table))
+            else:
+                state = states.in_transport("<now>")
             is_leased = f"SELECT 1 FROM {messages} AS m WHERE m.{key} = {{starts}}.message_id AND {state} = 'in flight'"
             cases.append(f"WHEN '{name}' THEN ({is_leased}) IS NULL")
         return f"CASE {{starts}}.queue {' '.join(cases)} ELSE 1 = {if_unknown:d} END"

@@ -79,7 +79,9 @@ class Checkpoint(NamedTuple):
     @property
     def waits_for_retry(self) -> bool:
         """Whether this step has failed, and has attempts of its own left."""
-        return self.kind == "failed" and bool(self.field("failures")) and not self.field("is_final")
+        if self.kind != "failed":
+            return False
+        return bool(self.field("failures")) and not self.field("is_final")
 
     def field(self, name: str) -> Any:
         """Return a field of the JSON of a step's error, or None."""
@@ -98,12 +100,13 @@ Its `until` is the number of attempts that no longer count, because a later atte
 
 
 def failed_steps(checkpoints: Iterable[Checkpoint]) -> list[Checkpoint]:
-    """Return the kept errors whose handler began no step, oldest first.
+    """Return the stored errors that the task has caught without beginning a step in its `except` block, oldest first.
 
-    An error that qstore 0.4.0 has kept lacks `is_handled`, and is left out until a replay of the task has failed.
+    An error that qstore 0.4.0 has stored lacks `is_handled`, and is left out until a replay of the task has failed.
     """
-    found = (each for each in checkpoints if each.kind == "error" and each.field("is_handled") is False)
-    return sorted(found, key=lambda each: each.started_at)
+    errors = [checkpoint for checkpoint in checkpoints if checkpoint.kind == "error"]
+    unhandled = [error for error in errors if error.field("is_handled") is False]
+    return sorted(unhandled, key=lambda error: error.started_at)
 
 
 class Steps(Table):
@@ -123,7 +126,10 @@ class Steps(Table):
     def uncounted_attempts(self, queue: str, id: int, attempt: int) -> int:
         """Return how many attempts came before the one that last finished a step. A redrive begins again at 0."""
         rows = self._read(f"SELECT until FROM {{steps}} WHERE {OF_CALL} AND name = ''", queue=queue, id=id)
-        return next((int(count) for (count,) in rows if count and count < attempt), 0)
+        for (count,) in rows:
+            if count and count < attempt:
+                return int(count)
+        return 0
 
     def save(self, queue: str, id: int, checkpoint: Checkpoint) -> None:
         """Add or replace a checkpoint."""

@@ -51,11 +51,14 @@ class Compensated(NamedTuple):
     @property
     def advice(self) -> str:
         """The part of the warning that says what to do, and counts the other calls."""
-        more = f". The same goes for {self.others:,} more dead call{'' if self.others == 1 else 's'}"
-        return (
+        advice = (
             "if they were a compensation, retry the call from the first step that they reversed (from_step, or"
-            f" --from-step), or cancel it. In the task, {_USE_UNDO}{more if self.others else ''}"
+            f" --from-step), or cancel it. In the task, {_USE_UNDO}"
         )
+        if self.others:
+            noun = "call" if self.others == 1 else "calls"
+            advice += f". The same goes for {self.others:,} more dead {noun}"
+        return advice
 
     def __str__(self) -> str:
         return " ".join(f"{part[0].upper()}{part[1:]}." for part in (self.risk, self.advice))

@@ -23,21 +23,26 @@ class Runs(Table):
 
         `duration`: the seconds of this run. `run_time`: the seconds of the runs that no attempt has counted yet.
         """
-        started_at = self._stores.now() - duration if call.started_at is None else call.started_at
+        started_at = call.started_at
+        if started_at is None:
+            started_at = self._stores.now() - duration
         if failure is not None and not (failure.name + failure.error).isascii():
             failure = self._storable(failure)
         key, tables = self._stores.tables_of(call.queue, "messages", "dead_letters")
         column = "event" if key == "seq" else "payload_data"
         of_call = f"{key} = CAST(:id AS bigint)"
         for table in tables:
-            # The task can have changed the objects in `call`, such as its headers.
-            for (text,) in self._returning(f"SELECT {column} FROM {table} WHERE {of_call}", id=call.id):
-                if (stored := StoredCall.parse(call.queue, call.id, text)) is not None:
-                    with suppress(InvalidInput):  # another program has written a value that qstore cannot store
-                        changed = stored.with_runs(started_at, run_time, failure)
-                        update = f"UPDATE {table} SET {column} = CAST(:json AS text) WHERE {of_call}"
-                        self._change(update, id=call.id, json=changed)
-                return
+            # Read the message again: the task can have changed the objects in `call`, such as its headers.
+            rows = self._returning(f"SELECT {column} FROM {table} WHERE {of_call}", id=call.id)
+            if not rows:
+                continue
+            stored = StoredCall.parse(call.queue, call.id, rows[0][0])
+            if stored is not None:
+                with suppress(InvalidInput):  # another program has written a value that qstore cannot store
+                    changed = stored.with_runs(started_at, run_time, failure)
+                    update = f"UPDATE {table} SET {column} = CAST(:json AS text) WHERE {of_call}"
+                    self._change(update, id=call.id, json=changed)
+            return
 
     def _storable(self, failure: StepFailure) -> StepFailure:
         """Escape the characters that the encoding of the database may lack."""

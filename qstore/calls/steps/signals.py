@@ -1,4 +1,4 @@
-"""Signals: values that are kept under a name for some time, and that wake the calls which wait for this name."""
+"""Signals: values that are stored under a name for some time, and that wake the calls which wait for this name."""
 
 from __future__ import annotations
 
@@ -49,14 +49,19 @@ class Signals(Table):
 
     def latest(self, name: str) -> tuple[str, float | None] | None:
         """Return the value of a stored signal, and the time of its expiry if that has passed."""
-        return next(((value, expired_at) for value, expired_at in self._read(_GET_LATEST, name=name)), None)
+        rows = self._read(_GET_LATEST, name=name)
+        if not rows:
+            return None
+        value, expired_at = rows[0]
+        return value, expired_at
 
     def deliver(self, name: str, value: str, expired_at: float | None = None) -> set[str]:
         """Store the value in each call that waits for it, and wake the calls. Returns their queues.
 
         So a call has the value however late it runs. A call of another `Tasks` is woken by its own worker.
         """
-        waiting = [CallId(*row) for row in self._returning(_TAKE_WAITING, name=name, expired_at=expired_at)]
+        rows = self._returning(_TAKE_WAITING, name=name, expired_at=expired_at)
+        waiting = [CallId(*row) for row in rows]
         for queue, ids in by_queue(waiting).items():
             Steps(self._stores).end_waits(queue, ids, value)
         return Parked(self._stores).wake(waiting)
@@ -71,7 +76,8 @@ def send_signal(stores: CallStores, name: str, value: str, keep: float) -> bool:
     stores.begin_writing()
     stores.activity.require_calls()
     signals = Signals(stores)
-    if is_new := signals.add(name, value, keep):
+    is_new = signals.add(name, value, keep)
+    if is_new:
         signals.deliver(name, value)
     return is_new
 
@@ -79,4 +85,8 @@ def send_signal(stores: CallStores, name: str, value: str, keep: float) -> bool:
 def deliver_kept(stores: CallStores, name: str) -> set[str]:
     """Deliver a signal that arrived while a call was locked or being parked. Returns the queues of the woken calls."""
     signals = Signals(stores)
-    return set() if (found := signals.latest(name)) is None else signals.deliver(name, *found)
+    latest = signals.latest(name)
+    if latest is None:
+        return set()
+    value, expired_at = latest
+    return signals.deliver(name, value, expired_at)

@@ -41,16 +41,20 @@ def marker_of(stores: CallStores, call: StoredCall) -> Checkpoint | None:
 
 def pending_undos(checkpoints: Iterable[Checkpoint]) -> list[str]:
     """Return the names of the finished steps whose undos have not finished, newest first."""
-    finished = {each.name: each for each in checkpoints if each.kind == "step"}
-    pending = (name for name, each in finished.items() if has_undo(each) and undo_name(name) not in finished)
+    finished = {checkpoint.name: checkpoint for checkpoint in checkpoints if checkpoint.kind == "step"}
+    pending = (name for name, step in finished.items() if has_undo(step) and undo_name(name) not in finished)
     return sorted(pending, key=lambda name: finished[name].started_at, reverse=True)
 
 
 def is_cancelling(checkpoints: Iterable[Checkpoint]) -> bool:
     """Whether the call was cancelled, and ends as `cancelled` after its undos."""
-    return any(each.kind == "cancelling" for each in checkpoints)
+    return any(checkpoint.kind == "cancelling" for checkpoint in checkpoints)
 
 
 def is_undoing(checkpoints: Iterable[Checkpoint]) -> bool:
     """Whether the call runs no ordinary step any more, because it was cancelled or its undos have begun."""
-    return any(each.kind == "cancelling" or (each.kind == "undoable" and each.result) for each in checkpoints)
+    for checkpoint in checkpoints:
+        have_undos_begun = checkpoint.kind == "undoable" and checkpoint.result
+        if have_undos_begun or checkpoint.kind == "cancelling":
+            return True
+    return False
