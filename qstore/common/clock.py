@@ -8,6 +8,8 @@ from datetime import UTC, datetime
 Clock = Callable[[], float]
 """A function that returns the seconds since the Unix epoch. The default is `time.time`."""
 
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
 
 def milliseconds(instant: float) -> int:
     """Convert epoch seconds to epoch milliseconds, rounded down."""

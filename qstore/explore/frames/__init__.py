@@ -10,10 +10,11 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Literal, Protocol
 
+from qstore.common.clock import EPOCH
 from qstore.common.validation import check_int
 from qstore.errors import BackendUnsupported, InvalidInput, short_repr
 from qstore.explore.frames.fields import expanded
-from qstore.explore.rows.columns import EPOCH, Column, Rows, to_dicts, transposed
+from qstore.explore.rows.columns import Column, Rows, to_dicts, transposed
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import VERSION, Payload, columns_of, name_column
 from qstore.explore.rows.statements import PAGE, first_rows, pages_of

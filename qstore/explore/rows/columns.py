@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from math import inf
 from types import NoneType
 from typing import Any, Literal
 
-Rows = Sequence[Sequence[Any]]
+from qstore.common.clock import EPOCH
 
-EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+Rows = Sequence[Sequence[Any]]
 
 Kind = Literal[
     "integer", "text", "word", "bytes", "payload", "number", "truth", "value", "instant", "duration", "texts", "handled"
