@@ -1,4 +1,4 @@
-"""The program with all commands, in the order of `qstore --help`."""
+"""The program with all commands. `group.SECTIONS` has their order in `qstore --help`."""
 
 from qstore.cli import (
     call_actions,

@@ -12,11 +12,52 @@ from typing_extensions import override
 from qstore import __version__
 from qstore.backends.database.errors import hide_passwords
 
+SECTIONS = {
+    "Inspect": ("stats", "watch", "peek", "explain", "doctor", "web"),
+    "Tasks and workers": ("work", "calls", "cancel", "retry", "signal", "schedules", "history", "workers"),
+    "Queues": ("send", "publish", "receive", "ack", "release", "delete", "purge", "dead-letters", "pause", "resume"),
+    "Keys": ("kv",),
+    "Tables and backups": ("migrate", "repair", "export", "import", "copy"),
+    "Try it": ("demo",),
+}
+"""The commands under each heading of `qstore --help`."""
+
+EPILOG = """\
+PLACE is a SQLite file, a data directory (with a file for each store, such as localqueue.sqlite), or a URL such as
+postgresql+psycopg://host/shop. It can be the database of your application.
+
+Commands cover all queues of PLACE. `qstore stats` shows their names for --queue:
+
+\b
+  mails            a named queue
+  localqueue       a queue without a name (or: transport)
+  shop_mails       if several prefixes have this name: the prefix
+                   comes first, unless it is qstore_
+  mails_transport  if both kinds of queue have this name
+
+--prefix limits a command to the stores and named queues of one prefix. Without --queue, a change then applies to
+the queues without a name, if there are any. A prefix other than qstore_ that has only named queues, and no other
+store, needs --prefix for their names to be recognized.
+
+A DURATION is in seconds (90), or has units (90s, 5m, 1h30m, 7d, 2w). Times are in UTC.
+
+Control characters in stored text are printed as escapes. For the exact text, use --json. If PLACE has named queues
+or several prefixes, JSON about a queue has its name in the key `queue`. The key `store` is the kind of store.
+
+\b
+Exit codes:
+  0  success
+  1  the answer is no, a check has found a problem, or the reader
+     of a pipe has ended early
+  2  an error, with the reason in one line on stderr
+"""
+"""The end of `qstore --help`. click does not wrap a paragraph that begins with a backspace."""
+
 
 def create_app(*modules: ModuleType) -> typer.Typer:
     """Return a program with the commands of these modules."""
     app = typer.Typer(cls=Commands, no_args_is_help=True, pretty_exceptions_enable=False, rich_markup_mode=None)
-    app.callback()(commands)
+    app.callback(epilog=EPILOG)(commands)
     for module in modules:
         module.add_to(app)
     return app
@@ -34,6 +75,22 @@ class Commands(TyperGroup):
     def invoke(self, ctx: Any) -> Any:
         with _hiding_passwords():
             return super().invoke(ctx)
+
+    @override
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """Write the commands by section, and then the options."""
+        width = max(map(len, self.commands))
+        for heading, names in SECTIONS.items():
+            rows = [
+                (name.ljust(width), self.commands[name].get_short_help_str(formatter.width - width - 6))
+                for name in names
+                if name in self.commands
+            ]
+            if rows:
+                with formatter.section(heading):
+                    formatter.write_dl(rows)
+        with formatter.section("Options"):
+            formatter.write_dl([row for option in self.get_params(ctx) if (row := option.get_help_record(ctx))])
 
 
 @contextmanager
@@ -58,33 +115,4 @@ def commands(
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
-    """Inspect and operate the tasks, queues and keys of qstore.
-
-    PLACE is a SQLite file, a data directory (with a file for each store, such as localqueue.sqlite), or a URL such as
-    postgresql+psycopg://host/shop. It can be the database of your application.
-
-    Commands cover all queues of PLACE. `qstore stats` shows their names for --queue:
-
-    \b
-      mails            a named queue
-      localqueue       a queue without a name (or: transport)
-      shop_mails       if several prefixes have this name: the prefix
-                       comes first, unless it is qstore_
-      mails_transport  if both kinds of queue have this name
-
-    --prefix limits a command to the stores and named queues of one prefix. Without --queue, a change then applies to
-    the queues without a name, if there are any. A prefix other than qstore_ that has only named queues, and no other
-    store, needs --prefix for their names to be recognized.
-
-    A DURATION is in seconds (90), or has units (90s, 5m, 1h30m, 7d, 2w). Times are in UTC.
-
-    Control characters in stored text are printed as escapes. For the exact text, use --json. If PLACE has named queues
-    or several prefixes, JSON about a queue has its name in the key `queue`. The key `store` is the kind of store.
-
-    \b
-    Exit codes:
-      0  success
-      1  the answer is no, a check has found a problem, or the reader
-         of a pipe has ended early
-      2  an error, with the reason in one line on stderr
-    """  # noqa: D301  click does not wrap the paragraph after \b
+    """Inspect and operate the tasks, queues and keys of qstore."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -271,6 +272,18 @@ def test_help_describes_the_command_and_its_arguments(command: tuple[str, ...], 
     assert "Usage: " in done.stdout
     assert "PLACE" in done.stdout
     assert len(done.stdout) > 300
+
+
+def test_help_shows_each_command_under_a_heading_before_the_details(tmp_path: Path) -> None:
+    import typer
+
+    from qstore.cli import app
+
+    commands, _, rest = qstore("--help", cwd=tmp_path).stdout.partition("Options:")
+    listed = re.findall(r"^  ([a-z-]+)  ", commands, re.MULTILINE)
+    assert sorted(listed) == sorted(vars(typer.main.get_command(app))["commands"])
+    assert "Tasks and workers:\n  work " in commands
+    assert "PLACE is" in rest
 
 
 def test_every_command_can_print_json(tmp_path: Path) -> None:
