@@ -89,4 +89,8 @@ def check_tables(metadata: MetaData, new: list[tuple[Naming, str]]) -> None:
     for naming, store in new:
         for name in (naming.name(store, table) for table in table_names(store)):
             if (name if naming.schema is None else f"{naming.schema}.{name}") in taken:
-                raise InvalidInput("prefix", f"your metadata already has a table {name}. Use another prefix")
+                raise InvalidInput(
+                    "prefix",
+                    f"your metadata already has a table {name}. If a reflection has found this table of qstore, mount"
+                    " the stores before you reflect the database. If it is your own table, use another prefix",
+                )

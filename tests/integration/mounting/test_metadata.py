@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import Engine, MetaData, delete, inspect, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from qstore import Event, migrate, mount
+from qstore import Event, InvalidInput, migrate, mount
 from qstore.formats import FORMATS
 from tests.migration.reference_files import NEWEST
 
@@ -153,3 +153,18 @@ def test_upgrade_creates_only_the_mounted_stores(empty_engine: Engine) -> None:
     mount(mounted.naming.metadata, stores="localkv")  # type: ignore[arg-type]  # it has a metadata
     migrate.upgrade(empty_engine, naming=mounted.naming)
     assert migrate.current(empty_engine, naming=mounted.naming) == ("localkv.v1", NEWEST["localqueue"])
+
+
+@pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")  # about indexes on expressions
+def test_an_application_that_reflects_its_database_is_told_to_mount_first(engine: Engine) -> None:
+    STORES.localqueue(engine).send("welcome")
+    late = MetaData()
+    late.reflect(engine)
+    with pytest.raises(InvalidInput, match="mount the stores before you reflect"):
+        mount(late)
+
+    early = MetaData()
+    stores = mount(early)
+    early.reflect(engine)
+    assert "orders" in early.tables
+    assert [message.payload for message in stores.localqueue(engine).peek()] == ["welcome"]
