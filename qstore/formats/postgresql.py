@@ -11,20 +11,6 @@ _HOT = (
     " autovacuum_analyze_threshold = 5000"
 )
 
-
-def ids_behind(key: str) -> str:
-    """Return a FROM clause that has one row if the sequence of ids is behind the highest id of a message.
-
-    The row has the columns `highest` and `ids`, the sequence. Logical replication, for example, does not copy the state
-    of sequences.
-    """
-    sequence = f"CAST(pg_get_serial_sequence('{{messages}}', '{key}') AS regclass)"
-    return f"""FROM (SELECT max({key}) AS highest, {sequence} AS ids
-        FROM (SELECT {key} FROM {{messages}} UNION ALL SELECT {key} FROM {{dead_letters}}) AS m) AS h
-  WHERE CASE WHEN has_sequence_privilege(ids, 'USAGE, SELECT')
-    THEN coalesce(pg_sequence_last_value(ids), 0) < highest ELSE false END"""
-
-
 TRANSPORT = Schema(
     tables=(
         """\

@@ -15,6 +15,7 @@ from qstore.backends.database.schema import (
 from qstore.errors import FormatError
 from qstore.formats import later_tables, revisions_by_id
 from qstore.formats.naming import NATIVE, Naming
+from qstore.migrate.id_sequences import IdSequence, sequence_behind
 
 
 class Note(NamedTuple):
@@ -27,6 +28,8 @@ class Note(NamedTuple):
     store: str | None
     what: str
     remedy: Literal["repair", "upgrade"] | None = None
+    problem: str = "not whole"
+    """The name under which `doctor` lists the problem."""
 
     def __str__(self) -> str:
         sentence = self.what if self.store is None else f"{self.store}: {self.what}"
@@ -67,5 +70,17 @@ def faults_of(connection: Connection, naming: Naming, store: str) -> Iterator[No
             " not at all; migrate.repair rebuilds the side tables"
         )
         yield Note(naming, store, what, "repair")
+    if state.is_complete and (sequence := sequence_behind(connection, naming, store)):
+        yield Note(naming, store, _describe_used_ids(sequence), "repair", problem="used ids")
     if state.revision not in (None, *revisions_by_id()):
         yield Note(naming, store, f"the version table contains the unknown revision {state.revision}")
+
+
+def _describe_used_ids(sequence: IdSequence) -> str:
+    effect = "new messages are refused, or get the state of ended calls"
+    if sequence.table == "attempts":
+        effect = "new attempts are not recorded"
+    return (
+        f"the database generates ids again that are in use, up to {sequence.highest:,}, so {effect}: a copy of the"
+        " rows, a restore or replication has not copied the sequence; migrate.repair moves it"
+    )

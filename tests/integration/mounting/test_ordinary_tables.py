@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import Counter
 from functools import partial
 from typing import Any
 
 import pytest
 from sqlalchemy import MetaData, event, inspect, text
+from sqlalchemy.exc import SAWarning
 from sqlalchemy.orm import sessionmaker
 
-from qstore import Limit, Reject, Tasks, migrate, steps
+from qstore import Limit, Reject, Tasks, doctor, migrate, steps
 from qstore.formats import group_schedule, redeliveries
 from tests.databases import empty_database
 from tests.migration.host_revisions import Revisions
@@ -196,6 +198,41 @@ def test_calls_go_on_in_a_copy_of_the_rows(shop, empty_engine, new_database, way
         for queue in QUEUES:
             assert shop.tasks[queue].send(target, f"{queue}:new").id > calls[f"{queue}:cancelled"].id
         finish(shop, target, calls)
+
+
+def test_check_and_doctor_ask_for_a_repair_after_a_copy_of_the_rows(shop, empty_engine, new_database):
+    for queue in QUEUES:
+        shop.tasks.cancel(empty_engine, shop.tasks[queue].send(empty_engine, "ended"))
+    assert migrate.check(empty_engine, naming=shop.naming) == ()
+    with new_database(empty_engine.name) as target:
+        shop.metadata.create_all(target)
+        write(target, read(empty_engine, shop.metadata.sorted_tables))
+        for found in (migrate.check(target, naming=shop.naming), doctor(target)):
+            assert sum("ids again that are in use, up to 1," in str(fault) for fault in found) == len(QUEUES)
+        migrate.repair(target, naming=shop.naming)
+        assert migrate.check(target, naming=shop.naming) == ()
+
+
+@pytest.mark.parametrize("empty_engine", ["postgresql"], indirect=True)
+@pytest.mark.parametrize(("restart", "next_id"), [(1, 3), (2, 3), (3, 3), (1000, 1000)])
+def test_repair_moves_a_restarted_sequence_only_forward(shop, empty_engine, restart, next_id):
+    task = shop.tasks["default"]
+    task.send_many(empty_engine, [{"name": "first"}, {"name": "second"}])
+    with empty_engine.begin() as connection:
+        connection.execute(text(f"ALTER SEQUENCE qstore_default_localqueue_messages_id_seq RESTART WITH {restart}"))
+    assert bool(migrate.check(empty_engine, naming=shop.naming)) == (restart != next_id)
+    migrate.repair(empty_engine, naming=shop.naming)
+    assert task.send(empty_engine, "third").id == next_id
+
+
+def test_create_all_works_after_the_tables_were_reflected_into_the_metadata(shop, empty_engine, new_database):
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", SAWarning)  # about indexes on expressions
+        shop.metadata.reflect(empty_engine, extend_existing=True, autoload_replace=False)  # as automap does
+    with new_database(empty_engine.name) as target:
+        shop.metadata.create_all(target)
+        assert migrate.check(target, naming=shop.naming) == ()
+        finish(shop, target, shop.fill(target))
 
 
 @pytest.mark.slow

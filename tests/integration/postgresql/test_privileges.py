@@ -139,3 +139,20 @@ def test_a_role_without_the_tables_of_calls_redrives_and_repairs(shop, tmp_path)
     for arguments in (["dead-letters", url, "--redrive"], ["repair", url]):
         done = command(*arguments, "--queue", "default", cwd=tmp_path)
         assert done.returncode == 0, done
+
+
+def test_repair_moves_a_sequence_with_the_grants_and_otherwise_names_the_missing_one(shop):
+    tasks, application, _ = shop
+    engine = create_engine(application, poolclass=NullPool)
+    queue = tasks.stores.localqueue(engine, name="default")
+    sequence = "qstore_default_localqueue_messages_id_seq"
+    queue.send("first")
+    with postgres.connect(postgres.server().set(database=application.database)) as owner:
+        owner.execute(f"ALTER SEQUENCE {sequence} RESTART")
+        assert qstore.migrate.repair(engine, naming=tasks.stores.naming)
+        assert queue.send("second") == 2
+
+        owner.execute(f"ALTER SEQUENCE {sequence} RESTART")
+        owner.execute(f"REVOKE UPDATE ON {sequence} FROM {application.username}")
+        with pytest.raises(qstore.InvalidInput, match=f"GRANT UPDATE ON SEQUENCE public.{sequence}"):
+            qstore.migrate.repair(engine, naming=tasks.stores.naming)

@@ -1,0 +1,130 @@
+"""Finds the sequences that would give out ids that are in use, and moves them.
+
+A copy of the rows, a restore or logical replication leaves a sequence behind. A new message then collides with a stored
+one, or gets the history and the result of an ended call.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from sqlalchemy import Connection, Row, inspect, text
+
+from qstore.backends.access import may_read
+from qstore.backends.database.dialects import has_one_writer
+from qstore.errors import InvalidInput
+from qstore.formats import ACTIVITY, ALL_FORMATS
+from qstore.formats.activity import LATER_TABLES_WITH_QUEUES
+from qstore.formats.format import DEAD_LETTERS
+from qstore.formats.naming import Naming
+from qstore.migrate.activity import ID_COLUMNS, mount_and_name
+
+_TABLES_WITH_IDS = ("attempts", *(table.name for table in LATER_TABLES_WITH_QUEUES))
+
+_SEQUENCE_ON_SERVER = """
+    SELECT name, has_sequence_privilege(name, 'SELECT') AS may_select, has_sequence_privilege(name, 'USAGE') AS may_use,
+           has_sequence_privilege(name, 'UPDATE') AS may_update
+      FROM pg_get_serial_sequence(:table, :column) AS name"""
+
+_HAS_SEQUENCE_IN_FILE = "SELECT 1 FROM sqlite_master WHERE name = :table AND sql LIKE '%AUTOINCREMENT%'"
+
+
+@dataclass(frozen=True)
+class IdSequence:
+    """The sequence of a column of ids."""
+
+    naming: Naming
+    store: str
+    table: str
+    column: str
+    highest: int
+    """The highest id that is in use."""
+
+    def is_behind(self, connection: Connection) -> bool:
+        """Whether new ids would be in use already. False if the table has no sequence that the role may read."""
+        if self.highest <= 0:
+            return False
+        read_last = self._last_in_file if has_one_writer(connection.dialect) else self._last_on_server
+        last = read_last(connection)
+        return last is not None and last < self.highest
+
+    def advance(self, connection: Connection) -> None:
+        """Let new ids begin after `highest`. InvalidInput if the role may not change the sequence."""
+        if has_one_writer(connection.dialect):
+            values = {"table": self.naming.name(self.store, self.table), "highest": self.highest}
+            connection.execute(text("DELETE FROM sqlite_sequence WHERE name = :table"), values)
+            connection.execute(text("INSERT INTO sqlite_sequence VALUES (:table, :highest)"), values)
+            return
+        sequence = self._on_server(connection)
+        if not sequence.may_update:
+            raise InvalidInput(
+                "bind",
+                f"the sequence {sequence.name} must be moved beyond {self.highest:,}, but this role may not change it."
+                f" Repair as the owner of the tables, or run GRANT UPDATE ON SEQUENCE {sequence.name} TO this role",
+            )
+        values = {"name": sequence.name, "highest": self.highest}
+        connection.execute(text("SELECT setval(CAST(CAST(:name AS text) AS regclass), :highest)"), values)
+
+    def _last_in_file(self, connection: Connection) -> int | None:
+        values = {"table": self.naming.name(self.store, self.table)}
+        if not connection.scalar(text(_HAS_SEQUENCE_IN_FILE), values):
+            return None
+        return connection.scalar(text("SELECT max(seq) FROM sqlite_sequence WHERE name = :table"), values) or 0
+
+    def _last_on_server(self, connection: Connection) -> int | None:
+        """Return the id before the next one."""
+        sequence = self._on_server(connection)
+        if sequence.may_select:
+            # After ALTER SEQUENCE … RESTART, `last_value` is the next id, and `pg_sequence_last_value` is NULL.
+            query = f"SELECT last_value - CAST(NOT is_called AS integer) FROM {sequence.name}"  # noqa: S608  quoted by the server
+            return int(connection.execute(text(query)).scalar_one())
+        if sequence.may_use:
+            query = "SELECT coalesce(pg_sequence_last_value(CAST(CAST(:name AS text) AS regclass)), 0)"
+            return int(connection.execute(text(query), {"name": sequence.name}).scalar_one())
+        return None
+
+    def _on_server(self, connection: Connection) -> Row[Any]:
+        values = {"table": self.naming.of(self.store)[self.table], "column": self.column}
+        return connection.execute(text(_SEQUENCE_ON_SERVER), values).one()
+
+
+def sequence_behind(connection: Connection, naming: Naming, store: str) -> IdSequence | None:
+    """Return the sequence of a complete store if it would give out ids that are in use."""
+    sequence = _sequence(connection, naming, store)
+    return sequence if sequence and sequence.is_behind(connection) else None
+
+
+def readable_tables_of_calls(connection: Connection, mount: Naming) -> list[str]:
+    """Return the tables of the activity store that have ids of messages, and that the present role may read."""
+    existing = inspect(connection).get_table_names(schema=mount.schema)
+    tables = [table for table in _TABLES_WITH_IDS if mount.name(ACTIVITY.store, table) in existing]
+    return [table for table in tables if may_read(connection, mount.of(ACTIVITY.store)[table])]
+
+
+def _sequence(connection: Connection, naming: Naming, store: str) -> IdSequence | None:
+    if ALL_FORMATS[store].is_queue:
+        return IdSequence(naming, store, "messages", ID_COLUMNS[store], _highest_of_queue(connection, naming, store))
+    if store != ACTIVITY.store:
+        return None
+    attempts = naming.of(store)["attempts"]
+    if not may_read(connection, attempts):
+        return None
+    return IdSequence(naming, store, "attempts", "id", _highest(connection, attempts, "id"))
+
+
+def _highest_of_queue(connection: Connection, naming: Naming, store: str) -> int:
+    """Return the highest id of a queue's messages, dead letters and ended calls."""
+    ids = [_highest(connection, naming.of(store)[table], ID_COLUMNS[store]) for table in ("messages", DEAD_LETTERS)]
+    if found := mount_and_name(connection, naming, store):
+        mount, queue = found
+        for table in readable_tables_of_calls(connection, mount):
+            ids.append(_highest(connection, mount.of(ACTIVITY.store)[table], "message_id", queue))
+    return max(ids)
+
+
+def _highest(connection: Connection, table: str, column: str, queue: str | None = None) -> int:
+    query = f"SELECT max({column}) FROM {table}"  # noqa: S608  a quoted name
+    if queue is not None:
+        query += " WHERE queue = :queue"
+    return connection.scalar(text(query), {"queue": queue}) or 0
