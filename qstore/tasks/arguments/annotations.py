@@ -33,9 +33,10 @@ def parameters_of(function: Callable[..., Any]) -> Mapping[str, Parameter]:
     """
     inner = signature_of(function, follow_wrapped=True).parameters
     for wrapper in filter(inspect.isfunction, _wrappers(function)):
-        own = signature_of(wrapper, follow_wrapped=False).parameters
-        if own.keys() < inner.keys() and all(each.kind is not each.VAR_KEYWORD for each in own.values()):
-            return {name: each.replace(annotation=inner[name].annotation) for name, each in own.items()}
+        outer = signature_of(wrapper, follow_wrapped=False).parameters
+        takes_any_name = any(parameter.kind is parameter.VAR_KEYWORD for parameter in outer.values())
+        if outer.keys() < inner.keys() and not takes_any_name:
+            return {name: parameter.replace(annotation=inner[name].annotation) for name, parameter in outer.items()}
     return inner
 
 
@@ -50,7 +51,9 @@ def return_annotation(function: Callable[..., Any]) -> Any:
 
 def decorators_of(function: Callable[..., Any]) -> list[str]:
     """Return the names of the decorators that have wrapped a function."""
-    return [maker_of(each) if inspect.isfunction(each) else type(each).__name__ for each in _wrappers(function)]
+    return [
+        maker_of(wrapper) if inspect.isfunction(wrapper) else type(wrapper).__name__ for wrapper in _wrappers(function)
+    ]
 
 
 def maker_of(function: Any) -> str:
@@ -65,13 +68,15 @@ def underlying(annotation: Any, *, or_none: bool) -> Any:
     if origin is Annotated:
         inner = arguments[0]
     elif origin in (Union, UnionType):
-        others = [each for each in arguments if each is not NoneType]
+        others = [argument for argument in arguments if argument is not NoneType]
         inner = others[0] if or_none and len(others) == 1 else None
     elif type(annotation).__name__ == "TypeAliasType":  # of `typing` or `typing_extensions`
         inner = annotation.__value__
     else:
         inner = origin or getattr(annotation, "__supertype__", None)
-    return annotation if inner is None else underlying(inner, or_none=or_none)
+    if inner is None:
+        return annotation
+    return underlying(inner, or_none=or_none)
 
 
 def unpacked(annotation: Any) -> list[Parameter] | None:
@@ -79,13 +84,16 @@ def unpacked(annotation: Any) -> list[Parameter] | None:
     if _form(annotation) != "Unpack":
         return None
     [fields] = get_args(annotation)
-    if not is_typeddict(fields := get_origin(fields) or fields):
+    fields = get_origin(fields) or fields
+    if not is_typeddict(fields):
         raise TypeError("Unpack needs a TypedDict")
     parameters = []
     for name, hint in get_type_hints(fields, include_extras=True).items():
-        kind, is_required = hint, name in fields.__required_keys__  # it misses the qualifiers in quoted annotations
+        kind = hint
+        is_required = name in fields.__required_keys__  # it misses the qualifiers in quoted annotations
         while (form := _form(kind)) in ("Required", "NotRequired", "ReadOnly"):
-            is_required = is_required if form == "ReadOnly" else form == "Required"
+            if form != "ReadOnly":
+                is_required = form == "Required"
             [kind] = get_args(kind)
         default = Parameter.empty if is_required else None
         parameters.append(Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=kind))
@@ -131,9 +139,9 @@ def dump_with_types(name: str, value: Any, adapter: TypeAdapter[Any], marks: lis
             arrived = read(adapter.dump_json(value, warnings=False), adapter)
         except (ValueError, TypeError):
             raise error from error.__cause__
-        texts: dict[Path, Any] = {}
+        texts: dict[Path, Any] = {}  # the parts that would arrive as text, and so need a mark
         for path, part in _parts(value, (name,)):
-            kind = next((kind for kind, each in TYPES.items() if isinstance(part, each)), None)
+            kind = next((kind for kind, cls in TYPES.items() if isinstance(part, cls)), None)
             if kind is not None and isinstance(_at(arrived, path[1:]), str):
                 texts[path] = json.loads(dump_typed(name, part, _adapter(kind)))
                 marks.append([list(path), kind])
@@ -142,7 +150,9 @@ def dump_with_types(name: str, value: Any, adapter: TypeAdapter[Any], marks: lis
         dumped = dump_typed(name, _replaced(value, (name,), texts), adapter)
     if _has_time(dumped):
         for path, part in _parts(value, (name,)):
-            if isinstance(part, datetime) and isinstance(part.tzinfo, ZoneInfo) and part.tzinfo.key:
+            if not isinstance(part, datetime):
+                continue
+            if isinstance(part.tzinfo, ZoneInfo) and part.tzinfo.key:
                 marks.append([list(path), ZONE + part.tzinfo.key])
     return dumped
 
@@ -152,7 +162,8 @@ def restore_types(arguments: dict[str, Any], marks: Any) -> dict[str, Any]:
     values: dict[Path, Any] = {}
     try:
         for keys, kind in marks:
-            part = values.get(path := tuple(keys), _at(arguments, path))
+            path = tuple(keys)
+            part = values.get(path, _at(arguments, path))
             if kind.startswith(ZONE):
                 if isinstance(part, datetime) and part.tzinfo is not None:
                     values[path] = _in_zone(part, ZoneInfo(kind.removeprefix(ZONE)))
@@ -177,7 +188,8 @@ def _in_zone(moment: datetime, zone: ZoneInfo) -> datetime:
 def _parts(value: Any, path: Path) -> Iterator[tuple[Path, Any]]:
     """Yield the path and the value of each leaf in nested dicts, lists and tuples."""
     if isinstance(value, dict) or type(value) in (list, tuple):
-        for key, part in value.items() if isinstance(value, dict) else enumerate(value):
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        for key, part in items:
             if type(key) in (str, int):
                 yield from _parts(part, (*path, key))
     else:

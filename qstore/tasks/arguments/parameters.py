@@ -77,12 +77,15 @@ class Parameters:
         self.all = parameters_of(function)
         self.takes_context = takes_context
         """Whether the first parameter gets the value of `around`."""
-        for each in self.all.values():
-            if each.kind is each.VAR_POSITIONAL:
-                is_nested = "<locals>" in inner.__code__.co_qualname
-                advice = f". If {maker_of(inner)} is a decorator, let it use functools.wraps" if is_nested else ""
-                raise InvalidInput("function", f"expected named parameters in {self._name}, found {each}{advice}")
-        self._rest = next((each for each in self.all.values() if each.kind is each.VAR_KEYWORD), None)
+        for parameter in self.all.values():
+            if parameter.kind is parameter.VAR_POSITIONAL:
+                text = f"expected named parameters in {self._name}, found {parameter}"
+                if "<locals>" in inner.__code__.co_qualname:
+                    text += f". If {maker_of(inner)} is a decorator, let it use functools.wraps"
+                raise InvalidInput("function", text)
+        var_keyword = (parameter for parameter in self.all.values() if parameter.kind is parameter.VAR_KEYWORD)
+        self._rest = next(var_keyword, None)
+        """The parameter `**kwargs`, if the function has one."""
         if takes_context and self._first() is None:
             advice = "Add one, or pass context=False"
             raise InvalidInput("context", f"expected a first parameter for it in {self._name}, found none. {advice}")
@@ -92,12 +95,23 @@ class Parameters:
         self.begins_with_session()  # refuses a session of the wrong kind
 
     def _first(self) -> Parameter | None:
+        """Return the first parameter, if it can be passed by position."""
         first = next(iter(self.all.values()), None)
-        return None if first is None or first.kind in (first.KEYWORD_ONLY, first.VAR_KEYWORD) else first
+        if first is None or first.kind in (first.KEYWORD_ONLY, first.VAR_KEYWORD):
+            return None
+        return first
+
+    def named_for_sender(self) -> list[Parameter]:
+        """Return the parameters without the session or context, and without `**kwargs`."""
+        parameters = list(self.all.values())
+        if self.takes_context or self.begins_with_session():
+            del parameters[0]
+        return [parameter for parameter in parameters if parameter is not self._rest]
 
     def begins_with_session(self) -> bool:
         """Whether the first parameter is for a session, as far as its annotation can be resolved by now."""
-        if self.takes_context or (first := self._first()) is None:
+        first = self._first()
+        if self.takes_context or first is None:
             return False
         if first.annotation is first.empty:
             return first.name == "session"
@@ -105,11 +119,14 @@ class Parameters:
             kind = underlying(self._annotation(first), or_none=first.default is first.empty)
         except UNRESOLVED:  # it is imported only for type checkers
             text = str(getattr(first.annotation, "__forward_arg__", first.annotation)).strip("'\"]")
-            is_named = text.endswith("Session") or (first.default is first.empty and bool(_names_session(text)))
-            return first.name == "session" or is_named
-        names = {each.__name__ for each in getattr(kind, "__mro__", ()) if each.__module__.startswith("sqlalchemy.")}
-        if not names.isdisjoint(SESSIONS[not self._is_async]):
-            expected, advice = ("an AsyncSession", "remove") if self._is_async else ("a Session", "add")
+            if first.name == "session" or text.endswith("Session"):
+                return True
+            return first.default is first.empty and bool(_names_session(text))
+        names = {base.__name__ for base in getattr(kind, "__mro__", ()) if base.__module__.startswith("sqlalchemy.")}
+        is_of_other_kind = not names.isdisjoint(SESSIONS[not self._is_async])
+        if is_of_other_kind:
+            expected = "an AsyncSession" if self._is_async else "a Session"
+            advice = "remove" if self._is_async else "add"
             found = f"found {kind.__name__}. Change the annotation, or {advice} `async`"
             raise InvalidType(first.name, f"expected {expected} in {self._name}, {found}")
         return not names.isdisjoint(SESSIONS[self._is_async])
@@ -122,7 +139,9 @@ class Parameters:
     @cached_property
     def _sent(self) -> inspect.Signature:
         """The parameters whose arguments are in the message. The keys of `Unpack[…]` replace `**kwargs`."""
-        parameters = list(self.all.values())[self.takes_context or self.takes_session :]
+        parameters = list(self.all.values())
+        if self.takes_context or self.takes_session:
+            del parameters[0]
         if self._rest is not None:
             try:
                 fields = unpacked(self._annotation(self._rest))
@@ -131,23 +150,24 @@ class Parameters:
             except ValueError as error:  # a key such as "from"
                 expected = f"expected keys that can be names of parameters in {self._name}"
                 raise InvalidInput(self._rest.name, f"{expected}: {error}. Pass the dict as one argument") from error
-            parameters[-1:] = [self._rest] if fields is None else fields
+            if fields is not None:
+                parameters[-1:] = fields
         return inspect.Signature(parameters)
 
     @cached_property
     def _named(self) -> dict[str, Parameter]:
-        return {name: each for name, each in self._sent.parameters.items() if each is not self._rest}
+        return {name: parameter for name, parameter in self._sent.parameters.items() if parameter is not self._rest}
 
     @cached_property
     def _usual_names(self) -> tuple[str, ...] | None:
         """The names of the parameters, if each can be passed by position and by name."""
         parameters = self._sent.parameters
-        are_usual = all(each.kind is each.POSITIONAL_OR_KEYWORD for each in parameters.values())
+        are_usual = all(parameter.kind is parameter.POSITIONAL_OR_KEYWORD for parameter in parameters.values())
         return tuple(parameters) if are_usual else None
 
     @cached_property
     def _positional_only(self) -> list[Parameter]:
-        return [each for each in self._named.values() if each.kind is each.POSITIONAL_ONLY]
+        return [parameter for parameter in self._named.values() if parameter.kind is parameter.POSITIONAL_ONLY]
 
     @cached_property
     def _takes_any_name(self) -> bool:
@@ -156,8 +176,10 @@ class Parameters:
     def named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name."""
         names = self._usual_names
-        if names is not None and len(args) <= len(names) and tuple(kwargs) == names[len(args) :]:
-            return dict(zip(names, (*args, *kwargs.values()), strict=True))  # `bind` takes ten times as long
+        if names is not None and len(args) <= len(names):
+            is_complete_and_in_order = tuple(kwargs) == names[len(args) :]
+            if is_complete_and_in_order:
+                return dict(zip(names, (*args, *kwargs.values()), strict=True))  # `bind` takes ten times as long
         try:
             arguments = self._sent.bind(*args, **kwargs).arguments
         except InvalidInput:
@@ -166,7 +188,8 @@ class Parameters:
             raise self._mismatch(f": {error}") from error
         if self._rest is not None and self._takes_any_name:
             rest = arguments.pop(self._rest.name, {})
-            if twice := rest.keys() & self._named.keys():
+            twice = rest.keys() & self._named.keys()
+            if twice:
                 raise self._mismatch(f", found the positional-only {min(twice)} as a keyword")
             arguments |= rest
         return arguments
@@ -193,7 +216,9 @@ class Parameters:
         arguments = dict(data)
         for name in self._not_plain(data):
             arguments[name] = self.decode_value(name, json.dumps(data[name]))
-        return arguments if marks is None else restore_types(arguments, marks)
+        if marks is None:
+            return arguments
+        return restore_types(arguments, marks)
 
     def _not_plain(self, values: Mapping[str, Any]) -> list[str]:
         """Return the names of the values that need pydantic. It would neither change nor refuse the others."""
@@ -228,12 +253,15 @@ class Parameters:
     @staticmethod
     def of_result(function: Callable[..., Any]) -> Parameters:
         """Return a `Parameters` that encodes the results of any callable, by its return annotation."""
-        inner = inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
+        inner = function
+        if hasattr(function, "__wrapped__"):
+            inner = inspect.unwrap(function)
         while isinstance(inner, partial):
             inner = inspect.unwrap(inner.func)
         inner = getattr(inner, "__func__", inner)
         hint = inner if isinstance(inner, type) else Any
-        if inspect.isfunction(inner) and (annotation := return_annotation(inner)) is not Parameter.empty:
+        annotation = return_annotation(inner) if inspect.isfunction(inner) else Parameter.empty
+        if annotation is not Parameter.empty:
             if annotation is None or type(annotation) is type:  # there is no name to resolve
                 return _returning(inner.__name__, annotation)
             try:
@@ -250,8 +278,11 @@ class Parameters:
     def encode_result(self, value: Any) -> bytes:
         """Return the JSON of a return value. InvalidInput if it would not arrive as it is."""
         marks: list[Mark] = []
-        data = {RESULT: json.loads(self._dump(RESULT, value, marks))}
-        return json.dumps({"data": data, TYPES_FIELD: marks} if marks else {"data": data}).encode()
+        encoded = json.loads(self._dump(RESULT, value, marks))
+        fields: dict[str, Any] = {"data": {RESULT: encoded}}
+        if marks:
+            fields[TYPES_FIELD] = marks
+        return json.dumps(fields).encode()
 
     def decode_result(self, stored: bytes) -> Any:
         """Return the value in the JSON of `encode_result`. InvalidInput if it no longer fits the annotation."""
@@ -262,8 +293,9 @@ class Parameters:
         """Return the positional and the keyword arguments for the function. `first`: its session or context."""
         kwargs = dict(arguments)
         args = [first] if self.takes_session or self.takes_context else []
-        if self._positional_only:
-            args += [kwargs.pop(each.name, each.default) for each in self._positional_only]
+        for parameter in self._positional_only:
+            value = kwargs.pop(parameter.name, parameter.default)
+            args.append(value)
         return args, kwargs
 
     def problems(self) -> list[str]:
@@ -273,11 +305,11 @@ class Parameters:
         except InvalidInput as error:
             return [str(error)]
         found = []
-        for name, each in parameters.items():
+        for name, parameter in parameters.items():
             try:
                 self._adapter(name)
             except InvalidInput as error:
-                if each.default is each.empty or not isinstance(error, InvalidType):
+                if parameter.default is parameter.empty or not isinstance(error, InvalidType):
                     found.append(str(error))
         return found
 
@@ -289,8 +321,8 @@ class Parameters:
         for name in arguments:
             if not self.takes(name):
                 raise self._mismatch(f", found the unknown argument {short_repr(name)}")
-        for name, each in self._named.items():
-            if name not in arguments and each.default is each.empty:
+        for name, parameter in self._named.items():
+            if name not in arguments and parameter.default is parameter.empty:
                 raise self._mismatch(f", but {name} is missing")
 
     def takes(self, name: object) -> bool:
@@ -300,13 +332,17 @@ class Parameters:
         """
         if name in self._named:
             return True
-        return self._takes_any_name and isinstance(name, str) and self.all.get(name, self._rest) is self._rest
+        if not self._takes_any_name or not isinstance(name, str):
+            return False
+        return self.all.get(name, self._rest) is self._rest
 
     def _mismatch(self, found: str) -> InvalidType:
-        names = ", ".join("**" * (each is self._rest) + name for name, each in self._sent.parameters.items())
-        return InvalidType("arguments", f"expected the arguments of {self._name}({names}){found}{self._wrapped()}")
+        parameters = self._sent.parameters
+        names = ", ".join(f"**{name}" if parameters[name] is self._rest else name for name in parameters)
+        advice = self._advice_on_decorators()
+        return InvalidType("arguments", f"expected the arguments of {self._name}({names}){found}{advice}")
 
-    def _wrapped(self) -> str:
+    def _advice_on_decorators(self) -> str:
         if not self._decorators:
             return ""
         return (
@@ -315,7 +351,8 @@ class Parameters:
         )
 
     def _dump(self, name: str, value: Any, marks: list[Mark]) -> str:
-        if (found := _orm_object(value)) is not None:
+        found = _orm_object(value)
+        if found is not None:
             raise InvalidType(name, f"expected a value, found the ORM object {type(found).__name__}. Pass its id")
         adapter = self._adapter(name)
         try:
@@ -331,7 +368,8 @@ class Parameters:
         return dump_with_types(name, value, adapter, marks)  # its error names the part that differs
 
     def _adapter(self, name: str) -> TypeAdapter[Any]:
-        if (adapter := self._adapters.get(name)) is not None:
+        adapter = self._adapters.get(name)
+        if adapter is not None:
             return adapter
         if name == RESULT:
             parameter = Parameter("result", Parameter.KEYWORD_ONLY, annotation=self._returns)
@@ -340,16 +378,17 @@ class Parameters:
         else:
             parameter = self._sent.parameters[name]
         try:
-            adapter = TypeAdapter(annotation := self._annotation(parameter))
+            annotation = self._annotation(parameter)
+            adapter = TypeAdapter(annotation)
             if not adapter.pydantic_complete:  # a field of a model has a type that is not defined yet
                 adapter.rebuild()
         except PydanticUserError as error:  # it is a TypeError
-            found = f"found {short_repr(parameter.annotation)}{self._wrapped()}"
+            found = f"found {short_repr(parameter.annotation)}{self._advice_on_decorators()}"
             raise InvalidType(name, f"expected a type that pydantic knows in {self._name}, {found}") from error
         except UNRESOLVED as error:
             raise _unresolved(name, self._name, error) from error
         self._adapters[name] = adapter
-        if any(annotation is each for each in _PLAIN_TYPES):
+        if any(annotation is plain for plain in _PLAIN_TYPES):
             self._plain_types[name] = annotation
         return adapter
 
@@ -368,16 +407,27 @@ def _unresolved(name: str, function: str, error: Exception) -> InvalidInput:
 
 @lru_cache(1000)
 def _returning(name: str, hint: Any) -> Parameters:
+    """Return the `Parameters` of a function with this name and return annotation."""
+
     def function() -> None: ...
 
-    function.__name__, function.__annotations__ = name, {RESULT: hint}
+    function.__name__ = name
+    function.__annotations__ = {RESULT: hint}
     return Parameters(function, takes_context=False)
 
 
 def _orm_object(value: Any, depth: int = 3) -> object:
     """Return an object of a mapped class that is this value or in it, or None."""
     if isinstance(value, (dict, list, tuple, set)):
-        parts = (value.values() if isinstance(value, dict) else value) if depth else ()
-        return next((found for part in parts if (found := _orm_object(part, depth - 1)) is not None), None)
-    is_plain = isinstance(value, (str, int, float))
-    return value if not is_plain and isinstance(inspect_orm(value, raiseerr=False), InstanceState) else None
+        if depth == 0:
+            return None
+        parts = value.values() if isinstance(value, dict) else value
+        for part in parts:
+            found = _orm_object(part, depth - 1)
+            if found is not None:
+                return found
+        return None
+    if isinstance(value, (str, int, float)):
+        return None
+    is_mapped = isinstance(inspect_orm(value, raiseerr=False), InstanceState)
+    return value if is_mapped else None

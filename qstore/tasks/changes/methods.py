@@ -22,7 +22,7 @@ T = TypeVar("T", bound=Task[..., Any])
 
 
 class ModelChanges(Catalog):
-    """The layer of `Tasks` that has `on` and `muted`."""
+    """The base class of `Tasks` that has `on` and `muted`."""
 
     def on(
         self,

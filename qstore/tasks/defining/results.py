@@ -18,8 +18,11 @@ from qstore.tasks.binds import check_bind, has_own_transactions, on_bind
 from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sent import AnyCall, ref_of
 
-FIRST_PAUSE, LONGEST_PAUSE = 0.01, 0.25
-"""Seconds between two polls of the status. The pause doubles from the first value to the second."""
+FIRST_PAUSE = 0.01
+"""Seconds between the first two polls of the status. The pause doubles with each poll."""
+
+LONGEST_PAUSE = 0.25
+"""The most seconds between two polls."""
 
 
 class Source(Protocol):
@@ -44,7 +47,7 @@ def read(task: Source, bind: Any, call: AnyCall, timeout: Seconds) -> Any:
         reason = "it would hold a connection while it waits. Pass the engine, and commit the call first"
         raise InvalidInput("timeout", f"expected none with a session or a connection, because {reason}")
     sleep = _sleep_on_loop if is_async(bind) else time.sleep
-    return on_bind(bind, naming, lambda it: _wait(task, it, call, wait, sleep))
+    return on_bind(bind, naming, lambda sync_bind: _wait(task, sync_bind, call, wait, sleep))
 
 
 def _sleep_on_loop(pause: float) -> None:
@@ -57,21 +60,26 @@ def _wait(task: Source, bind: Bind, call: AnyCall, wait: float, sleep: Callable[
     calls = task.tasks.calls_on(bind)
     ref = ref_of(call)
     while True:
-        if (status := calls.status(ref)) is None:
+        status = calls.status(ref)
+        if status is None:
             found = short_repr(ref)
             raise NoResult(f"the call {found} is unknown. It is not committed yet, or it has ended too long ago")
         if status.task not in (task.name, *task.former_names):
             raise NoResult(f"expected a call of {task.name}, found that {status.ref} is one of {status.task!r}")
         if status.state not in ("queued", "running"):
             break
-        if (left := ends - time.monotonic()) <= 0:
+        left = ends - time.monotonic()
+        if left <= 0:
             raise NotFinished(f"the call {status.ref} of {task.name} is still {status.state}")
         sleep(min(pause, left))
         pause = min(2 * pause, LONGEST_PAUSE)
     if status.state != "succeeded":
-        text = f"the call {status.ref} of {task.name} is {status.state}" + (f": {status.error}" if status.error else "")
+        text = f"the call {status.ref} of {task.name} is {status.state}"
+        if status.error:
+            text += f": {status.error}"
         raise CallFailed(text, state=status.state, error=status.error)
-    if (stored := calls.stored_result(status.ref)) is None:
+    stored = calls.stored_result(status.ref)
+    if stored is None:
         advice = "Give the task keep_result=" if task.keep_result is None else "Its time is over"
         raise NoResult(f"the call {status.ref} of {task.name} has succeeded, but no result is kept. {advice}")
     return task.parameters.decode_result(stored)

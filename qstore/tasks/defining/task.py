@@ -98,8 +98,8 @@ class Task(Scheduler[P], Generic[P, F]):
         self.limits: tuple[Limit, ...] = self._named_limits(_limits_in(options))
         self.limit: Limit | None = next(iter(self.limits), None)
         """The first of the task's `limits`, or None."""
-        bound = (TaskLimit(each, tasks.all_queues[0], parameters) for each in self.limits)
-        self.task_limits = sorted(bound, key=lambda each: lock_order(each.prefix))
+        task_limits = [TaskLimit(limit, tasks.all_queues[0], parameters) for limit in self.limits]
+        self.task_limits = sorted(task_limits, key=lambda limit: lock_order(limit.prefix))
 
     if TYPE_CHECKING:
 
@@ -115,9 +115,10 @@ class Task(Scheduler[P], Generic[P, F]):
 
         def __getattr__(self, name: str) -> Any:
             """Point to `send` in the error for `delay`, `apply_async` and other task queues' names for it."""
-            is_send = name in ("delay", "apply_async", "defer", "enqueue")
-            advice = ". Use send(session, …), or options(delay=…).send(session, …)" if is_send else ""
-            raise AttributeError(f"a task has no attribute {name!r}{advice}")
+            text = f"a task has no attribute {name!r}"
+            if name in ("delay", "apply_async", "defer", "enqueue"):
+                text += ". Use send(session, …), or options(delay=…).send(session, …)"
+            raise AttributeError(text)
 
     @overload
     def result(
@@ -178,18 +179,25 @@ class Task(Scheduler[P], Generic[P, F]):
             message["keep_arguments"] = False
         if self.group is None:
             return self.name, message
-        return str(arguments.get(self.group, self.parameters.all[self.group].default)), message
+        group = arguments.get(self.group, self.parameters.all[self.group].default)
+        return str(group), message
 
     def other_groups(self, group: str | None) -> list[str]:
-        """Return the groups that keep one order with the group of a call. Without `group=`, each name is a group."""
+        """Return the other groups whose calls must stay in order with the calls of this group.
+
+        Without `group=`, the group of a call is the name of its task. So a renamed task has a group for each name.
+        """
         names = self.name, *self.former_names
-        return [name for name in names if name != group] if self.group is None and group in names else []
+        if self.group is not None or group not in names:
+            return []
+        return [name for name in names if name != group]
 
     def session_mismatch(self, *, is_async: bool) -> str | None:
         """Return why a worker with sync or async sessions cannot run the task, or None."""
         if self.is_async and not is_async:
             return f"the task {self.name} is async, so it needs an AsyncSession: use an async_sessionmaker"
-        if is_async and not self.is_async and self.parameters.takes_session:
+        runs_in_thread = is_async and not self.is_async
+        if runs_in_thread and self.parameters.takes_session:
             return f"the task {self.name} is not async, so it cannot use an AsyncSession: use a sessionmaker"
         return None
 
@@ -199,9 +207,7 @@ class Task(Scheduler[P], Generic[P, F]):
         return InvalidInput("around", f"{expected}, because the task {self.name} has context=True. Found none")
 
     def _check_parameter(self, option: str, name: str) -> None:
-        parameters = self.parameters
-        names = [name for name, each in parameters.all.items() if each.kind is not each.VAR_KEYWORD]
-        names = names[parameters.takes_context or parameters.begins_with_session() :]
+        names = [parameter.name for parameter in self.parameters.named_for_sender()]
         if name not in names:
             expected = f"a parameter of {self.name} ({', '.join(names) or 'it has none'})"
             raise InvalidInput(option, f"expected {expected}, found {name!r}")
@@ -211,11 +217,14 @@ class Task(Scheduler[P], Generic[P, F]):
         for limit in limits:
             if limit.by is not None:
                 self._check_parameter("by", limit.by)
-            if (name := limit.name or self.name) in named:
+            name = limit.name or self.name
+            if name in named:
                 found = f"expected limits with different names, found two with the name {name!r}"
                 raise InvalidInput("limit", f"{found}. Pass name= to each, because the default is the name of the task")
             named[name] = replace(limit, name=name)
-        for other in self.tasks.registered.values() if named else ():
+        if not named:
+            return ()
+        for other in self.tasks.registered.values():
             for limit in other.limits:
                 if other.name != self.name and named.get(limit.name or "", limit) != limit:
                     found = f"the task {other.name} has another limit of this name: {limit}"
@@ -246,15 +255,17 @@ class Catalog(TaskQueues):
     @override
     def limit_queues_of(self, call: StoredCall) -> list[LimitQueue]:
         task = self.lookup(call.task)
+        if task is None:
+            return []
         try:
-            return [] if task is None else [limit.queue_of(call) for limit in task.task_limits]
+            return [limit.queue_of(call) for limit in task.task_limits]
         except InvalidInput:
             return []
 
     def problems(self) -> list[str]:
         """List each parameter whose type keeps the calls of its task from being sent."""
         tasks = self.registered.copy()
-        return [f"{name}: {each}" for name, task in tasks.items() for each in task.parameters.problems()]
+        return [f"{name}: {problem}" for name, task in tasks.items() for problem in task.parameters.problems()]
 
 
 def check_defaults(tasks: TaskQueues, defaults: Mapping[str, Any] | None) -> dict[str, Any]:
@@ -276,13 +287,15 @@ def check_defaults(tasks: TaskQueues, defaults: Mapping[str, Any] | None) -> dic
 
 
 def _takes_context(options: Mapping[str, Any]) -> bool:
-    if not isinstance(value := options.get("context", False), bool):
+    value = options.get("context", False)
+    if not isinstance(value, bool):
         raise InvalidType.of("context", value, "bool")
     return value
 
 
 def _limits_in(options: Mapping[str, Any]) -> Sequence[Limit]:
-    if (given := options.get("limit")) is None:
+    given = options.get("limit")
+    if given is None:
         return ()
     limits = given if isinstance(given, Sequence) and not isinstance(given, (str, bytes)) else [given]
     for limit in limits:
@@ -293,13 +306,16 @@ def _limits_in(options: Mapping[str, Any]) -> Sequence[Limit]:
 
 def _call_options(options: Mapping[str, Any]) -> tuple[float | None, bool, float | None]:
     """Check `keep_result`, `keep_arguments` and `expires`."""
-    if not isinstance(keep_arguments := options.get("keep_arguments", True), bool):
+    keep_arguments = options.get("keep_arguments", True)
+    if not isinstance(keep_arguments, bool):
         raise InvalidType.of("keep_arguments", keep_arguments, "bool")
-    keep_result, expires = (
-        None if options.get(name) is None else seconds(name, options[name], above_zero=True)
-        for name in ("keep_result", "expires")
-    )
-    return keep_result, keep_arguments, expires
+    return _duration(options, "keep_result"), keep_arguments, _duration(options, "expires")
+
+
+def _duration(options: Mapping[str, Any], name: str) -> float | None:
+    if options.get(name) is None:
+        return None
+    return seconds(name, options[name], above_zero=True)
 
 
 def _message_options(options: Mapping[str, Any]) -> MessageOptions:
@@ -307,11 +323,14 @@ def _message_options(options: Mapping[str, Any]) -> MessageOptions:
     checked = MessageOptions()
     if "max_attempts" in options:
         checked["max_attempts"] = check_max_attempts(options["max_attempts"])
-    if (timeout := options.get("timeout")) is not None:
+    timeout = options.get("timeout")
+    if timeout is not None:
         checked["timeout"] = check_timeout(timeout)
-    if (delay := options.get("retry_delay")) is not None:
+    delay = options.get("retry_delay")
+    if delay is not None:
         checked["retry_delay"] = check_retry_delay(delay)
-    if (kinds := options.get("retry_on")) is not None:
+    kinds = options.get("retry_on")
+    if kinds is not None:
         checked["retry_on"] = check_retry_on(kinds)
     if "atomic" in options:
         checked["atomic"] = check_atomic(options["atomic"])

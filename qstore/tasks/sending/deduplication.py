@@ -30,35 +30,52 @@ def key_of(scope: str, task: str, unique: str, *, has_period: bool) -> str:
     kind = "unique_for" if has_period else "unique"
     rest = f"{scope}:{quote(task, safe='')}:{unique}"  # a colon in the name would make two keys equal
     key = f"qstore:{kind}:{rest}"
-    return key if len(key.encode()) <= LONGEST_KEY else f"qstore:{kind}:{sha256(rest.encode()).hexdigest()}"
+    if len(key.encode()) <= LONGEST_KEY:
+        return key
+    return f"qstore:{kind}:{sha256(rest.encode()).hexdigest()}"
 
 
 def take_key(stores: CallStores, message: OutgoingMessage) -> Sent | None:
     """Lock the unique key of a message. Returns the earlier call that it duplicates, or None if it must be sent."""
+    if message.options.unique_for is not None:
+        return _take_key_for_period(stores, message)
     localkv = stores.localkv
-    period = message.options.unique_for
-    if period is None:
-        id = localkv.increment(message.key, 0)
-        for key in _former_keys(message):  # old code must not give newer arguments to a call that this send supersedes
-            if localkv.increment(key, 0):  # takes the lock, also of a missing key
-                id = 0  # old code has sent a call since, which only a call with a higher id can supersede
-            localkv.delete(key)
-        holder = _holder(stores, message, id) if id else None
-        if holder is None or (message.options.replace and not _replace(stores, holder, message)):
+    id = localkv.increment(message.key, 0)  # locks and reads the key, also a missing key
+    for key in _former_keys(message):  # old code must not give newer arguments to a call that this send supersedes
+        former_id = localkv.increment(key, 0)
+        if former_id:
+            id = 0  # old code has sent a call since, which only a call with a higher id can supersede
+        localkv.delete(key)
+    if not id:
+        return None
+    holder = _holder(stores, message, id)
+    if holder is None:
+        return None
+    if message.options.replace:
+        is_replaced = _replace(stores, holder, message)
+        if not is_replaced:
             return None
-        _supersede(stores, message, CallId(holder.queue, holder.id), message.delay)
-        return Sent(holder.queue, holder.id, is_new=False)
-    while not localkv.put(message.key, b"", ttl=period, if_not_exists=True):
-        if (earlier := localkv.get(message.key)) is not None:  # otherwise, it has just expired
+    _supersede(stores, message, CallId(holder.queue, holder.id), message.delay)
+    return Sent(holder.queue, holder.id, is_new=False)
+
+
+def _take_key_for_period(stores: CallStores, message: OutgoingMessage) -> Sent | None:
+    """As `take_key`, for a message with `unique_for`."""
+    while True:
+        is_taken = stores.localkv.put(message.key, b"", ttl=message.options.unique_for, if_not_exists=True)
+        if is_taken:
+            return None
+        earlier = stores.localkv.get(message.key)
+        if earlier is not None:  # otherwise, it has just expired
             queue, _, number = earlier.decode().rpartition(":")
             return Sent(queue, int(number or 0), is_new=False)
-    return None
 
 
 def save_key(stores: CallStores, message: OutgoingMessage, sent: Sent, delay: float) -> None:
     """Let the key point to the call that was sent."""
     _supersede(stores, message, CallId(sent.queue, sent.id), delay)
-    if (period := message.options.unique_for) is None:
+    period = message.options.unique_for
+    if period is None:
         stores.localkv.put(message.key, b"%d" % sent.id, ttl=delay + KEY_LIFETIME)
     else:
         stores.localkv.put(message.key, sent.ref.encode(), ttl=period)
@@ -79,14 +96,15 @@ def _former_keys(message: OutgoingMessage) -> list[str]:
     if unique is None or not message.options.replace:
         return []
     names = sorted(set(tasks.former_names_of(name)) - {name})
-    return [key_of(tasks.all_queues[0], each, unique, has_period=False) for each in names]
+    return [key_of(tasks.all_queues[0], former, unique, has_period=False) for former in names]
 
 
 def _holder(stores: CallStores, message: OutgoingMessage, id: int) -> StoredCall | None:
     """Return the call to which a key points, in any queue, if it waits for its first attempt and can still start."""
     for name in dict.fromkeys((message.options.queue, *stores.names)):
         for call in stores.calls(name, [id]):
-            if call.unique_key == message.key and not call.attempts and is_alive(stores, call):
+            is_waiting_holder = call.unique_key == message.key and not call.attempts
+            if is_waiting_holder and is_alive(stores, call):
                 return call
     return None
 
@@ -98,16 +116,24 @@ def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> b
     fields = message.fields.copy()
     parked = Parked(stores).get(old.queue, old.id) if stores.activity.has_calls() else None
     limit_queues = message.tasks.limit_queues_of(StoredCall(old.queue, old.id, old.task, dict(fields)))
-    is_moved = old.group != (message.group if options.is_ordered else None)
+    new_group = message.group if options.is_ordered else None
+    is_moved = old.group != new_group
     # Under the same limit, the call stays parked. After a wake-up, a worker would claim it, which frees its key.
-    must_wake = parked is not None and all(each.key != parked.key for each in limit_queues)
+    must_wake = parked is not None and all(limit_queue.key != parked.key for limit_queue in limit_queues)
     if options.expires is not None or message.debounces:
-        due_at = stores.now() if parked else _debounce(stores, old, message)  # a parked call has been due
+        if parked:  # noqa: SIM108  `_debounce` writes
+            due_at = stores.now()  # a parked call has been due, so it is not debounced
+        else:
+            due_at = _debounce(stores, old, message)
     if options.expires is not None:
-        fields["expires_at"] = deadline = options.deadline(due_at)
-        # A parked call is due at its old deadline. A worker parks it again until the new one.
-        must_wake |= parked is not None and (old.deadline is None or deadline < old.deadline)
-    if not queue.rewrite(old.id, dict(fields) if old.group else CallPayload(fields)):  # a worker has claimed it since
+        deadline = options.deadline(due_at)
+        fields["expires_at"] = deadline
+        if parked is not None:
+            # A parked call is due at its old deadline. A worker parks it again until the new one.
+            must_wake |= old.deadline is None or deadline < old.deadline
+    payload = dict(fields) if old.group else CallPayload(fields)
+    is_rewritten = queue.rewrite(old.id, payload)
+    if not is_rewritten:  # a worker has claimed it since
         return False
     end_calls(
         stores,
@@ -129,9 +155,13 @@ def _debounce(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> 
     queue = stores.queue(old.queue)
     rows = internals(queue).lock([old.id])
     now = stores.now()
-    if not (isinstance(queue, LocalQueueRepository) and rows and (due_at := rows[0].due_at) and due_at > now):
+    if not isinstance(queue, LocalQueueRepository) or not rows:
         return now
-    delay = message.debounced(due_at - now, age=now - (rows[0].enqueued_at or 0) / 1000)
+    due_at = rows[0].due_at
+    if not due_at or due_at <= now:
+        return now
+    first_sent_at = (rows[0].enqueued_at or 0) / 1000
+    delay = message.debounced(due_at - now, age=now - first_sent_at)
     if delay > due_at - now:
         internals(queue).delay_until(old.id, now + delay)
         stores.localkv.put(message.key, b"%d" % old.id, ttl=delay + KEY_LIFETIME)  # the key must outlast the new delay

@@ -49,16 +49,7 @@ class SendOptions:
     headers: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        if self.delay is not None:
-            self.delay = seconds("delay", self.delay)
-        if self.at is not None and not (isinstance(self.at, datetime) and self.at.utcoffset() is not None):
-            raise InvalidType.of("at", self.at, "a datetime with a time zone")
-        if self.at is not None and self.delay is not None:
-            raise InvalidInput("at", "expected only one of delay and at")
-        if not isinstance(self.expires, datetime):
-            self.expires = None if self.expires is None else seconds("expires", self.expires, above_zero=True)
-        elif self.expires.utcoffset() is None:
-            raise InvalidType.of("expires", self.expires, "seconds, or a datetime with a time zone")
+        self._check_times()
         if self.unique is not None:
             self.unique = check_text("unique", self.unique)
         if self.unique_for is not None:
@@ -76,13 +67,29 @@ class SendOptions:
 
     def delay_after(self, now: float) -> float:
         """Return the seconds until the call is due. `now` is only used with `at`."""
-        return (self.delay or 0) if self.at is None else max(0, self.at.timestamp() - now)
+        if self.at is None:
+            return self.delay or 0
+        return max(0, self.at.timestamp() - now)
 
     def deadline(self, due_at: float) -> float:
         """Return the epoch seconds after which no attempt starts. Call this only with `expires`."""
         if isinstance(self.expires, datetime):
             return max(0.0, self.expires.timestamp())
         return float(due_at + self.expires)
+
+    def _check_times(self) -> None:
+        if self.delay is not None:
+            self.delay = seconds("delay", self.delay)
+        if self.at is not None:
+            if not isinstance(self.at, datetime) or self.at.utcoffset() is None:
+                raise InvalidType.of("at", self.at, "a datetime with a time zone")
+            if self.delay is not None:
+                raise InvalidInput("at", "expected only one of delay and at")
+        if isinstance(self.expires, datetime):
+            if self.expires.utcoffset() is None:
+                raise InvalidType.of("expires", self.expires, "seconds, or a datetime with a time zone")
+        elif self.expires is not None:
+            self.expires = seconds("expires", self.expires, above_zero=True)
 
     def _check_queue(self) -> None:
         if not self.is_ordered:
@@ -94,7 +101,8 @@ class SendOptions:
 
     def _check_after(self) -> None:
         for name in ("despite_dead", "despite_cancelled"):
-            if not isinstance(value := getattr(self, name), bool):
+            value = getattr(self, name)
+            if not isinstance(value, bool):
                 raise InvalidType.of(name, value, "bool")
         if self.after is None:
             if self.despite_dead:
@@ -145,11 +153,18 @@ class OutgoingMessage:
     origin_stores: CallStores | None = None
 
     def __post_init__(self) -> None:
-        if self.origin is None and (find := current_origin.get(None)) and (found := find(self.tasks)):
-            origin, self.origin_stores = found
-            self.origin, self.fields["sent_by"] = origin, origin.ref
-            if origin.step is not None:
-                self.fields["sent_in"] = origin.step
+        """If a task sends the message, note its call as the origin."""
+        find_origin = current_origin.get(None)
+        if self.origin is not None or find_origin is None:
+            return
+        found = find_origin(self.tasks)
+        if found is None:
+            return
+        origin, self.origin_stores = found
+        self.origin = origin
+        self.fields["sent_by"] = origin.ref
+        if origin.step is not None:
+            self.fields["sent_in"] = origin.step
 
     def __str__(self) -> str:
         return self.fields["kind"]
@@ -159,7 +174,8 @@ class OutgoingMessage:
         """Whether its row in a localqueue is all that has to be written."""
         options = self.options
         has_condition = options.at is not None or options.after is not None or options.expires is not None
-        return not (self.key or self.origin or options.is_ordered or has_condition)
+        has_other_rows = self.key or self.origin
+        return not (has_condition or has_other_rows or options.is_ordered)
 
     @property
     def debounces(self) -> list[SendOptions]:
@@ -173,7 +189,8 @@ class OutgoingMessage:
         """
         if delay <= 0:
             return delay
-        return max([delay, *(min(options.delay, options.max_delay - age) for options in self.debounces)])
+        new_delays = [min(options.delay, options.max_delay - age) for options in self.debounces]
+        return max([delay, *new_delays])
 
     def check(self) -> None:
         """InvalidInput if the queue would refuse the message."""

@@ -127,7 +127,8 @@ class Scheduler(DefaultSender[P]):
         if TASK_NAMES[self._task.tasks.stores][id.task] > 1:
             found = f"another Tasks with this base and prefix also has a task {id.task}, which would take the ticks"
             raise InvalidInput("name", f"{found}. Give one of them another name=")
-        if (excess := len(id.due_key(_LONGEST_TIME).encode()) - LONGEST_STORED_KEY) > 0:
+        excess = len(id.due_key(_LONGEST_TIME).encode()) - LONGEST_STORED_KEY
+        if excess > 0:
             raise InvalidInput("key", f"the key and the name of the task are {excess} bytes too long. Shorten one")
         if cron is not None:
             check_text("cron", cron, at_most=LONGEST_CRON)
@@ -137,10 +138,13 @@ class Scheduler(DefaultSender[P]):
 
         def store(stores: CallStores, _: CallerTransaction) -> ScheduleStatus:
             with outgoing.in_middleware(is_delayed=True) as sending:
+                message = dict(fields)
+                if sending.headers:
+                    message["headers"] = dict(sending.headers)
                 given = Record(
                     queue=self._task.queue,
                     group=group if self._options.is_ordered else None,
-                    message={**fields, "headers": dict(sending.headers)} if sending.headers else dict(fields),
+                    message=message,
                     expires=self._task.expires,
                     cron=cron,
                     every=ticks.every.total_seconds() if isinstance(ticks, Interval) else None,
@@ -149,7 +153,8 @@ class Scheduler(DefaultSender[P]):
                 self._check_tick(given)
                 stores.begin_writing()
                 stores.activity.require_calls()  # without that revision, workers do not poll
-                return StoredSchedules(stores.localkv).put(id, given, former_ids).status(id)
+                record = StoredSchedules(stores.localkv).put(id, given, former_ids)
+                return record.status(id)
 
         return write_schedules(self._task.tasks, bind, store)
 
@@ -252,9 +257,11 @@ class Scheduler(DefaultSender[P]):
 
         def send(stores: CallStores, transaction: CallerTransaction) -> Sent:
             stores.begin_writing()
-            if (found := StoredSchedules(stores.localkv).get(*ids)) is None:
+            found = StoredSchedules(stores.localkv).get(*ids)
+            if found is None:
                 raise InvalidInput("key", f"expected a schedule of {task.name}, found none for {short_repr(key)}")
-            record = self.with_present_options(found[1])
+            _, stored = found
+            record = self.with_present_options(stored)
             now = stores.now()
             fields = cast("Fields", record.at(datetime.fromtimestamp(now, UTC), now))
             # Unlike a tick, this call can come from a task, and its commit can be forgotten.
@@ -288,23 +295,29 @@ class Scheduler(DefaultSender[P]):
 
         def get(bind: Bind) -> ScheduleStatus | None:
             found = StoredSchedules(tasks.localkv(bind)).get(*ids)
-            return None if found is None else found[1].status(found[0])
+            if found is None:
+                return None
+            id, record = found
+            return record.status(id)
 
         return on_bind(bind, tasks.stores.naming, get)
 
     def with_present_options(self, record: Record) -> Record:
         """Return a schedule with the task's present name and options. InvalidInput if the queue would refuse a tick."""
         task = self._task
-        fields = record.message | {"kind": self._task.name, "keep_arguments": False}
+        fields = record.message | {"kind": task.name}
         if self.keep_arguments:
-            del fields["keep_arguments"]
+            fields.pop("keep_arguments", None)
+        else:
+            fields["keep_arguments"] = False
         group = task.name if self._options.is_ordered else None
         if self.group is not None:
             group = record.group or group
             with suppress(InvalidInput):  # the call is sent all the same: a worker with other code may read it
                 group, _ = task.encode(task.parameters.decode(fields.get("data"), fields.get("data_types")))
         options = {"queue": task.queue, "group": group, "message": fields, "expires": task.expires}
-        self._check_tick(present := record.model_copy(update=options))
+        present = record.model_copy(update=options)
+        self._check_tick(present)
         return present
 
     def _check_tick(self, message: TickMessage) -> None:
@@ -324,6 +337,9 @@ class Scheduler(DefaultSender[P]):
         ids = self._schedule_ids(bind, key)
 
         def change_each(stores: CallStores, _: CallerTransaction) -> bool:
-            return sum(change(StoredSchedules(stores.localkv), id) for id in ids) > 0
+            has_changed = False
+            for id in ids:
+                has_changed |= change(StoredSchedules(stores.localkv), id)
+            return has_changed
 
         return write_schedules(self._task.tasks, bind, change_each)

@@ -109,7 +109,8 @@ class Sender(Generic[P]):
             ```
         """
         check_bind(bind)
-        return in_transaction(bind, self._task.tasks.stores.naming, self.message(self._named(args, kwargs)).send)
+        outgoing = self.message(self._named(args, kwargs))
+        return in_transaction(bind, self._task.tasks.stores.naming, outgoing.send)
 
     def send_on_commit(
         self,
@@ -172,11 +173,8 @@ class Sender(Generic[P]):
         if self._options.unique is not None:
             raise InvalidInput("unique", "expected none with send_many, because a key is for one message. Use send")
         encoded = [self._encode(arguments) for arguments in check_list("calls", calls, "dicts of arguments")]
-        return in_transaction(
-            bind,
-            self._task.tasks.stores.naming,
-            Outgoing(self._task.tasks, self._task.name, self._options, encoded).send_all,
-        )
+        outgoing = Outgoing(self._task.tasks, self._task.name, self._options, encoded)
+        return in_transaction(bind, self._task.tasks.stores.naming, outgoing.send_all)
 
     def message(self, arguments: Mapping[str, Any], *, scheduled_for: datetime | None = None) -> Outgoing:
         """Check and encode a call, without sending it."""
@@ -202,7 +200,9 @@ class Sender(Generic[P]):
 
     def _refuse_options(self, arguments: object) -> None:
         """If an option of the send is among the arguments of the task, say where it belongs."""
-        for name in arguments if isinstance(arguments, Mapping) else ():
+        if not isinstance(arguments, Mapping):
+            return
+        for name in arguments:
             option = _OPTIONS_OF_CELERY.get(name, name)
             if option in _OPTIONS and not self._task.parameters.takes(name):
                 advice = f"For the option of a send, write {self._task.name}.options({option}=…).send(…)"
@@ -321,7 +321,8 @@ class Outgoing:
         if not self.tasks.middleware:
             return self.write(transaction, self.options.headers)
         with self.in_middleware() as sending:
-            sending.sent.extend(sent := self.write(transaction, sending.headers))
+            sent = self.write(transaction, sending.headers)
+            sending.sent.extend(sent)
         return sent
 
     def send_on_commit(self, session: Session) -> None:
@@ -339,7 +340,10 @@ class Outgoing:
     def write(self, transaction: CallerTransaction, headers: Mapping[str, Any]) -> list[Sent]:
         """Send the calls with these headers, without the middleware."""
         sent = write(transaction, self._messages(headers))
-        if not isinstance(transaction, Connection) and (self.options.replace or any(each.is_new for each in sent)):
+        if isinstance(transaction, Connection):
+            return sent
+        has_written = self.options.replace or any(call.is_new for call in sent)
+        if has_written:
             commit_writes.expect_commit(sync_session(transaction), self.tasks.stores.naming, self.name)
         return sent
 
@@ -350,8 +354,8 @@ class Outgoing:
         is_delayed = is_delayed or bool(options.delay or options.at)
         sending = Sending(self.name, options.queue, is_delayed, deepcopy(dict(options.headers)))
         with ExitStack() as stack:
-            for each in self.tasks.middleware:
-                stack.enter_context(entered("around_send", each.around_send(sending), is_async=False))
+            for middleware in self.tasks.middleware:
+                stack.enter_context(entered("around_send", middleware.around_send(sending), is_async=False))
             check_headers(sending.headers)
             yield sending
 

@@ -36,8 +36,10 @@ def write(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> li
     _add_times(stores, messages)
     _drop_foreign_origins(stores, messages)
     try:
-        for message in sorted((each for each in messages if each.key), key=lambda it: _rank(it.tasks, it.key)):
-            if (earlier := deduplication.take_key(stores[message.tasks], message)) is None:
+        with_keys = [message for message in messages if message.key]
+        for message in sorted(with_keys, key=lambda message: _lock_order(message.tasks, message.key)):
+            earlier = deduplication.take_key(stores[message.tasks], message)
+            if earlier is None:
                 taken.append(message)
             else:
                 sent[message] = earlier
@@ -45,18 +47,26 @@ def write(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> li
         for message in messages:
             if message not in sent:
                 queues.setdefault((message.tasks, message.options.queue), []).append(message)
-        for tasks, name in sorted(queues, key=lambda it: _rank(*it)):
+        for tasks, name in sorted(queues, key=lambda queue: _lock_order(*queue)):
             sent |= _write_to_queue(stores[tasks], name, queues[tasks, name])
     except InvalidInput:  # the caller can still commit
         for message in taken:
             stores[message.tasks].localkv.delete(message.key)
         raise
-    for (tasks, origin), run in groupby(messages, attrgetter("tasks", "origin")):
-        if origin is not None:
-            calls = [sent[message] for message in run]
-            new = [each.ref for each in calls if each.is_new]
-            Origins(stores[tasks]).record(origin, [each.ref for each in calls], new)
+    _record_origins(stores, messages, sent)
     return [sent[message] for message in messages]
+
+
+def _record_origins(
+    stores: dict[TaskQueues, CallStores], messages: list[OutgoingMessage], sent: dict[OutgoingMessage, Sent]
+) -> None:
+    """For the messages that a task has sent, store which call has sent them."""
+    for (tasks, origin), batch in groupby(messages, attrgetter("tasks", "origin")):
+        if origin is not None:
+            calls = [sent[message] for message in batch]
+            refs = [call.ref for call in calls]
+            new_refs = [call.ref for call in calls if call.is_new]
+            Origins(stores[tasks]).record(origin, refs, new_refs)
 
 
 def _write_plain(transaction: CallerTransaction, message: OutgoingMessage) -> Sent:
@@ -67,9 +77,9 @@ def _write_plain(transaction: CallerTransaction, message: OutgoingMessage) -> Se
 
 def _drop_foreign_origins(stores: dict[TaskQueues, CallStores], messages: list[OutgoingMessage]) -> None:
     """Remove the sender's ref from messages to another database or schema, where it would name another call."""
-    for (tasks, home), run in groupby(messages, attrgetter("tasks", "origin_stores")):
-        if home is not None and not home.shares_schema(stores[tasks]):
-            for message in run:
+    for (tasks, origin_stores), batch in groupby(messages, attrgetter("tasks", "origin_stores")):
+        if origin_stores is not None and not origin_stores.shares_schema(stores[tasks]):
+            for message in batch:
                 message.origin = None
                 message.fields.pop("sent_by", None)
 
@@ -80,25 +90,36 @@ def _add_times(all_stores: dict[TaskQueues, CallStores], messages: list[Outgoing
     for message in messages:
         tasks = message.tasks
         options = message.options
-        fields = message.fields
         message.delay = message.debounced(options.delay or 0)
-        if options.expires is not None or options.after or options.at:
+        needs_store_time = options.expires is not None or options.after or options.at
+        if needs_store_time:
             if tasks not in now_of:
                 all_stores[tasks].begin_writing()
                 now_of[tasks] = all_stores[tasks].now()
-            now = now_of[tasks]
-            due_at = now + (delay := message.debounced(options.delay_after(now)))
-            message.delay = PARKED_FOR if options.after else delay
-            if options.after:
-                fields["after"] = delay and due_at
-            if options.expires is not None:
-                fields["expires_at"] = options.deadline(due_at)
-                if options.after:
-                    message.delay = until_deadline(message.delay, fields["expires_at"] - now)
+            _add_due_time_and_deadline(message, now_of[tasks])
         if options.is_ordered:  # by this machine's clock: reading PostgreSQL's would take a round trip
-            fields["sent_at"] = round((tasks.clock or time.time)(), 3)
-    for tasks in {each.tasks for each in messages if each.options.expires is not None or each.options.after}:
+            clock = tasks.clock or time.time
+            message.fields["sent_at"] = round(clock(), 3)
+    conditional = [message for message in messages if message.options.expires is not None or message.options.after]
+    for tasks in {message.tasks for message in conditional}:
         all_stores[tasks].activity.require_calls()
+
+
+def _add_due_time_and_deadline(message: OutgoingMessage, now: float) -> None:
+    """Apply `at`, `after` and `expires` to a message. `now` is the time of its store."""
+    options = message.options
+    delay = message.debounced(options.delay_after(now))
+    due_at = now + delay
+    if options.after:
+        message.delay = PARKED_FOR
+        message.fields["after"] = due_at if delay else delay
+    else:
+        message.delay = delay
+    if options.expires is not None:
+        deadline = options.deadline(due_at)
+        message.fields["expires_at"] = deadline
+        if options.after:
+            message.delay = until_deadline(message.delay, deadline - now)
 
 
 def _without_repeated_keys(messages: list[OutgoingMessage]) -> list[OutgoingMessage]:
@@ -107,17 +128,20 @@ def _without_repeated_keys(messages: list[OutgoingMessage]) -> list[OutgoingMess
     for number, message in enumerate(messages):
         key = (message.tasks, message.key) if message.key else number
         first = kept.setdefault(key, message)
-        if first is not message and message.options.replace:
-            if message.options.is_ordered and (not first.options.is_ordered or first.group != message.group):
-                del kept[key]  # it goes to the end of its new group
+        if first is message or not message.options.replace:
+            continue
+        is_in_same_group = first.options.is_ordered and first.group == message.group
+        if message.options.is_ordered and not is_in_same_group:
+            del kept[key]  # it goes to the end of its new group
+        if first.options.is_ordered == message.options.is_ordered:
+            options = replace(first.options, replace=True, expires=message.options.expires)
+            kept[key] = replace(message, options=options, repeats=(*first.repeats, message.options))
+        else:
             kept[key] = message
-            if first.options.is_ordered == message.options.is_ordered:
-                options = replace(first.options, replace=True, expires=message.options.expires)
-                kept[key] = replace(message, options=options, repeats=(*first.repeats, message.options))
     return list(kept.values())
 
 
-def _rank(tasks: TaskQueues, name: str) -> tuple[str, str, str]:
+def _lock_order(tasks: TaskQueues, name: str) -> tuple[str, str, str]:
     """Return the sort key of a unique key or a queue in the order of locks, which is the same in all processes."""
     naming = tasks.stores.naming
     return naming.schema or "", naming.prefix or "", name
@@ -126,8 +150,8 @@ def _rank(tasks: TaskQueues, name: str) -> tuple[str, str, str]:
 def _write_to_queue(stores: CallStores, name: str, messages: Sequence[OutgoingMessage]) -> dict[OutgoingMessage, Sent]:
     queue = stores.queue(name)
     sent = {}
-    for delay, run in groupby(messages, lambda message: message.delay):
-        batch = list(run)
+    for delay, same_delay in groupby(messages, lambda message: message.delay):
+        batch = list(same_delay)
         if isinstance(queue, TransportRepository):
             ids = queue.publish_many([(message.group, message.fields) for message in batch])
         elif len(batch) == 1:
@@ -138,7 +162,8 @@ def _write_to_queue(stores: CallStores, name: str, messages: Sequence[OutgoingMe
             sent[message] = Sent(name, id)
             if message.key:
                 deduplication.save_key(stores, message, sent[message], delay)
-            if (options := message.options).after:
+            options = message.options
+            if options.after:
                 task = message.fields["kind"]
                 call = CallId(name, id)
                 rules = {"despite_dead": options.despite_dead, "is_strict": not options.despite_cancelled}
