@@ -58,7 +58,7 @@ def send_ticks(app, *time_and_day, queues=None):
 
     def send(engine):
         waker(engine)
-        while waker._ticks._passes:
+        while waker._ticks._scans:
             time.sleep(0.005)
             waker._ticks.send(engine)
 

@@ -6,7 +6,7 @@ from qstore import Limit
 from qstore.calls import parking
 from qstore.calls.parking import Parked
 from qstore.queues.internals import internals
-from qstore.tasks import patience
+from qstore.tasks import lock_timeout
 from qstore.tasks.schedules.in_code import Ticker
 from tests.tasks.application import BOTH_KINDS
 
@@ -16,7 +16,7 @@ no_worker = pytest.mark.parametrize("on_server", ["postgresql"], indirect=True)
 
 @pytest.fixture
 def app(on_server, monkeypatch):
-    monkeypatch.setattr(patience, "WAIT", 0.02)
+    monkeypatch.setattr(lock_timeout, "WAIT", 0.02)
     return on_server
 
 
@@ -119,7 +119,7 @@ def test_call_ends_while_its_key_is_locked(app, ending):
 
 @no_worker
 def test_tick_with_a_locked_group_is_logged_once_and_holds_back_no_other(app, monkeypatch, caplog):
-    monkeypatch.setattr(patience, "monotonic", app.clock)
+    monkeypatch.setattr(lock_timeout, "monotonic", app.clock)
     record = recorder(app, "orders")
     for name in ("locked", "free"):
         app.tasks.schedule(record, name=name, every=20, arguments={"value": name})

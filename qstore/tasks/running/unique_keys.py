@@ -9,7 +9,7 @@ from qstore.calls.parking import Parked
 from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
 from qstore.localkv.keys import try_key
-from qstore.tasks.patience import Patience
+from qstore.tasks.lock_timeout import LockTimeout
 from qstore.worker.outcomes import Retry
 
 SHORTEST_DELAY = 1.0
@@ -27,19 +27,21 @@ class UniqueKeys:
 
     def __init__(self, stores: CallStores) -> None:
         self._stores = stores
-        self._patience = Patience("call %s", "its unique key")
+        self._lock_timeout = LockTimeout("call %s", "its unique key")
         self._last_due_at = -math.inf
 
     def check(self, call: StoredCall) -> None:
-        """Raise Retry if the key of a call with limits is locked. The call then leaves its limit's line to the next."""
-        if (delay := self._try(call, delete=False)) is not None:
+        """Raise Retry if the key of a call with limits is locked. The next parked call then gets its turn."""
+        delay = self._try(call, delete=False)
+        if delay is not None:
             if self._stores.activity.has_calls():
                 Parked(self._stores).delete_except_dependencies(call.queue, [call.id])
             raise Retry(delay, count=False)
 
     def free(self, call: StoredCall) -> None:
         """Delete the key of a call. Raises Retry if the key is locked."""
-        if (delay := self._try(call, delete=True)) is not None:
+        delay = self._try(call, delete=True)
+        if delay is not None:
             raise Retry(delay, count=False)
 
     def _try(self, call: StoredCall, *, delete: bool) -> float | None:
@@ -47,12 +49,13 @@ class UniqueKeys:
         if not call.unique_key:
             return None
         began = time.monotonic()
-        wait = self._patience.seconds()
-        if try_key(self._stores.localkv, call.unique_key, b"%d" % call.id, wait=wait, delete=delete):
-            self._patience.note_free(call.ref)
+        wait = self._lock_timeout.seconds()
+        was_free = try_key(self._stores.localkv, call.unique_key, b"%d" % call.id, wait=wait, delete=delete)
+        if was_free:
+            self._lock_timeout.note_free(call.ref)
             return None
         now = time.monotonic()
-        self._patience.note_locked(call.ref, waited=wait)
+        self._lock_timeout.note_locked(call.ref, waited=wait)
         gap = 0 if wait else min(SPACING * (now - began), SHORTEST_DELAY)
         delay = min(max(self._last_due_at + gap - now, SHORTEST_DELAY), LONGEST_DELAY)
         self._last_due_at = now + delay

@@ -14,8 +14,11 @@ from time import monotonic
 
 from qstore.worker.logs import log
 
-WAIT, NO_WAIT_FOR = 1.0, 10.0
-"""Seconds that a thread waits for a lock, and for which no thread waits after that was in vain."""
+WAIT = 1.0
+"""Seconds that a thread waits for a lock."""
+
+NO_WAIT_FOR = 10.0
+"""Seconds for which no thread waits, after a wait has timed out."""
 
 WARN_AFTER = 30.0
 
@@ -23,8 +26,11 @@ FORGET_AFTER = 600.0
 """Seconds without another try, after which a call is taken to have been cancelled, or run by another worker."""
 
 
-class Patience:
-    """The waits for one kind of lock. For the log, `subject` formats a name, and `lock` says what is locked."""
+class LockTimeout:
+    """The timeout for one kind of lock.
+
+    For the warning, `subject` is a format for the name of what waits, such as "call %s". `lock` says what is locked.
+    """
 
     def __init__(self, subject: str, lock: str) -> None:
         self._warning = f"{subject} has waited for %.0f seconds, because an open transaction has locked {lock}"
@@ -50,7 +56,13 @@ class Patience:
                 self._waits_from = now + NO_WAIT_FOR
             first, latest = self._held_back.pop(name, (now, now))
             self._held_back[name] = first, now
-            while next(iter(self._held_back.values()))[1] < now - FORGET_AFTER:
-                self._held_back.popitem(last=False)
+            self._forget_tries_before(now - FORGET_AFTER)
         if latest < first + WARN_AFTER <= now:
             log(logging.WARNING, self._warning, name, now - first)
+
+    def _forget_tries_before(self, time: float) -> None:
+        while True:
+            _, latest = next(iter(self._held_back.values()))
+            if latest >= time:
+                return
+            self._held_back.popitem(last=False)
