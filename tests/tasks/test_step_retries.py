@@ -10,7 +10,7 @@ import pytest
 import qstore
 from qstore import steps
 from qstore.calls.steps import Checkpoint, Steps
-from qstore.tasks.steps import kept_errors
+from qstore.tasks.steps import stored_errors
 from tests.tasks.application import message, new_base
 from tests.tasks.workflows import failing, pass_sleeps, state_of, step_with, workflow
 
@@ -176,7 +176,7 @@ def test_an_unrelated_error_keeps_the_failed_steps_and_names_them(app, caplog, i
     for start, name in enumerate("abc" if is_old else "", 1):
         app.calls.append(name)
         with app.sessions.begin() as session:
-            old = Checkpoint(name, "error", kept_errors.dump(OSError()), start, start)
+            old = Checkpoint(name, "error", stored_errors.dump(OSError()), start, start)
             Steps(app.tasks.call_stores(session)).save("default", call.id, old)
     app.drain()
     assert ("".join(app.calls), state_of(app, call)) == ("abcd", "dead")
@@ -207,7 +207,7 @@ def test_a_notification_is_retried_and_warns_only_without_undos(app, caplog, und
 
 
 def test_the_errors_of_steps_keep_their_stored_module_name():
-    assert json.loads(kept_errors.dump(steps.NoSignal()))["classes"][0] == ["qstore.tasks.steps", "NoSignal"]
+    assert json.loads(stored_errors.dump(steps.NoSignal()))["classes"][0] == ["qstore.tasks.steps", "NoSignal"]
 
 
 @pytest.mark.parametrize(("max_payload", "size"), [(1000, 65_000), (200_000, 199_500)])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import uuid4
 
 from qstore.calls.deadlines import until_deadline
@@ -14,7 +14,7 @@ from qstore.calls.limits import LimitQueue, Starts, admit
 from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.readiness import readiness
 from qstore.calls.stored import CallId, StoredCall
-from qstore.calls.stores import CallStores
+from qstore.calls.stores import CallStores, SyncQueue
 from qstore.queues.internals import internals
 from qstore.repository import Join
 from qstore.tasks.defining.task import Catalog, Task
@@ -27,8 +27,20 @@ from qstore.worker.outcomes import Interrupted, decision
 PARKED_FOR = 3600.0
 """Seconds after which a parked call checks its limit without a wake-up, in case its row in `parked` was lost."""
 
-FIRST_BATCH, LAST_BATCH = 4, 512
-"""Messages that are claimed at a time to park a backlog. The number doubles from one batch to the next."""
+FIRST_BATCH = 4
+"""Messages that are claimed at first to park a backlog. The number doubles from one batch to the next."""
+
+LAST_BATCH = 512
+"""The most messages that are claimed at a time to park a backlog."""
+
+
+class _Refusal(NamedTuple):
+    """Why a call cannot start."""
+
+    full: LimitQueue
+    """The first of its limits that is reached."""
+    resumes: bool
+    """Whether the call resumes an earlier run, and so is no new start under a rate limit."""
 
 
 class Admission:
@@ -44,53 +56,78 @@ class Admission:
     ) -> Callable[[], None] | None:
         """Let a call start, or raise Park. Returns a function that frees its concurrency slots, if it has any."""
         limit_queues = [limit.queue_of(call) for limit in task.task_limits]
-        token = uuid4().hex
+        token = uuid4().hex  # identifies the slots of this run
+        refusals: list[_Refusal | None] = []
+
+        def write(join: Join) -> None:
+            refusal = self._take_slots(self._stores.joined(join), call, limit_queues, token)
+            refusals.append(refusal)
+
+        despite_locked_limit(write_with_lease, write)
+        refusal = refusals[-1]  # the transaction can have been repeated
+        if refusal is not None:
+            reason = refusal.full.reason(call.task, resumes=refusal.resumes)
+            after_parking = partial(self._after_parking, call, limit_queues, refusal)
+            raise Park(self._stores, call, reason, until_deadline(PARKED_FOR, time_left), after_parking)
         with_slots = [limit_queue for limit_queue in limit_queues if limit_queue.rule.at_once is not None]
-        call_id = CallId(call.queue, call.id)
-        full: LimitQueue | None = None
-        resumes = False
-
-        def decide(join: Join) -> None:
-            nonlocal full, resumes
-            stores = self._stores.joined(join)
-            stores.activity.require_calls()
-            if len(limit_queues) == 1 and limit_queues[0].admit_if_free(stores, call_id, token):
-                full = None  # the transaction can be a repeat
-                return
-            resumes = bool(self._resuming(stores, [call]))
-            full = admit(stores, limit_queues, call_id, token, resumes=resumes)
-
-        def after_parking(stores: CallStores, limit_queue: LimitQueue) -> None:
-            self._park_backlog(stores, call, limit_queue, resumes=resumes)
-            # A slot can have become free since, and the call no longer waits for its other limits.
-            for each in limit_queues:
-                each.wake(stores)
-
-        def free_slots(stores: CallStores) -> set[str]:
-            woken = (limit_queue.wake(stores, freed=limit_queue.slot(token, call_id)) for limit_queue in with_slots)
-            return set[str]().union(*woken)
-
-        despite_locked_limit(write_with_lease, decide)
-        if full is not None:
-            reason = full.reason(call.task, resumes=resumes)
-            seconds = until_deadline(PARKED_FOR, time_left)
-            raise Park(self._stores, call, reason, seconds, partial(after_parking, limit_queue=full))
         if not with_slots:
             return None
-        return lambda: self._on_woken(despite_locked_limit(self._stores.transaction, free_slots))
+        return partial(self._free_slots, CallId(call.queue, call.id), with_slots, token)
 
     def park_after_shutdown(self, task: Task[..., Any], call: StoredCall, error: BaseException) -> None:
         """If a shutdown has interrupted a task with a rate limit, raise Park without a delay.
 
         The next run then counts as resuming the call, and not as another start under the rate limit.
         """
-        if _has_rate(task) and isinstance(stop := decision(error), Interrupted) and not isinstance(stop, Park):
+        if not _has_rate(task):
+            return
+        stop = decision(error)
+        if isinstance(stop, Interrupted) and not isinstance(stop, Park):
             raise Park(self._stores, call, ParkedCall(call.task, "sleep", "", "another worker"), 0) from error
+
+    def _take_slots(
+        self, stores: CallStores, call: StoredCall, limit_queues: list[LimitQueue], token: str
+    ) -> _Refusal | None:
+        """Count a call as started under all of its limits, or return why it cannot start."""
+        call_id = CallId(call.queue, call.id)
+        stores.activity.require_calls()
+        if len(limit_queues) == 1:
+            is_admitted = limit_queues[0].admit_if_free(stores, call_id, token)
+            if is_admitted:
+                return None
+        resumes = bool(self._resuming(stores, [call]))
+        full = admit(stores, limit_queues, call_id, token, resumes=resumes)
+        if full is None:
+            return None
+        return _Refusal(full, resumes)
+
+    def _free_slots(self, call: CallId, limit_queues: list[LimitQueue], token: str) -> None:
+        """Free the slots of a run, and wake the calls that wait for them."""
+
+        def free(stores: CallStores) -> set[str]:
+            woken = set[str]()
+            for limit_queue in limit_queues:
+                woken |= limit_queue.wake(stores, freed=limit_queue.slot(token, call))
+            return woken
+
+        woken_queues = despite_locked_limit(self._stores.transaction, free)
+        self._on_woken(woken_queues)
+
+    def _after_parking(
+        self, call: StoredCall, limit_queues: list[LimitQueue], refusal: _Refusal, stores: CallStores
+    ) -> None:
+        """Runs in the transaction that parks a refused call."""
+        self._park_backlog(stores, call, refusal.full, resumes=refusal.resumes)
+        # A slot can have become free since, and the call no longer waits for its other limits.
+        for limit_queue in limit_queues:
+            limit_queue.wake(stores)
 
     def _resuming(self, stores: CallStores, calls: Sequence[StoredCall]) -> set[int]:
         """Return the ids of the calls that resume an earlier run. Only tasks with a rate limit are checked."""
         ids = [call.id for call in calls if _has_rate(self._tasks.lookup(call.task))]
-        return Starts(stores).resuming(calls[0].queue, ids) if ids else set()
+        if not ids:
+            return set()
+        return Starts(stores).resuming(calls[0].queue, ids)
 
     def _park_backlog(self, stores: CallStores, first: StoredCall, limit_queue: LimitQueue, *, resumes: bool) -> None:
         """Also park the next messages of the queue, in batches, as long as half of a batch waits for the same limit.
@@ -103,34 +140,49 @@ class Admission:
         now = stores.now()
         others: list[Any] = []  # leases or received messages, as the queue returns them
         while count <= LAST_BATCH:
-            claimed = (
-                queue.claim_many("qstore", count) if isinstance(queue, TransportRepository) else queue.receive(count)
-            )
-            own: dict[StoredCall, tuple[Any, float]] = {}
-            for message in map(Message, claimed):
+            to_park: dict[StoredCall, tuple[Any, float]] = {}  # each with its received message and its delay
+            claimed = _claim(queue, count)
+            for message in claimed:
                 call = StoredCall.of(first.queue, message.id, message.payload)
-                is_own = (
-                    call is not None
-                    and not message.previous_lease_expired
-                    and limit_queue in self._tasks.limit_queues_of(call)
-                )
-                if call is not None and is_own and (found := readiness(stores, call, now)).state == "ready":
-                    own[call] = message.received, until_deadline(PARKED_FOR, found.time_left)
+                if call is None or not self._can_park(call, message, limit_queue):
+                    others.append(message.received)
+                    continue
+                found = readiness(stores, call, now)
+                if found.state == "ready":
+                    to_park[call] = message.received, until_deadline(PARKED_FOR, found.time_left)
                 else:
                     others.append(message.received)
-            resuming = self._resuming(stores, list(own))
-            others += [own.pop(call)[0] for call in list(own) if (call.id in resuming) != resumes]
-            if own:
-                internals(queue).postpone_many(list(own.values()))
-                forget_postponements(stores, list(own))
-            for task in {call.task for call in own}:
-                ids = [call.id for call in own if call.task == task]
-                Parked(stores).park(first.queue, ids, limit_queue.reason(task, resumes=resumes), PARKED_FOR)
-            if 2 * len(own) < count:
+            resuming = self._resuming(stores, list(to_park))
+            for call in list(to_park):
+                if (call.id in resuming) != resumes:  # it would wait for another reason than the first call
+                    received, _ = to_park.pop(call)
+                    others.append(received)
+            if to_park:
+                internals(queue).postpone_many(list(to_park.values()))
+                forget_postponements(stores, list(to_park))
+                _park(stores, list(to_park), limit_queue, resumes=resumes)
+            if 2 * len(to_park) < count:
                 break
             count *= 2
         for received in others:
             queue.give_back(received)
+
+    def _can_park(self, call: StoredCall, message: Message, limit_queue: LimitQueue) -> bool:
+        """Whether a call is under this limit. After a crash, a call needs the full check of a delivery."""
+        return not message.previous_lease_expired and limit_queue in self._tasks.limit_queues_of(call)
+
+
+def _claim(queue: SyncQueue, count: int) -> list[Message]:
+    if isinstance(queue, TransportRepository):
+        return list(map(Message, queue.claim_many("qstore", count)))
+    return list(map(Message, queue.receive(count)))
+
+
+def _park(stores: CallStores, calls: list[StoredCall], limit_queue: LimitQueue, *, resumes: bool) -> None:
+    """Store that these calls of one queue wait for a limit."""
+    for task in {call.task for call in calls}:
+        ids = [call.id for call in calls if call.task == task]
+        Parked(stores).park(calls[0].queue, ids, limit_queue.reason(task, resumes=resumes), PARKED_FOR)
 
 
 def _has_rate(task: Task[..., Any] | None) -> bool:

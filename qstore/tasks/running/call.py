@@ -94,12 +94,15 @@ class RunningCall:
         """Decode a call. InvalidInput if this process cannot run it, but a later version perhaps can."""
         if task is None:
             raise InvalidInput("kind", f"this process knows no task {short_repr(call.task)}. Import its module")
-        if task.is_async != is_async and (reason := task.session_mismatch(is_async=is_async)):
-            raise InvalidInput("kind", reason)
+        if task.is_async != is_async:
+            mismatch = task.session_mismatch(is_async=is_async)
+            if mismatch:
+                raise InvalidInput("kind", mismatch)
         arguments = task.parameters.decode(call.arguments, call.argument_types)
         if task.parameters.takes_context and not has_around:
             raise task.missing_around()
-        return cls(task, call, arguments, attempt, stores, task.is_async or not is_async, attempt.rules.atomic)
+        has_session = task.is_async or not is_async
+        return cls(task, call, arguments, attempt, stores, has_session, attempt.rules.atomic)
 
     @property
     def message(self) -> CurrentMessage:
@@ -109,16 +112,19 @@ class RunningCall:
         return self._message
 
     def __enter__(self) -> None:
-        self._tokens = current_call.set(self), current_origin.set(self._origin)
+        call_token = current_call.set(self)
+        origin_token = current_origin.set(self._origin)
+        self._tokens = call_token, origin_token
 
     def __exit__(self, *_: object) -> None:
         for token in self._tokens:
             token.var.reset(token)
 
-    def run(self, first: object) -> Any:
-        """Call the function. `first`: its session or its context, if it takes one."""
-        args, kwargs = self.task.parameters.for_call(first, self.arguments)
-        if self.has_undos and (self.is_atomic or not self.has_session):
+    def run(self, session_or_context: object) -> Any:
+        """Call the function, with its session or its context if it takes one. An async task returns a coroutine."""
+        args, kwargs = self.task.parameters.for_call(session_or_context, self.arguments)
+        can_have_steps = self.has_session and not self.is_atomic
+        if self.has_undos and not can_have_steps:
             found = f"the call has steps with undos, but the task {self.task.name} cannot run steps here"
             raise StepMisuse(f"{found}. It needs atomic=False, and a sync worker unless it is async")
         if self.is_atomic:
@@ -131,7 +137,7 @@ class RunningCall:
             return self.task.function(*args, **kwargs)
         except BaseException as error:
             if self.step_log is not None:
-                self.step_log.task_error = error
+                self.step_log.ending.task_error = error
             raise
         finally:
             if self.step_log is not None:
@@ -144,7 +150,7 @@ class RunningCall:
             return await function()
         except BaseException as error:
             if self.step_log is not None:
-                self.step_log.task_error = error
+                self.step_log.ending.task_error = error
             raise
         finally:
             if self.step_log is not None:
@@ -158,18 +164,21 @@ class RunningCall:
     def middleware(self, *, is_async: bool) -> Iterator[None]:
         """Enter `around_run` of each middleware."""
         with ExitStack() as stack:
-            for each in self.task.tasks.middleware:
-                stack.enter_context(entered("around_run", each.around_run(self.message), is_async=is_async))
+            for middleware in self.task.tasks.middleware:
+                stack.enter_context(entered("around_run", middleware.around_run(self.message), is_async=is_async))
             if self.task.tasks.middleware and self.commit_in_test is None:
                 self.context = copy_context()
             yield
 
     def _origin(self, target: TaskQueues) -> tuple[Origin, CallStores] | None:
+        """Return this call as the sender of a message to `target`, together with the stores of this call."""
         if target.stores.naming != self.task.tasks.stores.naming:  # there, the ref would name another call
             return None
-        step = None if self.step_log is None else self.step_log.running
-        can_have_steps = self.has_session and not self.is_atomic  # its first step may follow the send
-        return Origin(self.stored.ref, (step or "") if can_have_steps else None), self.stores
+        step = None
+        if self.has_session and not self.is_atomic:  # it can have steps, and its first step may follow the send
+            running = self.step_log and self.step_log.runner.running
+            step = running or ""
+        return Origin(self.stored.ref, step), self.stores
 
     def steps(self, session: Session) -> StepLog:
         """Return the `StepLog` of this run. The first call creates it."""
@@ -183,7 +192,7 @@ class RunningCall:
             self.has_steps = True
         return self.step_log
 
-    def keep_result(self, value: object) -> None:
+    def set_result(self, value: object) -> None:
         """Encode the return value, so that the ack stores it. Raises Reject if it cannot be encoded."""
         try:
             self._result = check_value(self.stores.localkv, self.task.parameters.encode_result(value), "return")
@@ -200,8 +209,8 @@ class RunningCall:
             raise Retry(0, count=False)
         has_rows = self.has_steps or self.commit_in_test is not None
         kept_for = self.task.keep_result or kept_for
-        if self.step_log is not None and self.step_log.errors.unkept is not None:  # so that `tasks.steps` shows it
-            Steps(stores).save(self.stored.queue, self.stored.id, self.step_log.errors.unkept)
+        if self.step_log is not None and self.step_log.errors.unstored is not None:  # so that `tasks.steps` shows it
+            Steps(stores).save(self.stored.queue, self.stored.id, self.step_log.errors.unstored)
         end_calls(
             stores,
             [self.stored],

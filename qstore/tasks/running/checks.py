@@ -35,7 +35,8 @@ def end_dropped(stores: CallStores, calls: list[StoredCall], error: Dropped) -> 
 
 def check_latest(stores: CallStores, call: StoredCall) -> None:
     """Raise Dropped if a newer call was sent with the same key and `replace=True`."""
-    if (newer := newer_call(stores, call)) is not None:
+    newer = newer_call(stores, call)
+    if newer is not None:
         raise CancelledBy(Cause("newer call", newer), f"the call {newer} has newer arguments")
 
 
@@ -44,7 +45,8 @@ def check_ready(stores: CallStores, call: StoredCall, *, ignores_delay: bool = F
     found = readiness(stores, call)
     if found.state == "expired":
         raise Dropped("expired", "its deadline has passed")
-    if (failure := found.failure) is not None:
+    failure = found.failure
+    if failure is not None:
         raise CancelledBy(Cause("dependency", f"{failure.queue}:{failure.id}"), str(failure))
     check_latest(stores, call)
     if found.state == "lost":

@@ -7,8 +7,11 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-SHORTEST_PAUSE, PAUSE_FACTOR = 0.05, 25
-"""After a poll in vain, an early poll waits for these seconds, and for so many times as long as recent polls took."""
+SHORTEST_PAUSE = 0.05
+"""The fewest seconds that an early poll waits after a poll that has found no ended dependency."""
+
+PAUSE_FACTOR = 25
+"""After such a poll, an early poll also waits this many times as long as recent polls took."""
 
 SPECULATIVE_PAUSE = 1.0
 """Seconds between two early polls while no call is known to wait. One can have been sent since the last poll."""
@@ -26,7 +29,9 @@ class EarlyPolls:
         self._queues: set[str] = set()
         """The queues that have asked since the last poll began."""
         self._has_dependencies = False
-        self._paused_until = self._speculated_at = -math.inf
+        self._paused_until = -math.inf
+        self._speculated_at = -math.inf
+        """The time of the last early poll while no call was known to wait."""
         self._durations: deque[float] = deque(maxlen=3)
 
     def request(self, queue: str, *, has_dependencies: bool = False) -> None:
@@ -35,12 +40,17 @@ class EarlyPolls:
         if has_dependencies:
             self._has_dependencies = True
         self._queues.add(queue)
-        if is_new or (not self.has_backlog[queue]() and time.monotonic() >= self._allowed_at()):
+        if is_new:
+            self.on_request()
+            return
+        has_backlog = self.has_backlog[queue]()
+        if not has_backlog and time.monotonic() >= self._allowed_at():
             self.on_request()
 
     def due_at(self) -> float:
         """Return the time of the next early poll. During a backlog, that time keeps moving ahead."""
-        if not (queues := tuple(self._queues)):
+        queues = tuple(self._queues)
+        if not queues:
             return math.inf
         if all(self.has_backlog[queue]() for queue in queues):
             return max(self._allowed_at(), time.monotonic() + BACKLOG_PAUSE)
@@ -48,19 +58,27 @@ class EarlyPolls:
 
     def begin_poll(self) -> None:
         """Forget the requests so far. A call that ends during the poll needs another poll."""
-        if not self._has_dependencies and self.due_at() <= (now := time.monotonic()):
-            self._speculated_at = now
+        if not self._has_dependencies:
+            due_at = self.due_at()
+            now = time.monotonic()
+            if due_at <= now:
+                self._speculated_at = now
         self._queues.clear()
         self._has_dependencies = False
 
     def end_poll(self, began: float, *, has_dependencies: bool, has_advanced: bool) -> None:
         """Note whether the poll has found calls that wait for other calls, and a dependency that has ended."""
         self._durations.append(time.monotonic() - began)
-        is_in_vain = has_dependencies and not has_advanced
-        self._paused_until = began + (max(SHORTEST_PAUSE, PAUSE_FACTOR * min(self._durations)) if is_in_vain else 0)
+        pause = 0.0
+        if has_dependencies and not has_advanced:
+            pause = max(SHORTEST_PAUSE, PAUSE_FACTOR * min(self._durations))
+        self._paused_until = began + pause
         if has_dependencies:
             self._has_dependencies = True
             self._speculated_at = -math.inf
 
     def _allowed_at(self) -> float:
-        return self._paused_until if self._has_dependencies else self._speculated_at + SPECULATIVE_PAUSE
+        """Return the earliest time for the next early poll."""
+        if self._has_dependencies:
+            return self._paused_until
+        return self._speculated_at + SPECULATIVE_PAUSE

@@ -22,11 +22,7 @@ from qstore.tasks.running.renamed import OrderAcrossNames
 from qstore.tasks.running.unique_keys import UniqueKeys
 from qstore.tasks.running.waking import Waker
 from qstore.tasks.schedules.in_code import Schedules
-from qstore.worker.handler import (
-    Capabilities,
-    Handler,
-    PeriodicFunction,
-)
+from qstore.worker.handler import Capabilities, Handler, PeriodicFunction
 from qstore.worker.message import Message
 from qstore.worker.rules import Rules
 
@@ -75,7 +71,7 @@ class TaskHandler(Handler):
         runnable = [task for task in tasks.values() if not task.session_mismatch(is_async=self._shared.is_async)]
         return Capabilities(
             [name for task in runnable for name in (task.name, *task.former_names)],
-            [name for name, each in schedules.items() if each.task.queue == self._queue],
+            [name for name, schedule in schedules.items() if schedule.task.queue == self._queue],
         )
 
     @override
@@ -86,7 +82,9 @@ class TaskHandler(Handler):
 
     @override
     def wake_for_drain(self, engine: Engine) -> bool:
-        return self._shared.order.wake() | self.waker.poll(engine)
+        has_woken_renamed = self._shared.order.wake()
+        has_woken_parked = self.waker.poll(engine)
+        return has_woken_renamed or has_woken_parked
 
     @override
     def can_be_atomic(self, *, by_default: bool) -> bool:
@@ -99,7 +97,8 @@ class TaskHandler(Handler):
         task = None if stored is None else self._tasks.lookup(stored.task)
         plan = self._plans.get(task)
         if plan is None or plan.worker_rules is not rules:  # with `options_for`, each message can have other rules
-            plan = self._plans[task] = TaskPlan(task, rules, is_async=self._shared.is_async)
+            plan = TaskPlan(task, rules, is_async=self._shared.is_async)
+            self._plans[task] = plan
         return CallJob(self._shared, plan, message, stored)
 
 

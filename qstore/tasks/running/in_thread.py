@@ -25,7 +25,7 @@ def _run_on(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Any]
     return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
 
 
-async def run_in_thread(call: RunningCall, first: object) -> Any:
+async def run_in_thread(call: RunningCall, context: object) -> Any:
     """Run a sync task in a daemon thread of its own.
 
     An executor would limit the concurrency, and a task that hangs in it would block the exit of the process.
@@ -40,7 +40,7 @@ async def run_in_thread(call: RunningCall, first: object) -> Any:
         call.attempt.runner = current_runner(is_async=False)
         value = None
         try:
-            value = call.run(first)
+            value = call.run(context)
         except BaseException as error:  # noqa: BLE001  the handler raises it
             errors.append(error)
         result.set_result(value)

@@ -77,7 +77,8 @@ class TaskPlan:
         self.rules = worker_rules.replaced(UNKNOWN_TASK if task is None else task.message_options)
         self.has_limits = task is not None and bool(task.limits)
         self.keeps_result = task is not None and task.keep_result is not None
-        self.needs_thread = task is not None and is_async and not task.is_async
+        is_sync_task = task is not None and not task.is_async
+        self.needs_thread = is_async and is_sync_task
 
 
 class CallJob(Job):
@@ -107,7 +108,8 @@ class CallJob(Job):
     @override
     def uncounted_attempts(self) -> int:
         """Return the number of attempts before the latest step."""
-        if (call := self._stored) is None or self.rules.atomic:
+        call = self._stored
+        if call is None or self.rules.atomic:
             return 0
         with before_task(call):
             if not self._stores.activity.has_calls():
@@ -117,15 +119,20 @@ class CallJob(Job):
     @override
     def check(self, attempt: AttemptState) -> RunningCall:
         """Check the call's conditions, and decode its arguments."""
-        if (stored := self._stored) is None:
+        stored = self._stored
+        if stored is None:
             raise Reject(NO_KIND)
         queue = self._queue
-        self._had_steps = stored.started_at is not None or (self._call is not None and self._call.has_steps)
-        if has_conditions := stored.has_conditions:
+        last_run_had_steps = self._call is not None and self._call.has_steps
+        self._had_steps = stored.started_at is not None or last_run_had_steps
+        has_conditions = stored.has_conditions
+        if has_conditions:
             with before_task(stored):
                 self._time_left = check_ready(self._stores, stored)
-        if self._plan.task is None and (task := queue.tasks.lookup(stored.task)) is not None:  # imported meanwhile
-            self._plan = TaskPlan(task, self._plan.worker_rules, is_async=queue.is_async)
+        if self._plan.task is None:
+            task = queue.tasks.lookup(stored.task)
+            if task is not None:  # its module was imported since the claim
+                self._plan = TaskPlan(task, self._plan.worker_rules, is_async=queue.is_async)
         try:
             call = RunningCall.read(
                 self._plan.task, stored, self._stores, attempt, is_async=queue.is_async, has_around=queue.has_around
@@ -134,16 +141,18 @@ class CallJob(Job):
             leave_to_others(self._stores, stored, error, was_run=self.message.previous_lease_expired)
         call.history = queue.history
         self._call = call
-        if call.task.former_names and (others := call.task.other_groups(stored.group)):
-            with before_task(stored):
-                queue.order.check(stored, others)
+        if call.task.former_names:
+            other_groups = call.task.other_groups(stored.group)
+            if other_groups:
+                with before_task(stored):
+                    queue.order.check(stored, other_groups)
         self.needs_admission = self._plan.has_limits or has_conditions or self._had_steps
         self.has_middleware = bool(queue.tasks.middleware)
         return call
 
     @override
     def admit(self, call: RunningCall, write_with_lease: WriteWithLease) -> None:
-        """Take the call's places under its limits, free its unique key, and resume its earlier runs."""
+        """Take the call's slots under its limits, free its unique key, and resume its earlier runs."""
         stored = call.stored
         queue = self._queue
         with before_task(stored):
@@ -162,22 +171,30 @@ class CallJob(Job):
 
     @override
     def call(self, get_session: GetSession | None, context: object) -> Any:
+        """Call the task. In an async worker, this returns an awaitable, and the task runs when that is awaited."""
         call = current_call.get()
-        first = context if call.task.parameters.takes_context else None
-        if self._plan.needs_thread:
-            value = run_in_thread(call, first)
+        parameters = call.task.parameters
+        session_or_context = None
+        if parameters.takes_context:
+            session_or_context = context
+        if self._plan.needs_thread:  # a sync task of an async worker, which gets no session
+            value = run_in_thread(call, session_or_context)
         else:
-            value = call.run(get_session() if get_session and call.task.parameters.takes_session else first)
+            if get_session is not None and parameters.takes_session:
+                session_or_context = get_session()
+            value = call.run(session_or_context)
         if not self._plan.keeps_result:
             return value
         if self._queue.is_async:
-            return _keep_result(call, value)
-        call.keep_result(value)
+            return _await_and_set_result(call, value)
+        call.set_result(value)
         return None
 
     @override
     def abort(self, error: BaseException) -> None:
-        if (stored := self._stored) is None or (task := self._plan.task) is None:
+        stored = self._stored
+        task = self._plan.task
+        if stored is None or task is None:
             return
         with suppress(*STORE_ERRORS), used_for(Use.QSTORE):
             self._longest_delay = longest_delay(self._stores, stored)
@@ -186,7 +203,8 @@ class CallJob(Job):
 
     @override
     def release(self) -> None:
-        if (free_slots := self._free_slots) is not None:
+        free_slots = self._free_slots
+        if free_slots is not None:
             self._free_slots = None
             with suppress(*STORE_ERRORS), used_for(Use.QSTORE):  # after an error, the slot ends with the lease
                 free_slots()
@@ -195,17 +213,20 @@ class CallJob(Job):
     def outcome(self, attempt: AttemptState, error: BaseException | None) -> Outcome:
         call = self._call
         if error is None:
-            if call is None or not (call.has_steps or self._plan.keeps_result):
+            if call is None:
+                return SUCCEEDED
+            if not call.has_steps and not self._plan.keeps_result:  # the ack is all that has to be written
                 return SUCCEEDED
             return Outcome("succeeded", writes=(self._write(call.succeed),))
         if self._stored is None and self.message.payload == STUB:  # its expired lease is no crash of a call
             return Outcome("dropped")
-        verdict = Verdict() if call is None or call.step_log is None else call.step_log.verdict
+        verdict = Verdict()
+        if call is not None and call.step_log is not None:
+            verdict = call.step_log.ending.verdict
         outcome = verdict.outcome(attempt, error)
-        return outcome._replace(
-            delay=min(outcome.delay, self._longest_delay),
-            writes=(*outcome.writes, *map(self._write, self._changes(outcome, attempt.duration))),
-        )
+        delay = min(outcome.delay, self._longest_delay)
+        writes = [self._write(change) for change in self._changes(outcome, attempt.duration)]
+        return outcome._replace(delay=delay, writes=(*outcome.writes, *writes))
 
     @override
     def end(self, stored: Outcome | None, runtime: Runtime) -> None:
@@ -215,18 +236,27 @@ class CallJob(Job):
         elif isinstance(stored.error, Park) and stored.error.has_dependencies:  # they can have ended meanwhile
             self._queue.early_polls.request(self._queue.name, has_dependencies=True)
         call = self._call
-        self._call = context = None
+        self._call = None
+        context = None
         if call is not None:
             context = call.context
             call.context = None
-        if stored and stored.kind in ("failed", "dead") and stored.error is not None and self._queue.tasks.middleware:
-            message = self._message_without_run(stored.error) if call is None or context is None else call.message
-            report = partial(self._on_failure, runtime, message, stored.error, is_dead=stored.kind == "dead")
-            runtime.run_in(copy_context() if context is None else context, report)
+        if stored is None or stored.error is None:
+            return
+        if stored.kind not in ("failed", "dead") or not self._queue.tasks.middleware:
+            return
+        if call is None or context is None:  # the task has not started
+            message = self._message_without_run(stored.error)
+            context = copy_context()
+        else:
+            message = call.message
+        report = partial(self._on_failure, runtime, message, stored.error, is_dead=stored.kind == "dead")
+        runtime.run_in(context, report)
 
     def _changes(self, outcome: Outcome, duration: float) -> Iterator[Callable[[CallStores], None]]:
         """Yield the changes of the call's other rows, for an outcome other than a success."""
-        if (stored := self._stored) is None:
+        stored = self._stored
+        if stored is None:
             return
         if isinstance(outcome.error, Dropped):
             unstarted = replace(stored, attempts=stored.attempts - 1)
@@ -234,7 +264,9 @@ class CallJob(Job):
             return
         if self._call is not None and self._call.has_steps:
             uncounted = self.earlier_runs + duration if outcome.kind == "postponed" else 0
-            failure = None if self._call.step_log is None else self._call.step_log.failure(outcome)
+            failure = None
+            if self._call.step_log is not None:
+                failure = self._call.step_log.runner.failure(outcome)
             yield lambda stores: Runs(stores).save(stored, duration, uncounted, failure)
         if outcome.kind == "dead":
             yield partial(end_calls, calls=[stored], ending="dead")
@@ -250,9 +282,9 @@ class CallJob(Job):
 
     def _on_failure(self, runtime: Runtime, message: CurrentMessage, error: BaseException, *, is_dead: bool) -> None:
         session_of_attempt.set(None)  # the session has ended, or belongs to a task that hangs
-        for each in self._queue.tasks.middleware:
+        for middleware in self._queue.tasks.middleware:
             try:
-                runtime.call_hook(partial(each.on_failure, message, error, is_dead=is_dead))
+                runtime.call_hook(partial(middleware.on_failure, message, error, is_dead=is_dead))
             except (Exception, SystemExit) as failure:  # noqa: BLE001  it is logged
                 log(logging.ERROR, "on_failure raised an exception for %s", message.ref, error=failure)
 
@@ -260,7 +292,8 @@ class CallJob(Job):
         """Return the `CurrentMessage` of a call that has failed before its task started, as after a crash."""
         queue = self._queue
         message = self.message
-        if (stored := self._stored) is None:
+        stored = self._stored
+        if stored is None:
             return CurrentMessage(message.id, queue.name, "", message.group, message.attempt, True, None, {})
         if isinstance(error, Crashed):
             stored = replace(stored, attempts=stored.attempts - 1)
@@ -273,8 +306,12 @@ class CallJob(Job):
         return call.message
 
     def _resume(self, call: RunningCall) -> None:
-        """After a sleep or wait, count the earlier runs as duration, and the pauses as neither that nor waiting."""
-        if (stored := call.stored).started_at is not None:
+        """After a sleep or wait, add the earlier runs to the call's duration.
+
+        `sent_at` moves by the pauses between the runs, so that they do not count as time in the queue.
+        """
+        stored = call.stored
+        if stored.started_at is not None:
             paused = max(self._stores.now() - stored.started_at - stored.run_time - call.attempt.duration, 0)
             self.earlier_runs = stored.run_time
             self.sent_at = stored.sent_at and stored.sent_at + paused
@@ -289,8 +326,11 @@ def _wake_if(is_cancelled: Callable[[CallStores], bool], call: StoredCall, store
 
 def _has_unnoticed_cancellation(call: StoredCall, stores: CallStores) -> bool:
     marker = marker_of(stores, call)
-    return marker is not None and marker.kind == "cancelling" and marker.result is None
+    if marker is None:
+        return False
+    have_undos_begun = marker.result is not None
+    return marker.kind == "cancelling" and not have_undos_begun
 
 
-async def _keep_result(call: RunningCall, value: Awaitable[object]) -> None:
-    call.keep_result(await value)
+async def _await_and_set_result(call: RunningCall, value: Awaitable[object]) -> None:
+    call.set_result(await value)

@@ -17,8 +17,11 @@ from qstore.errors import InvalidInput, QstoreError, StoreBusy, short_repr
 from qstore.worker.logs import log
 from qstore.worker.outcomes import LeaseLost, Reject, Retry
 
-POSTPONEMENT, LONGEST_POSTPONEMENT = 5, 3600
-"""Seconds for which a call that this worker cannot run is left to other workers: each time, and in all."""
+POSTPONEMENT = 5
+"""Seconds for which a call that this worker cannot run is left to other workers each time."""
+
+LONGEST_POSTPONEMENT = 3600
+"""Seconds after its first postponement at which such a call becomes a dead letter."""
 
 POSTPONEMENT_KEY_LIFETIME = 30 * 86400
 
@@ -49,9 +52,10 @@ def leave_to_others(stores: CallStores, call: StoredCall, error: InvalidInput, *
     key = postponement_key(call.ref)
     with suppress(*STORE_ERRORS), used_for(Use.QSTORE):  # the next delivery notes the time
         now = stores.localkv.now()
-        if was_run or (first := stores.localkv.get(key)) is None:
+        first_postponed_at = None if was_run else stores.localkv.get(key)
+        if first_postponed_at is None:
             stores.localkv.put(key, repr(now).encode(), ttl=POSTPONEMENT_KEY_LIFETIME)
-        elif now >= float(first) + LONGEST_POSTPONEMENT:
+        elif now >= float(first_postponed_at) + LONGEST_POSTPONEMENT:
             raise Reject(f"no worker could run the task {short_repr(call.task)} for an hour: {error}") from error
     text = "message %d of the queue %s is postponed, because this worker cannot run its task %s: %s"
     log(logging.WARNING, text, call.id, call.queue, short_repr(call.task), error)

@@ -32,7 +32,10 @@ class OrderAcrossNames:
     def wake(self) -> bool:
         """Make the postponed calls due whose earlier calls have ended. Returns whether there were any."""
         free = [id for id, others in self._behind.copy().values() if not self._has_earlier_call(id, others)]
-        return bool(free and self._stores.queue(self._queue).make_due(free))
+        if not free:
+            return False
+        made_due = self._stores.queue(self._queue).make_due(free)
+        return bool(made_due)
 
     def _has_earlier_call(self, id: int, groups: Sequence[str]) -> bool:
         return any(Dependencies(self._stores).has_earlier_call(self._queue, group, id) for group in groups)

@@ -27,11 +27,14 @@ from qstore.tasks.running.early_polls import EarlyPolls
 from qstore.tasks.schedules.at_run_time import DueTicks
 from qstore.tasks.schedules.in_code import forget_removed
 
-PAUSE, IDLE_PAUSE, SHORTEST_PAUSE = 0.6, 1.0, 0.01
-"""Seconds between two polls.
+PAUSE = 0.6
+"""Seconds between two polls while the tables of parked calls, steps and limits have rows."""
 
-They apply while the tables of parked calls, steps and limits have rows, while they are empty, and as the minimum.
-"""
+IDLE_PAUSE = 1.0
+"""Seconds between two polls while these tables are empty."""
+
+SHORTEST_PAUSE = 0.01
+"""The fewest seconds between two polls."""
 
 SWEEP_INTERVAL = 20.0
 FORGET_INTERVAL = 3600.0
@@ -48,7 +51,9 @@ class Waker:
         self._stores: tuple[Engine, CallStores] | None = None
         self._ticks = DueTicks(tasks, self.on_woken)
         self._first_due_keys = first_due_keys(tasks.stores.naming)
-        self._swept_at = self._forgotten_at = self._due_at = -math.inf
+        self._swept_at = -math.inf
+        self._forgotten_at = -math.inf
+        self._due_at = -math.inf
 
     def __repr__(self) -> str:
         return "the waking of parked calls"
@@ -59,7 +64,9 @@ class Waker:
             with _collecting_lock_timeout([]):
                 self.poll(engine)
             next_batch_at = self._ticks.send(engine)
-            if abs((now := (self._tasks.clock or time.monotonic)()) - self._forgotten_at) >= FORGET_INTERVAL:
+            clock = self._tasks.clock or time.monotonic
+            now = clock()
+            if abs(now - self._forgotten_at) >= FORGET_INTERVAL:  # the clock of a test can go back
                 forget_removed(self._tasks, engine, self.on_woken.keys())
                 self._forgotten_at = now
         except StoreBusy:
@@ -85,13 +92,15 @@ class Waker:
         timeouts = list[StoreBusy]()
         with _collecting_lock_timeout(timeouts):
             woken |= wake_due(stores, found)
-        with _collecting_lock_timeout(timeouts):
-            woken |= self._wake_limits(stores) if found.has_limits else set()
+        if found.has_limits:
+            with _collecting_lock_timeout(timeouts):
+                woken |= self._wake_limits(stores)
         self.notify(woken)
         self.early.end_poll(now, has_dependencies=found.has_dependencies, has_advanced=bool(found.dependency_ended))
         if now >= self._swept_at + SWEEP_INTERVAL:
             self._swept_at = now
-            has_more |= bool(self.sweep(stores, has_rows=found.has_rows))
+            woken_by_sweep = self.sweep(stores, has_rows=found.has_rows)
+            has_more |= bool(woken_by_sweep)
         if timeouts:
             raise timeouts.pop()
         return bool(woken) or has_more
@@ -103,22 +112,20 @@ class Waker:
 
     def sweep(self, stores: CallStores, *, has_rows: bool) -> set[str]:
         """Repair what a crash or another program has left, and delete old rows. Returns the queues of woken calls."""
+        unblocked = set[str]()
         if has_rows:
-            for table in (Parked(stores), Steps(stores)):
-                for queue, orphans in by_queue(table.orphans()).items():
-                    for ids in in_batches(orphans, 1000):
-                        table.delete(queue, ids)
-            starts = Starts(stores)
-            for key in starts.keys_with_lost_slots():
-                despite_locked_limit(stores.transaction, partial(_free_lost, key=key))
-            starts.delete_old()
-            Signals(stores).delete_old()
-        # On PostgreSQL, a redrive does not see a call that is parked before the redrive commits.
-        unblocked = {name for name in stores.names if has_rows and internals(stores.queue(name)).unblock_groups()}
-        self.notify(woken := wake_lost(stores) | unblocked)
+            _delete_leftovers(stores)
+            # On PostgreSQL, a redrive does not see a call that is parked before the redrive commits.
+            for name in stores.names:
+                has_unblocked = internals(stores.queue(name)).unblock_groups()
+                if has_unblocked:
+                    unblocked.add(name)
+        woken = wake_lost(stores) | unblocked
+        self.notify(woken)
         return woken
 
     def _wake_limits(self, stores: CallStores) -> set[str]:
+        """Wake the calls whose limits allow another start, or no longer exist. Returns their queues."""
         rules = {
             (name, limit.prefix): limit.rule
             for task in tuple(self._tasks.registered.values())
@@ -128,9 +135,11 @@ class Waker:
         due = dict[str, LimitQueue]()
         outdated = set[str]()
         for backlog in Starts(stores).backlogs(rules, PAUSE):
-            if (task := self._tasks.lookup(backlog.task)) is None:
+            task = self._tasks.lookup(backlog.task)
+            if task is None:
                 continue
-            if (limit := next((it for it in task.task_limits if backlog.key.startswith(it.prefix)), None)) is None:
+            limit = next((limit for limit in task.task_limits if backlog.key.startswith(limit.prefix)), None)
+            if limit is None:
                 outdated.add(backlog.line)  # a deployment has changed or removed the limit
                 continue
             if backlog.can_wake(limit.rule):
@@ -140,14 +149,18 @@ class Waker:
         woken = set[str]()
         for key in sorted(due, key=lock_order):
             woken |= despite_locked_limit(stores.transaction, due[key].wake)
-        return woken | _wake(stores, [call for line in outdated for call in Parked(stores).asleep("limit", line)])
+        without_limit = [call for line in outdated for call in Parked(stores).asleep("limit", line)]
+        woken |= _wake(stores, without_limit)
+        return woken
 
     def _poll_when_rate_frees(self, backlog: Backlog, period: float) -> None:
         """Schedule the next poll for the time at which a rate limit allows another start.
 
         While the woken calls do not start, for example in a paused queue, the pause doubles with each poll.
         """
-        seconds = max(period, backlog.woken_ago or 0) if backlog.rate_frees_in is None else backlog.rate_frees_in
+        seconds = backlog.rate_frees_in
+        if seconds is None:
+            seconds = max(period, backlog.woken_ago or 0)
         self._due_at = min(self._due_at, time.monotonic() + max(seconds, SHORTEST_PAUSE))
 
 
@@ -165,15 +178,32 @@ def _wake(stores: CallStores, calls: Sequence[CallId]) -> set[str]:
     def wake(stores: CallStores, batch: Sequence[CallId]) -> set[str]:
         return Parked(stores).wake(batch)
 
-    return {queue for batch in in_batches(calls, 1000) for queue in stores.transaction(partial(wake, batch=batch))}
+    woken = set[str]()
+    for batch in in_batches(calls, 1000):
+        woken |= stores.transaction(partial(wake, batch=batch))
+    return woken
 
 
 def _advance(stores: CallStores, calls: Sequence[CallId]) -> set[str]:
     return Dependencies(stores).advance(calls)
 
 
+def _delete_leftovers(stores: CallStores) -> None:
+    """Delete the rows of calls that no longer exist, lost slots, and old starts and signals."""
+    for table in (Parked(stores), Steps(stores)):
+        for queue, orphans in by_queue(table.orphans()).items():
+            for ids in in_batches(orphans, 1000):
+                table.delete(queue, ids)
+    starts = Starts(stores)
+    for key in starts.keys_with_lost_slots():
+        despite_locked_limit(stores.transaction, partial(_free_lost, key=key))
+    starts.delete_old()
+    Signals(stores).delete_old()
+
+
 def _free_lost(stores: CallStores, key: str) -> None:
-    if LimitLocks(stores).take(key):
+    has_lock = LimitLocks(stores).take(key)
+    if has_lock:
         Starts(stores).free_lost(key)
 
 

@@ -28,27 +28,26 @@ NO_ENGINE = (
 def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency: Any, options: dict[str, Any]) -> Any:
     """Check the arguments of `Tasks.worker`, and return the worker."""
     tasks = schedules.tasks
-    makes_sessions = callable(sessions) and (hasattr(sessions, "class_") or hasattr(sessions, "session_factory"))
-    if not makes_sessions:
+    is_session_factory = hasattr(sessions, "class_") or hasattr(sessions, "session_factory")
+    if not callable(sessions) or not is_session_factory:
         raise InvalidType.of("sessions", sessions, "a sessionmaker, an async_sessionmaker or a scoped session")
     if "session" in options:
         raise InvalidType("session", "a worker of tasks has no such argument. It uses its first argument, `sessions`")
     awaited = is_async(sessions)
     has_around = options.get("around") is not None
     check_callbacks(options, awaited=awaited)
-    given = tasks.all_queues if queues is None else check_list("queues", queues, "names of queues")
-    if not (names := list(dict.fromkeys(tasks.check_queue(name, "queues") for name in given))):
-        raise InvalidInput("queues", f"expected some of {', '.join(tasks.all_queues)}, found none")
-    total, priorities = _check_sharing(tasks, options.pop("total_concurrency", None), options.pop("priorities", None))
-    if not isinstance(concurrency, Mapping):
-        concurrency = {} if concurrency is None else dict.fromkeys(names, concurrency)
-    for name in concurrency:
-        tasks.check_queue(name, "concurrency")
-    concurrency = {**dict.fromkeys(names, 1 if total is None else HIGHEST_CONCURRENCY), **concurrency}
+    names = _check_queues(tasks, queues)
+    given_total = options.pop("total_concurrency", None)
+    given_priorities = options.pop("priorities", None)
+    total, priorities = _check_sharing(tasks, given_total, given_priorities)
+    concurrency = _check_concurrency(tasks, concurrency, names, has_total=total is not None)
     for task in tasks.registered.values():
-        if task.queue in names and (reason := task.session_mismatch(is_async=awaited)):
-            raise InvalidInput("sessions", f"{reason}, or leave its queue {task.queue!r} to another worker (queues=)")
-        if task.queue in names and task.parameters.takes_context and not has_around:
+        if task.queue not in names:
+            continue
+        mismatch = task.session_mismatch(is_async=awaited)
+        if mismatch:
+            raise InvalidInput("sessions", f"{mismatch}, or leave its queue {task.queue!r} to another worker (queues=)")
+        if task.parameters.takes_context and not has_around:
             raise task.missing_around()
     shared = {"history": HISTORY, **options}
     if shared.get("worker_id") is None:
@@ -56,25 +55,46 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
     waker = Waker(tasks)
     periodic = check_periodic(shared.pop("periodic", ()))
     factory = getattr(sessions, "session_factory", sessions)
-    kind: Any = AsyncWorker if awaited else Worker
+    worker_class: Any = AsyncWorker if awaited else Worker
     try:
-        repositories, localkv = (
-            {name: tasks.repository(factory, name) for name in tasks.all_queues},
-            tasks.localkv(factory),
-        )
+        repositories = {name: tasks.repository(factory, name) for name in tasks.all_queues}
+        localkv = tasks.localkv(factory)
     except RuntimeError as error:  # as Flask-SQLAlchemy raises
         raise InvalidInput("sessions", NO_ENGINE) from error
     stores = CallStores(tasks.all_queues, repositories.__getitem__, lambda: localkv)
     workers = []
     history = None if shared["history"] is None else seconds("history", shared["history"])
     for name in names:
-        own = {"concurrency": concurrency[name], "periodic": schedules.periodic(name)}
+        of_queue = {"concurrency": concurrency[name], "periodic": schedules.periodic(name)}
         handler = TaskHandler(
             schedules, name, stores, localkv, waker, periodic, history=history, is_async=awaited, has_around=has_around
         )
-        workers.append(worker := kind(repositories[name], handler, session=sessions, **shared | own))
-        worker.settings.total, worker.settings.priority = total, priorities.get(name, 0)
-    return kind.combine(workers)
+        worker = worker_class(repositories[name], handler, session=sessions, **shared | of_queue)
+        worker.settings.total = total
+        worker.settings.priority = priorities.get(name, 0)
+        workers.append(worker)
+    return worker_class.combine(workers)
+
+
+def _check_queues(tasks: Catalog, queues: Any) -> list[str]:
+    """Check `queues`, and return the names without repetitions."""
+    given = tasks.all_queues if queues is None else check_list("queues", queues, "names of queues")
+    names = [tasks.check_queue(name, "queues") for name in given]
+    if not names:
+        raise InvalidInput("queues", f"expected some of {', '.join(tasks.all_queues)}, found none")
+    return list(dict.fromkeys(names))
+
+
+def _check_concurrency(tasks: Catalog, concurrency: Any, queues: list[str], *, has_total: bool) -> dict[str, Any]:
+    """Return the concurrency of each queue. This checks the names of the queues, and `Worker` checks the numbers."""
+    if concurrency is None:
+        concurrency = {}
+    elif not isinstance(concurrency, Mapping):
+        concurrency = dict.fromkeys(queues, concurrency)
+    for name in concurrency:
+        tasks.check_queue(name, "concurrency")
+    default = HIGHEST_CONCURRENCY if has_total else 1
+    return {**dict.fromkeys(queues, default), **concurrency}
 
 
 def _check_sharing(tasks: Catalog, total: Any, priorities: Any) -> tuple[TotalConcurrency | None, dict[str, int]]:

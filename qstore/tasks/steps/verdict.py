@@ -35,4 +35,6 @@ class Verdict(NamedTuple):
         if self.retries_step:
             rules = replace(rules, max_attempts=None)
         outcome = decide(error, rules, attempt.counted_attempt, may_retry=may_retry)
-        return outcome._replace(warning=self.warning_if_dead if outcome.kind == "dead" else self.warning_otherwise)
+        if outcome.kind == "dead":
+            return outcome._replace(warning=self.warning_if_dead)
+        return outcome._replace(warning=self.warning_otherwise)

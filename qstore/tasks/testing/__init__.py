@@ -74,11 +74,13 @@ def sent(tasks: Catalog, bind: CallerTransaction) -> list[SentCall]:
     """Implement `Tasks.sent`: decode the messages that wait in the queues."""
     calls = []
     for queue, message in _waiting(tasks, bind, {}):
-        if (call := StoredCall.peeked(queue, message)) is None:
+        call = StoredCall.peeked(queue, message)
+        if call is None:
             calls.append(SentCall("", queue, {}))
             continue
         arguments = call.arguments
-        if (task := tasks.lookup(call.task)) is not None:
+        task = tasks.lookup(call.task)
+        if task is not None:
             with suppress(InvalidInput):
                 arguments = task.parameters.decode(call.arguments, call.argument_types)
         calls.append(SentCall(task.name if task else call.task, queue, arguments))
@@ -91,35 +93,41 @@ def drain(tasks: Catalog, session: Session, given: object, around: Around | None
     last_ids = dict[str, int]()
     stores = tasks.call_stores(session)
     session.flush()
-    loaded = {} if given is session else {state: set(state.dict) for state in session.identity_map.all_states()}
-    pending = deque(_Entry(*each, 1) for each in _waiting(tasks, session, last_ids))
+    loaded = {}
+    if given is not session:
+        loaded = {state: set(state.dict) for state in session.identity_map.all_states()}
+    pending = deque(_Entry(queue, message, depth=1) for queue, message in _waiting(tasks, session, last_ids))
     parked: dict[tuple[str, object], list[_Entry]] = {}  # a parked call, and the later calls of its group
     try:
-        while pending or (pending := _woken(stores, parked)) or time_out:
+        while True:
             if not pending:
-                time_out = False
+                pending = _woken(stores, parked)
+            if not pending:
+                if not time_out:
+                    break
+                time_out = False  # waits that begin later keep waiting
                 _time_out(stores, [CallId(first.queue, first.message.id) for first, *_ in parked.values()])
                 continue
-            queue, message, depth = entry = pending.popleft()
-            if depth > LONGEST_CHAIN:
-                task = getattr(StoredCall.peeked(queue, message), "task", None)
-                raise QstoreError(f"tasks have sent each other more than {LONGEST_CHAIN} times, last {task!r}")
-            if (group := (queue, message.group_id or message.id)) in parked:
+            entry = pending.popleft()
+            _refuse_endless_chain(entry)
+            group = entry.queue, entry.message.group_id or entry.message.id
+            if group in parked:
                 parked[group].append(entry)
                 continue
             session.expire_all()
             try:
                 count += _run(tasks, stores, session, given, around, entry)
             except Dropped as dropped:
-                ended = stores.calls(queue, [message.id])
-                stores.queue(queue).delete(message.id)
+                ended = stores.calls(entry.queue, [entry.message.id])
+                stores.queue(entry.queue).delete(entry.message.id)
                 end_dropped(stores, ended, dropped)
             except Replay:
                 pending.appendleft(entry)
             except Park as park:
                 park.write(awaiting)
                 parked[group] = [entry]
-            pending.extend(_Entry(*each, depth + 1) for each in _waiting(tasks, session, last_ids))
+            newly_sent = _waiting(tasks, session, last_ids)
+            pending.extend(_Entry(queue, message, entry.depth + 1) for queue, message in newly_sent)
     finally:
         expect_no_commit(session)
         session.expire_all()
@@ -128,21 +136,35 @@ def drain(tasks: Catalog, session: Session, given: object, around: Around | None
     return count
 
 
+def _refuse_endless_chain(entry: _Entry) -> None:
+    if entry.depth > LONGEST_CHAIN:
+        task = getattr(StoredCall.peeked(entry.queue, entry.message), "task", None)
+        raise QstoreError(f"tasks have sent each other more than {LONGEST_CHAIN} times, last {task!r}")
+
+
 def _woken(stores: CallStores, parked: dict[tuple[str, object], list[_Entry]]) -> deque[_Entry]:
     """Wake calls as a worker does. Removes the calls that are no longer parked from `parked`, and returns them."""
     has_more = bool(parked)
     while has_more:
-        wake_due(stores, found := Parked(stores).poll())
+        found = Parked(stores).poll()
+        wake_due(stores, found)
         has_more = len(found.dependency_ended) >= BATCH
-    woken = [
-        group for group, [first, *_] in parked.items() if not Parked(stores).is_asleep(first.queue, first.message.id)
-    ]
-    return deque(entry for group in woken for entry in parked.pop(group))
+    woken = deque[_Entry]()
+    for group, entries in list(parked.items()):
+        first = entries[0]
+        if not Parked(stores).is_asleep(first.queue, first.message.id):
+            woken.extend(entries)
+            del parked[group]
+    return woken
 
 
 def _time_out(stores: CallStores, calls: list[CallId]) -> None:
     """For each of these parked calls that waits for a signal, let its timeout pass now."""
-    waiting = [call for call in calls if (row := Parked(stores).get(*call)) is not None and row.reason == "signal"]
+    waiting = []
+    for call in calls:
+        row = Parked(stores).get(*call)
+        if row is not None and row.reason == "signal":
+            waiting.append(call)
     for queue, ids in by_queue(waiting).items():
         Steps(stores).end_waits(queue, ids, None)
     if waiting:
@@ -155,11 +177,10 @@ def _reload(session: Session, loaded: dict[InstanceState[Any], set[str]]) -> Non
     Async code cannot read an expired attribute.
     """
     for state in session.identity_map.all_states():
-        earlier = loaded.get(state, set())
         mapper = state.mapper
-        names = {each.key for each in mapper.column_attrs if not each.deferred} | earlier.intersection(
-            mapper.attrs.keys()
-        )
+        columns = {column.key for column in mapper.column_attrs if not column.deferred}
+        loaded_earlier = loaded.get(state, set()).intersection(mapper.attrs.keys())
+        names = columns | loaded_earlier
         with suppress(InvalidRequestError):  # a task has deleted the row, or nothing refers to the object any more
             session.refresh(state.obj(), names)
 
@@ -184,17 +205,22 @@ def _run(
     """Run one call in a savepoint. False if a task has removed its message. Dropped if it is expired or cancelled."""
     queue = stores.queue(entry.queue)
     is_async = given is not session
-    rows = [row for row in internals(queue).lock([entry.message.id]) if row.attempts is None]
+    locked = internals(queue).lock([entry.message.id])
+    rows = [row for row in locked if row.attempts is None]
     if not rows:
         return False
-    if (stored := StoredCall.locked(entry.queue, rows[0], entry.message)) is None:
+    stored = StoredCall.locked(entry.queue, rows[0], entry.message)
+    if stored is None:
         raise QstoreError(f"message {rows[0].id} of the queue {entry.queue} has no kind, so no task can run it")
     check_ready(stores, stored, ignores_delay=True)
     stored.attempts += 1
     task = tasks.lookup(stored.task)
-    if is_async and task is not None and task.session_mismatch(is_async=True):
-        given = session  # the task of a sync worker. In this greenlet, it can use the session inside the AsyncSession
-    attempt = DetachedAttempt(RULES if task is None else RULES.replaced(task.message_options), stored.attempts)
+    rules = RULES
+    if task is not None:
+        rules = RULES.replaced(task.message_options)
+        if is_async and task.session_mismatch(is_async=True):
+            given = session  # a task of a sync worker. In this greenlet, it can use the session inside the AsyncSession
+    attempt = DetachedAttempt(rules, stored.attempts)
     call = RunningCall.read(task, stored, stores, attempt, is_async=given is not session, has_around=around is not None)
     atomic = call.is_atomic
     call.has_undos = stored.started_at is not None and marker_of(stores, stored) is not None
@@ -218,7 +244,7 @@ def _run(
             follow_zope()
             value = _call(call, given, context, is_async=given is not session)
             if call.task.keep_result is not None:
-                call.keep_result(value)
+                call.set_result(value)
             savepoints.commit_for_worker()
             if not atomic:
                 queue.delete(stored.id)

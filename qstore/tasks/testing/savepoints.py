@@ -53,10 +53,10 @@ class Savepoints:
         The methods are replaced on the session object, so that this also works for a scoped session. At the end, what
         was not committed is undone. After an exception in an atomic task, everything is undone.
         """
-        own = vars(self._session)
+        attributes = vars(self._session)
         replaced = {"commit": self.commit, "rollback": self.rollback, "close": self._close, "begin": self._block}
-        earlier = {name: own[name] for name in replaced if name in own}
-        own.update(replaced)
+        earlier = {name: attributes[name] for name in replaced if name in attributes}
+        attributes.update(replaced)
         if self._identity is not None:
             commit_writes.write_contexts[self._session] = partial(
                 acting_as, self._connection, self._identity, keeps_path=True
@@ -67,18 +67,23 @@ class Savepoints:
             is_kept = True
         finally:
             for name in replaced:
-                del own[name]
-            own.update(earlier)
+                del attributes[name]
+            attributes.update(earlier)
             commit_writes.write_contexts.pop(self._session, None)
             last = self._call if is_kept else self._call.parent
-            while (nested := self._session.get_nested_transaction()) is not None and nested is not last:
+            nested = self._session.get_nested_transaction()
+            while nested is not None and nested is not last:
                 nested.rollback()
+                nested = self._session.get_nested_transaction()
             if nested is self._call:
-                _log(self._release(self._call))
+                listener_error = self._release(self._call)
+                _log(listener_error)
 
     def commit(self) -> None:
         """End the task's transaction, and keep its changes."""
-        with self._with_deferred_writes() if self._has_watches and not self._atomic else nullcontext():
+        runs_deferred_writes = self._has_watches and not self._atomic
+        surrounding = self._with_deferred_writes() if runs_deferred_writes else nullcontext()
+        with surrounding:
             error = self._commit(resets_role=not self._atomic)
         if error is not None:
             raise error
@@ -89,7 +94,8 @@ class Savepoints:
         As in a worker, the error of an `after_commit` listener is only logged.
         """
         with self._with_deferred_writes():
-            _log(self._commit(resets_role=True))
+            listener_error = self._commit(resets_role=True)
+            _log(listener_error)
 
     def _with_deferred_writes(self) -> AbstractContextManager[None]:
         return commit_writes.last_before_commit(self._session, commit_writes.write_pending)
@@ -111,12 +117,12 @@ class Savepoints:
     def _begin_next(self) -> None:
         """Begin the savepoint for the task's next transaction, also inside a `with` block whose savepoint has ended."""
         # Private: SQLAlchemy refuses a savepoint until the block is left, and has no event for that.
-        own = vars(self._session)
-        block = own.pop("_trans_context_manager", None)
+        attributes = vars(self._session)
+        block = attributes.pop("_trans_context_manager", None)
         try:
             self._current = self._begin(nested=True)
         finally:
-            own["_trans_context_manager"] = block
+            attributes["_trans_context_manager"] = block
 
     def _release(self, savepoint: SessionTransaction) -> Exception | None:
         """Release a savepoint. Returns the error of a listener of `after_commit`, if there is one."""
@@ -134,10 +140,16 @@ class Savepoints:
         self._begin_next()
 
     def _close(self) -> None:
-        self.commit() if self._atomic and self._session.is_active else self.rollback()
+        if self._atomic and self._session.is_active:
+            self.commit()
+        else:
+            self.rollback()
 
     def _block(self, nested: bool = False) -> Any:
-        return self._begin(nested=True) if nested or self._atomic else _Transaction(self)
+        """Replaces `session.begin`."""
+        if nested or self._atomic:
+            return self._begin(nested=True)
+        return _Transaction(self)
 
 
 def _log(error: Exception | None) -> None:
@@ -202,9 +214,10 @@ def in_place_of_zope(session: Session, savepoints: Savepoints) -> Iterator[Calla
                 stack.enter_context(_ending_savepoints(manager, savepoints))
 
     with ExitStack() as stack:
-        for name in ("after_attach", "do_orm_execute") if "zope.sqlalchemy" in sys.modules else ():
-            event.listen(session, name, follow)
-            stack.callback(event.remove, session, name, follow)
+        if "zope.sqlalchemy" in sys.modules:
+            for name in ("after_attach", "do_orm_execute"):
+                event.listen(session, name, follow)
+                stack.callback(event.remove, session, name, follow)
         follow()
         yield follow
 
@@ -216,7 +229,8 @@ def _registrations(session: Session) -> set[Any]:
 
 def _unregister(session: Session, registration: Any) -> None:
     for name in ZOPE_EVENTS:
-        if event.contains(session, name, listener := getattr(registration, name)):
+        listener = getattr(registration, name)
+        if event.contains(session, name, listener):
             event.remove(session, name, listener)
     if current_transaction(registration.transaction_manager) is not None:
         registration.transaction_manager.abort()  # until then, zope.sqlalchemy treats the session as joined
@@ -226,7 +240,8 @@ def _unregister(session: Session, registration: Any) -> None:
 def _ending_savepoints(manager: Any, savepoints: Savepoints) -> Iterator[None]:
     begin = manager.begin
     manager.begin = lambda: current_transaction(manager) or begin()
-    manager.commit, manager.abort = savepoints.commit, savepoints.rollback
+    manager.commit = savepoints.commit
+    manager.abort = savepoints.rollback
     try:
         yield
     finally:

@@ -20,8 +20,11 @@ from qstore.worker.store.history import error_line
 LONGEST_RESPONSE = 8192
 """The most bytes that are stored of the text of an HTTP response."""
 
-DEEPEST, MOST_ITEMS = 4, 100
-"""Limits for errors inside errors, and for the lists and tuples that hold them."""
+DEEPEST = 4
+"""The most levels of errors inside errors that are stored."""
+
+MOST_ITEMS = 100
+"""The most items of a list or tuple that is stored item by item, because it holds errors."""
 
 Stored = dict[str, Any]
 
@@ -50,20 +53,25 @@ def _dump_error(error: BaseException, depth: int) -> Stored:
     classes = type(error).__mro__[:-1]
     attributes = dict(vars(error))
     text = "<exception str() failed>"
-    for each in classes[:-1]:  # slots, and fields of C types such as `errno`
-        for name, member in vars(each).items():
-            if isinstance(member, MemberDescriptorType) and (value := getattr(error, name, None)) is not None:
+    for cls in classes[:-1]:  # slots, and fields of C types such as `errno`
+        for name, member in vars(cls).items():
+            if not isinstance(member, MemberDescriptorType):
+                continue
+            value = getattr(error, name, None)
+            if value is not None:
                 attributes[name] = value
     with suppress(Exception):
         text = str(error)[:LARGEST_PAYLOAD]
-    stored: Stored = {"classes": [_name_of(each) for each in classes if _STAND_IN not in vars(each)], "text": text}
+    stored: Stored = {"classes": [_name_of(cls) for cls in classes if _STAND_IN not in vars(cls)], "text": text}
     if isinstance(error, BaseExceptionGroup):
-        stored["group"] = [attributes.pop("message"), [_dump_error(each, depth) for each in error.exceptions]]
+        message = attributes.pop("message")
+        stored["group"] = [message, [_dump_error(inner, depth) for inner in error.exceptions]]
         del attributes["exceptions"]
     elif isinstance(error, ValidationError):
-        stored["invalid"] = [error.title, [(each["type"], each["msg"], each["loc"]) for each in error.errors()]]
+        problems = [(problem["type"], problem["msg"], problem["loc"]) for problem in error.errors()]
+        stored["invalid"] = [error.title, problems]
     else:
-        stored["args"] = [_dump_value(each, depth) for each in error.args]
+        stored["args"] = [_dump_value(argument, depth) for argument in error.args]
     stored["attributes"] = {name: _dump_attribute(name, value, depth) for name, value in attributes.items()}
     if error.__cause__ is not None and depth < DEEPEST:
         stored["cause"] = _dump_error(error.__cause__, depth + 1)
@@ -77,7 +85,9 @@ def _dump_attribute(name: str, value: Any, depth: int) -> Stored:
             response["status_code"] = int(value.status_code)
             response["text"] = value.text.encode()[:LONGEST_RESPONSE].decode(errors="ignore")
             response["is_whole"] = response["text"] == value.text
-    return {"response": response} if response else _dump_value(value, depth)
+    if response:
+        return {"response": response}
+    return _dump_value(value, depth)
 
 
 def _dump_value(value: object, depth: int) -> Stored:
@@ -87,16 +97,14 @@ def _dump_value(value: object, depth: int) -> Stored:
     if isinstance(value, Enum):
         return {"enum": _name_of(type(value)), "member": _dump_value(value.value, depth), "name": value.name}
     with suppress(Exception):
-        if len(encoded := _UNTYPED.encode_result(value)) <= LARGEST_PAYLOAD:
+        encoded = _UNTYPED.encode_result(value)
+        if len(encoded) <= LARGEST_PAYLOAD:
             return {"value": encoded.decode()}
-    if (
-        isinstance(value, (list, tuple))
-        and type(value) in (list, tuple)
-        and depth < DEEPEST
-        and len(value) <= MOST_ITEMS
-    ):
-        return {type(value).__name__: [_dump_value(each, depth + 1) for each in value]}
-    return {}
+    if not isinstance(value, (list, tuple)) or type(value) not in (list, tuple):
+        return {}
+    if depth >= DEEPEST or len(value) > MOST_ITEMS:
+        return {}
+    return {type(value).__name__: [_dump_value(item, depth + 1) for item in value]}
 
 
 def _name_of(cls: type) -> list[str]:
@@ -111,8 +119,8 @@ def _subclasses(base: type, name: list[str]) -> Iterator[Any]:
     if _name_of(base) == name and _STAND_IN not in vars(base):
         yield base
     subclasses: list[type] = type.__subclasses__(base)
-    for each in subclasses:
-        yield from _subclasses(each, name)
+    for subclass in subclasses:
+        yield from _subclasses(subclass, name)
 
 
 def _missing(name: str) -> Never:
@@ -130,9 +138,11 @@ class _Loader:
         self.refuse: Refuse = _missing
 
     def error(self, stored: Stored) -> Any:
-        attributes = {name: self._value(name, each) for name, each in stored["attributes"].items()}
+        """Build an error of the first stored class that exists. If its text would differ, use a subclass."""
+        attributes = {name: self._value(name, value) for name, value in stored["attributes"].items()}
         for name in stored["classes"]:
-            if not (classes := tuple(dict.fromkeys(_subclasses(BaseException, name)))):
+            classes = tuple(dict.fromkeys(_subclasses(BaseException, name)))
+            if not classes:
                 continue
             error = None
             with suppress(Exception):
@@ -149,7 +159,7 @@ class _Loader:
         error: Any
         if "group" in stored and issubclass(cls, BaseExceptionGroup):
             message, members = stored["group"]
-            error = BaseExceptionGroup.__new__(cls, message, [self.error(each) for each in members])
+            error = BaseExceptionGroup.__new__(cls, message, [self.error(member) for member in members])
         elif "invalid" in stored and issubclass(cls, ValidationError):
             title, problems = stored["invalid"]
             lines: Any = [
@@ -158,9 +168,11 @@ class _Loader:
             ]
             error = cls.from_exception_data(title, lines)
         else:
-            constructors = (vars(each).get("__new__") for each in cls.__mro__)
-            error = next(each for each in constructors if isinstance(each, BuiltinFunctionType))(cls)
-            object.__setattr__(error, "args", tuple(self._value("args", each) for each in stored.get("args", ())))
+            constructors = (vars(base).get("__new__") for base in cls.__mro__)
+            builtin_new = next(new for new in constructors if isinstance(new, BuiltinFunctionType))
+            error = builtin_new(cls)
+            args = tuple(self._value("args", argument) for argument in stored.get("args", ()))
+            object.__setattr__(error, "args", args)
         for name, value in attributes.items():
             object.__setattr__(error, name, value)
         if "cause" in stored:
@@ -173,15 +185,18 @@ class _Loader:
                 return _UNTYPED.decode_result(encoded.encode())
             case {"error": error}:
                 return self.error(error)
-            case {"list": items} | {"tuple": items}:
-                return (list if "list" in stored else tuple)(self._value(name, each) for each in items)
+            case {"list": items}:
+                return [self._value(name, item) for item in items]
+            case {"tuple": items}:
+                return tuple(self._value(name, item) for item in items)
             case {"response": response}:
                 return _Response(name, self, response)
             case {"enum": cls_name}:
                 for cls in _subclasses(Enum, cls_name):
                     with suppress(KeyError, ValueError, TypeError, AttributeError):
-                        is_named = stored["name"] in cls.__members__  # a combination of flags is not
-                        return cls[stored["name"]] if is_named else cls(self._value(name, stored["member"]))
+                        if stored["name"] in cls.__members__:
+                            return cls[stored["name"]]
+                        return cls(self._value(name, stored["member"]))  # a combination of flags
         return _NotStored(name, self)
 
 

@@ -20,7 +20,7 @@ from pydantic import BaseModel, ValidationError
 from sqlalchemy import create_engine
 
 import qstore
-from qstore.tasks.steps import kept_errors
+from qstore.tasks.steps import stored_errors
 from tests.tasks.workflows import failing, pass_sleeps, state_of, workflow
 
 
@@ -50,7 +50,7 @@ def refuse(name):
 
 
 def replayed(error):
-    return kept_errors.load(kept_errors.dump(error), refuse)
+    return stored_errors.load(stored_errors.dump(error), refuse)
 
 
 def raised_by(function, *args):
@@ -145,7 +145,7 @@ def test_a_response_keeps_its_status_and_the_start_of_its_text_but_no_secret():
     small, large = replayed(error_with('{"code": 7}')), replayed(error_with("ä" * 5000))
 
     assert (small.response.status_code, small.response.json(), large.response.text) == (402, {"code": 7}, "ä" * 4096)
-    assert "secret" not in kept_errors.dump(error_with(""))
+    assert "secret" not in stored_errors.dump(error_with(""))
     for use in (lambda: small.response.headers, large.response.json):
         with pytest.raises(Refused, match=r"response\.(headers|json)"):
             use()
@@ -158,7 +158,7 @@ def test_another_object_can_only_be_printed(use):
     error = Declined(reason="login", client=SimpleNamespace(token="secret"))
     kept = replayed(error)
 
-    assert "secret" not in kept_errors.dump(error)
+    assert "secret" not in stored_errors.dump(error)
     assert (f"{kept.client}", "not kept" in repr(vars(kept))) == ("<client: not kept>", True)
     with pytest.raises(Refused, match="client"):
         use(kept.client)
@@ -175,10 +175,10 @@ def test_the_text_stays_if_it_needs_an_object_that_does_not():
 
 
 def test_the_nearest_base_stands_in_for_a_class_that_is_gone_and_nothing_is_imported():
-    stored = kept_errors.dump(type("Gone", (Declined,), {"__module__": "this"})(reason="old"))
+    stored = stored_errors.dump(type("Gone", (Declined,), {"__module__": "this"})(reason="old"))
     gc.collect()
 
-    kept = kept_errors.load(stored, refuse)
+    kept = stored_errors.load(stored, refuse)
 
     assert (type(kept), kept.args, "this" in sys.modules) == (Declined, ("old", 17), False)
 

@@ -1,0 +1,192 @@
+"""Ends a run with steps, after the task has returned or raised: prepares a retry, or undoes the finished steps."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+from qstore.calls.steps import Checkpoint, compensations, failed_steps
+from qstore.calls.steps.recovery import Recovery, about_failed_steps
+from qstore.calls.steps.undos import undo_name
+from qstore.errors import short_repr
+from qstore.tasks.steps import StepMisuse, results
+from qstore.tasks.steps.caught import CaughtErrors
+from qstore.tasks.steps.checkpoints import Checkpoints
+from qstore.tasks.steps.interruptions import Replay, RetryStep, retry_with_text
+from qstore.tasks.steps.runner import StepRunner
+from qstore.tasks.steps.state import RunState
+from qstore.tasks.steps.undos import Undos
+from qstore.tasks.steps.verdict import Verdict
+from qstore.worker.logs import log
+from qstore.worker.outcomes import Dropped, Reject, Retry, decision, describe
+from qstore.worker.rules import MessageOptions
+from qstore.worker.sessions.base import has_uncommitted_changes
+
+UNDO_OPTIONS = MessageOptions(retry_on=BaseException)
+
+
+class Ending:
+    """The end of one run. As in `StepLog`, the task's error is in an attribute, and not in an argument."""
+
+    def __init__(
+        self, state: RunState, checkpoints: Checkpoints, errors: CaughtErrors, undos: Undos, runner: StepRunner
+    ) -> None:
+        self._state = state
+        self._checkpoints = checkpoints
+        self._errors = errors
+        self._undos = undos
+        self._runner = runner
+        self.task_error: BaseException | None = None
+        """The exception that the task has raised. The caller sets it before `finish`."""
+        self._is_final = False
+        """After `finish`: whether the call is dead, even if the task has attempts left."""
+        self._retries_step = False
+        """After `finish`: whether a step is retried, even if the task has no attempts left."""
+        self._failed_steps: list[str] = []
+
+    def finish(self) -> None:
+        """Undo the steps or prepare a retry. Raises the exception that ends the run, unless the task has raised it."""
+        is_replaced = self._state.interruption is not None and self._state.interruption is not self.task_error
+        try:
+            if is_replaced:
+                self.task_error = self._state.interruption
+            self._settle()
+            must_raise = is_replaced or isinstance(self.task_error, RetryStep)
+            if must_raise and self.task_error is not None:
+                raise self.task_error
+        except RetryStep as retry:
+            self._checkpoints.ignore_attempt()
+            self._is_final = False
+            self._retries_step = True
+            raise retry_with_text(str(retry), retry.delay) from retry.__cause__
+        finally:
+            self.task_error = None
+
+    @property
+    def verdict(self) -> Verdict:
+        """The steps' details on the error of this run. It is complete after `finish`."""
+        cleanup = self._errors.cleanup
+        warning_if_dead = None
+        if self._failed_steps:
+            warning_if_dead = f"is dead. {about_failed_steps(self._failed_steps)}"
+        warning_otherwise = None
+        if cleanup is not None and self._undos.marker is None:
+            warning_otherwise = compensations.warning_for_log(cleanup)
+        return Verdict(self._is_final, self._retries_step, cleanup is not None, warning_if_dead, warning_otherwise)
+
+    def _settle(self) -> None:
+        """Run the undos of a call that is cancelled or is being undone. Otherwise, handle the task's error, if any."""
+        checkpoints = self._checkpoints
+        undos = self._undos
+        if undos.marker is not None:
+            if checkpoints.attempt.is_abandoned:
+                return
+            if self.task_error is None:
+                # If the task has left changes to commit, their ack notices a cancellation.
+                ack_notices = not checkpoints.is_in_test and has_uncommitted_changes(checkpoints.session)
+                if not ack_notices:
+                    undos.notice_cancellation(self._state.seen)
+        if undos.have_begun:
+            self._continue_undoing()
+        elif self.task_error is not None:
+            if self._state.interruption is None:
+                self._after_error(self._errors.carried_by(self.task_error))
+            elif self._asks_for_retry():
+                self._after_error([])
+
+    def _continue_undoing(self) -> None:
+        """Run the undos of a call whose undoing has begun, and then end the call."""
+        undos = self._undos
+        if undos.missed and self._is_interrupted():  # the next run finds the other undos
+            return
+        if not undos.pending and self._checkpoints.call.attempts == 1:
+            self._warn_of_useless_retry()
+        self._undo()
+        raise Reject(undos.reason)
+
+    def _warn_of_useless_retry(self) -> None:
+        """Explain why a call whose undos had all finished gets its old error again after a plain retry."""
+        first = short_repr(Recovery(self._checkpoints.stored.values(), is_dead=True).restart)
+        text = (
+            "%s (%s): the retry has run no step, because the call had undone its steps. Retry it from the step %s"
+            " (from_step, or --from-step)"
+        )
+        call = self._checkpoints.call
+        log(logging.WARNING, text, call.task, call.ref, first)
+
+    def _after_error(self, carried: list[Checkpoint]) -> None:
+        """Undo the steps, or prepare a retry. `carried`: the errors of steps that have caused the task's error.
+
+        These errors are forgotten, also after `Retry`, with which the task would otherwise get the same error for ever.
+        """
+        undos = self._undos
+        seen = self._state.seen
+        self._is_final = any(step.field("is_final") for step in carried) and not self._asks_for_retry()
+        reason = self._reason_to_undo()
+        can_undo = bool(carried) or not undos.missed
+        if reason is not None and can_undo:
+            self._is_final = False  # an undo that is interrupted has the task's attempts
+            undos.begin(reason, seen)
+            if undos.missed:
+                raise Replay("an earlier run has finished further steps with undos")
+            self._undo()
+            self._is_final = True
+            return
+        self._runner.retries.renew()
+        if seen:
+            self._errors.forget(carried, seen)
+            self._failed_steps = [step.name for step in failed_steps(self._checkpoints.stored.values())]
+        if reason is not None:
+            raise self._not_reached(undos.missed[0])
+
+    def _is_interrupted(self) -> bool:
+        if self._state.interruption is not None:
+            return True
+        return self.task_error is not None and self._errors.interrupts(self.task_error)
+
+    def _asks_for_retry(self) -> bool:
+        return self.task_error is not None and isinstance(decision(self.task_error), Retry)
+
+    def _reason_to_undo(self) -> str | None:
+        """If steps have undos and the task's error makes a dead letter, return the reason of that dead letter.
+
+        A misuse of steps or an interruption undoes nothing.
+        """
+        if not self._undos.pending or self.task_error is None:
+            return None
+        if self._is_interrupted() and not self._asks_for_retry():
+            return None
+        verdict = Verdict(self._is_final) if self._checkpoints.is_in_test else self.verdict
+        outcome = verdict.outcome(self._checkpoints.attempt, self.task_error)
+        return outcome.reason if outcome.kind == "dead" else None
+
+    def _undo(self) -> None:
+        """Run the pending undos as steps, newest first. Raises Dropped afterwards if the call was cancelled."""
+        undos = self._undos
+        errors = self._errors
+        missed = set(undos.missed)
+        self._state.interruption = None
+        errors.cleanup = None
+        self._checkpoints.roll_back()
+        for name in undos.pending:
+            if name in missed:
+                raise self._not_reached(name)
+            step = undo_name(name)
+            self._state.current = step
+            outcome = self._runner.run(step, results.type_of(Undos.call), partial(undos.call, name), UNDO_OPTIONS)
+            if outcome.kind != "step":
+                self._runner.retries.renew()
+                raise Reject(f"{short_repr(step)} has failed: {describe(errors.latest)}") from errors.latest
+        undos.notice_cancellation(self._state.seen)
+        if undos.is_cancelled:
+            raise Dropped("cancelled", "its steps were undone")
+
+    def _not_reached(self, name: str) -> StepMisuse:
+        found = f"the step {short_repr(name)} cannot be undone, because the task has not reached it with its undo"
+        reason = describe(self.task_error) if isinstance(self.task_error, Exception) else self._undos.reason
+        if reason:
+            found += f" ({reason})"
+        last = self._undos.ended_at
+        if last is not None and last not in self._checkpoints.stored:
+            found += f". The replay has ended at {short_repr(last)}, which is new to this call and may no longer run"
+        return StepMisuse(f"{found}. Let each run take the same way to this step, and retry the call")
