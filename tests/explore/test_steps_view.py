@@ -100,6 +100,43 @@ def test_frame_and_sql_view_have_the_steps_of_unfinished_and_dead_calls(tasks, e
             assert {name: each[name] for name in step} | {"result": json.loads(each["result"] or "null")} == step
 
 
+def test_a_failed_step_without_options_has_a_row_until_it_succeeds(empty_engine):
+    metadata = MetaData()
+    tasks = qstore.Tasks(metadata, ordered_queues=["orders"], defaults={"atomic": False, "retry_delay": 3600})
+    is_broken = True
+
+    def trip(way: str) -> None:
+        if way == "undone":
+            steps.options(undo=lambda _: None).run("flight", lambda: None)
+        if way == "second":
+            steps.run("flight", lambda: None)
+        steps.run("hotel", fail if is_broken else str)
+        steps.sleep("a day", 86_400)
+
+    dying = tasks.task(trip, name="dying", max_attempts=1)
+    retried = tasks.task(trip, name="retried", queue="orders")
+    metadata.create_all(empty_engine)
+    first, second, undone = (dying.send(empty_engine, way).ref for way in ("first", "second", "undone"))
+    waiting = retried.send(empty_engine, "second").ref
+    worker = tasks.worker(sessionmaker(empty_engine))
+
+    def failed_steps():
+        worker.drain()
+        query = "SELECT ref, name, error FROM qstore_steps_view WHERE error IS NOT NULL ORDER BY ref"
+        with qstore.open_view(empty_engine) as view, view.engine.connect() as connection:
+            failed = view.steps(library="polars").filter(pl.col("error").is_not_null()).sort("ref")
+            assert failed.select("ref", "name", "error").rows() == connection.execute(text(query)).all()
+        assert (failed["duration"] >= 0).all()
+        return failed.select("ref", "call_state", "name", "error").rows()
+
+    error = "hotel", "ValueError: no room"
+    assert failed_steps() == [*((ref, "dead", *error) for ref in (first, second, undone)), (waiting, "queued", *error)]
+    is_broken = False
+    for ref in (first, waiting):
+        tasks.retry(empty_engine, ref)
+    assert [ref for ref, *_ in failed_steps()] == [second, undone]
+
+
 def test_polars_reads_each_sql_view_as_the_manual_says(tasks, empty_engine):
     """100 calls have empty columns, and the argument `value` has different types."""
     tasks["finish"].send_many(empty_engine, [{"value": None}] * 100)

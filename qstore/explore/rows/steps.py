@@ -1,4 +1,7 @@
-"""The steps of unfinished and dead calls, for `view.steps` and its SQL view. This is `trail.of_unfinished` in SQL."""
+"""The steps of unfinished and dead calls, for `view.steps` and its SQL view.
+
+This is `trail.of_unfinished` in SQL, with the failed step that `trail.for_timeline` adds.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ from qstore.activity import ActivityRepository
 from qstore.activity.models import UtcDateTime
 from qstore.backends.database.dialects import expand
 from qstore.calls.places import Tables, connected, rows_in, stored_name
-from qstore.calls.rows import Part, Sql, constant, table
+from qstore.calls.rows import NO_TEXT, Part, Sql, constant, table
 from qstore.calls.steps.undos import HAS_UNDO, UNDOS, undo_name
 from qstore.calls.trail import CANCELLED, LONGEST_ERROR
 from qstore.common.clock import Clock
@@ -103,32 +106,93 @@ def empty_view_sql(dialect: Dialect) -> str:
 
 
 def _selects(queue: Tables, clock: Clock | None) -> list[Select[Any]]:
-    """Return a query for the steps of the queue's messages, and one for those of its dead letters."""
+    """Return the queries for the steps of the queue's messages, and for those of its dead letters."""
     rows = rows_in(queue, clock)
-    return [_select(queue, part, rows.now) for part in rows.parts if {"queued", "dead"}.intersection(part.states)]
+    selects = []
+    for part in rows.parts:
+        if {"queued", "dead"}.intersection(part.states):
+            selects.append(_select_checkpoints(queue, part, rows.now))
+            selects.append(_select_failed_step(queue, part))
+    return selects
 
 
-def _select(queue: Tables, call: Part, now: Sql) -> Select[Any]:
+def _select_checkpoints(queue: Tables, call: Part, now: Sql) -> Select[Any]:
     step = _StepSql(queue, now)
+    query = _select(
+        queue,
+        call,
+        name=step.row.name,
+        kind=step.kind(),
+        started_at=step.row.kept_at,
+        finished_at=step.finished_at(),
+        result=step.result(),
+        error=step.error(),
+        waits_for_retry=false() if "dead" in call.states else step.waits_for_retry(),
+        undo=step.undo(),
+    )
+    return query.where(call.id == step.row.message_id)
+
+
+def _select_failed_step(queue: Tables, call: Part) -> Select[Any]:
+    """Return the query for a failed step that has no checkpoint. This is `Recovery.lacks` in SQL."""
+    message = document(call.json)
+    name = sql.failed_step_in(message)
+    started_at = sql.step_start_in(message)
+    query = _select(
+        queue,
+        call,
+        name=name,
+        kind=constant("step"),
+        started_at=started_at,
+        finished_at=sql.step_end_in(message),
+        result=NO_TEXT,
+        error=sql.step_error_in(message),
+        waits_for_retry=false(),
+        undo=NO_TEXT,
+    )
+    steps = _steps_table(queue)
+    has_checkpoint = _has_row(queue, call.id, steps, steps.c.name == name, _is_shown(steps))
+    has_later_step = _has_row(queue, call.id, steps, steps.c.kept_at > started_at, _is_shown(steps))
+    return query.where(
+        sql.contains(call.json, constant('"step_failure"')),  # this is far cheaper than parsing each message
+        name.is_not(None),
+        ~has_checkpoint,
+        ~has_later_step | _is_undoing(queue, call.id),
+    )
+
+
+def _select(
+    queue: Tables,
+    call: Part,
+    *,
+    name: Sql,
+    kind: Sql,
+    started_at: Sql,
+    finished_at: Sql,
+    result: Sql,
+    error: Sql,
+    waits_for_retry: Sql,
+    undo: Sql,
+) -> Select[Any]:
+    """Return a query with `COLUMNS`, for the calls in one table and the fields of a step. Times are epoch seconds."""
     task = sql.task_in(document(call.json))
-    finished_at = step.finished_at()
     columns: dict[str, Sql] = {
         "ref": constant(f"{queue.name}:").concat(cast(call.id, Text)),
         "task": task,
         "queue": constant(queue.name),
         "call_state": call.state,
-        "name": step.row.name,
-        "kind": step.kind(),
-        "started_at": type_coerce(sql.instant(step.row.kept_at), UtcDateTime),
+        "name": name,
+        "kind": kind,
+        "started_at": type_coerce(sql.instant(started_at), UtcDateTime),
         "finished_at": type_coerce(sql.instant(finished_at), UtcDateTime),
-        "duration": type_coerce(finished_at - step.row.kept_at, Double),
-        "result": step.result(),
-        "error": step.error(),
-        "waits_for_retry": type_coerce(false() if "dead" in call.states else step.waits_for_retry(), Boolean),
-        "undo": step.undo(),
+        "duration": type_coerce(finished_at - started_at, Double),
+        "result": result,
+        "error": error,
+        "waits_for_retry": type_coerce(waits_for_retry, Boolean),
+        "undo": undo,
     }
-    labelled = (column.label(name) for name, column in columns.items())
-    return select(*labelled).where(call.id == step.row.message_id, *call.is_shown, task != constant(""))
+    labelled = (column.label(label) for label, column in columns.items())
+    return select(*labelled).where(*call.is_shown, task != constant(""))
 
 
 class _StepSql:
@@ -137,11 +201,10 @@ class _StepSql:
     def __init__(self, queue: Tables, now: Sql) -> None:
         self._queue = queue
         self._now = now
-        steps = self._table()
+        steps = _steps_table(queue)
         order = steps.c.kept_at, steps.c.name
         next_start = func.lead(steps.c.kept_at).over(partition_by=steps.c.message_id, order_by=order)
-        is_shown = _is_among(steps.c.kind, "step", "sleep", *_ERRORS, *_OPEN_WAITS, *_ENDED_WAITS)
-        query = select(steps, next_start.label("next_start")).where(self._is_in_queue(steps), is_shown)
+        query = select(steps, next_start.label("next_start")).where(_is_in_queue(queue, steps), _is_shown(steps))
         self.row = query.subquery().c
         self._json = document(self.row.result)
 
@@ -170,7 +233,8 @@ class _StepSql:
         queue, id, state = (_item(self._json, literal_column(index)) for index in "012")
         ending = case((state == constant("expired"), constant(" has expired")), else_=constant(" was cancelled"))
         call_failed = constant("CallFailed: the call ").concat(queue).concat(constant(":")).concat(id).concat(ending)
-        was_cut_short = self._is_open() & self.row.next_start.is_not(None) & self._is_cancelling()
+        is_cancelling = _is_cancelling(self._queue, self.row.message_id)
+        was_cut_short = self._is_open() & self.row.next_start.is_not(None) & is_cancelling
         return case(
             (self._is(*_ERRORS), summary),
             (self._is("no signal"), constant("NoSignal: the signal has not come before the timeout")),
@@ -182,16 +246,14 @@ class _StepSql:
         """Return whether the step gets another attempt, if its call is not dead."""
         failures = func.coalesce(_field(self._json, constant("failures")), constant("0"))
         is_final = _is_among(func.coalesce(_field(self._json, constant("is_final")), constant("0")), "1", "true")
-        marker = self._table()
-        has_begun_undos = (marker.c.kind == constant("undoable")) & (marker.c.result != constant(""))
-        is_undoing = self._is_cancelling() | self._has(marker, constant(UNDOS.name), has_begun_undos)
-        can_run = ~is_undoing | _starts_with(self.row.name, undo_name(""))
+        can_run = ~_is_undoing(self._queue, self.row.message_id) | _starts_with(self.row.name, undo_name(""))
         return case((self._is("failed") & (failures != constant("0")) & ~is_final & can_run, true()), else_=false())
 
     def undo(self) -> Sql:
         """Return `done`, `pending` or NULL."""
-        undo = self._table()
-        is_undone = self._has(undo, constant(undo_name("")).concat(self.row.name), undo.c.kind == constant("step"))
+        undo = _steps_table(self._queue)
+        is_named = undo.c.name == constant(undo_name("")).concat(self.row.name)
+        is_undone = _has_row(self._queue, self.row.message_id, undo, is_named, undo.c.kind == constant("step"))
         has_undo = self._is("step") & _starts_with(self.row.result, HAS_UNDO)
         return case((is_undone, constant("done")), (has_undo, constant("pending")))
 
@@ -202,21 +264,36 @@ class _StepSql:
         left_at = func.coalesce(self.row.next_start + _ONE, self._now)
         return self._is(*_OPEN_WAITS) | (self._is("sleep") & (self.row.until > left_at))
 
-    def _is_cancelling(self) -> Sql:
-        marker = self._table()
-        return self._has(marker, constant(UNDOS.name), marker.c.kind == constant("cancelling"))
 
-    def _has(self, other: FromClause, name: Sql, condition: Sql) -> Sql:
-        """Return whether the call has a checkpoint with this name, in the alias `other`, that meets a condition."""
-        is_named = self._is_in_queue(other) & (other.c.message_id == self.row.message_id) & (other.c.name == name)
-        return select(_ONE).select_from(other).where(is_named, condition).correlate_except(other).exists()
+def _is_cancelling(queue: Tables, id: Sql) -> Sql:
+    marker = _steps_table(queue)
+    return _has_row(queue, id, marker, marker.c.name == constant(UNDOS.name), marker.c.kind == constant("cancelling"))
 
-    def _is_in_queue(self, steps: FromClause) -> Sql:
-        return steps.c.queue == constant(stored_name(self._queue))
 
-    def _table(self) -> FromClause:
-        columns = "queue", "message_id", "name", "kind", "result", "until", "kept_at"
-        return table(self._queue.mount, ACTIVITY.name, "steps", *columns)
+def _is_undoing(queue: Tables, id: Sql) -> Sql:
+    marker = _steps_table(queue)
+    have_begun = (marker.c.kind == constant("undoable")) & (marker.c.result != constant(""))
+    return _is_cancelling(queue, id) | _has_row(queue, id, marker, marker.c.name == constant(UNDOS.name), have_begun)
+
+
+def _has_row(queue: Tables, id: Sql, steps: FromClause, *conditions: Sql) -> Sql:
+    """Return whether a call has a row that meets the conditions. `steps` is the alias that the conditions use."""
+    query = select(_ONE).select_from(steps).where(_is_in_queue(queue, steps), steps.c.message_id == id, *conditions)
+    return query.correlate_except(steps).exists()
+
+
+def _is_shown(steps: FromClause) -> Sql:
+    """Return whether a row is a step, a sleep or a wait, and no marker."""
+    return _is_among(steps.c.kind, "step", "sleep", *_ERRORS, *_OPEN_WAITS, *_ENDED_WAITS)
+
+
+def _is_in_queue(queue: Tables, steps: FromClause) -> Sql:
+    return steps.c.queue == constant(stored_name(queue))
+
+
+def _steps_table(queue: Tables) -> FromClause:
+    columns = "queue", "message_id", "name", "kind", "result", "until", "kept_at"
+    return table(queue.mount, ACTIVITY.name, "steps", *columns)
 
 
 def _is_among(value: Sql, *texts: str) -> Sql:
