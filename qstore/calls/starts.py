@@ -150,7 +150,7 @@ class Waiting(NamedTuple):
 class Backlog(NamedTuple):
     """The calls of one task and queue that wait for one limit key. At least one of them has not been woken."""
 
-    line: str
+    parked_key: str
     """The value of `parked.key`: the key of the limit, with the prefix `RESUMING` for calls that resume."""
     queue: str
     task: str
@@ -167,11 +167,11 @@ class Backlog(NamedTuple):
     @property
     def key(self) -> str:
         """The key of the limit, without the prefix `RESUMING`."""
-        return self.line.removeprefix(RESUMING)
+        return self.parked_key.removeprefix(RESUMING)
 
     def can_wake(self, rule: Rule) -> bool:
         """Whether the limit lets more of these calls run than have been woken."""
-        if self.line.startswith(RESUMING):  # a rate limit does not count these calls
+        if self.parked_key.startswith(RESUMING):  # a rate limit does not count these calls
             return rule.free_slots(self.running) > self.woken
         return rule.room(self.running, self.recent) > self.woken
 

@@ -203,7 +203,7 @@ def test_the_page_of_a_call_shows_its_steps_while_it_waits_and_after_its_end(eng
 
 
 def test_a_long_timeline_shows_its_end(engine, monkeypatch):
-    monkeypatch.setattr(import_module("qstore.dashboard.pages.calls"), "MOST_KEPT", 3)
+    monkeypatch.setattr(import_module("qstore.dashboard.pages.calls"), "MOST_STORED", 3)
     call = refund.send(engine, 3)
     tasks.worker(sessionmaker(engine)).drain()
 

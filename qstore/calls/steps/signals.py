@@ -82,7 +82,7 @@ def send_signal(stores: CallStores, name: str, value: str, keep: float) -> bool:
     return is_new
 
 
-def deliver_kept(stores: CallStores, name: str) -> set[str]:
+def deliver_stored(stores: CallStores, name: str) -> set[str]:
     """Deliver a signal that arrived while a call was locked or being parked. Returns the queues of the woken calls."""
     signals = Signals(stores)
     latest = signals.latest(name)

@@ -10,9 +10,10 @@ from uuid import uuid4
 from qstore.calls.deadlines import until_deadline
 from qstore.calls.ending import forget_postponements
 from qstore.calls.limit_locks import despite_locked_limit
-from qstore.calls.limits import LimitQueue, Starts, admit
+from qstore.calls.limits import LimitQueue, admit
 from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.readiness import readiness
+from qstore.calls.starts import Starts
 from qstore.calls.stored import CallId, StoredCall
 from qstore.calls.stores import CallStores, SyncQueue
 from qstore.queues.internals import internals

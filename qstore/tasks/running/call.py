@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
-from qstore.calls.ending import KEPT_FOR, end_calls
+from qstore.calls.ending import STORED_FOR, end_calls
 from qstore.calls.origins import Origin
 from qstore.calls.steps import Steps
 from qstore.calls.stored import StoredCall
@@ -73,7 +73,7 @@ class RunningCall:
     """The context variables that middleware has set, for `on_failure` in a worker."""
     commit_in_test: Callable[[], None] | None = None
     """Only in `tasks.drain`: ends the savepoint that stands for the task's transaction."""
-    history: float | None = KEPT_FOR
+    history: float | None = STORED_FOR
     """Seconds for which the activity store keeps the call after its success."""
     step_log: StepLog | None = None
     _result: bytes | None = None
@@ -199,23 +199,23 @@ class RunningCall:
         except InvalidInput as error:
             raise Reject(f"the result of {self.task.name} cannot be stored: {error}") from error
 
-    def succeed(self, stores: CallStores, *, kept_for: float | None = None) -> None:
+    def succeed(self, stores: CallStores, *, stored_for: float | None = None) -> None:
         """Record the success of the call, in the transaction that removes its message.
 
-        `kept_for`: the seconds for which the record is kept if the task has no `keep_result`. Raises Retry if the
+        `stored_for`: the seconds for which the record is kept if the task has no `keep_result`. Raises Retry if the
         call was cancelled, and has yet to run its undos.
         """
         if self.step_log is not None and self.step_log.undos.is_newly_cancelled(stores):
             raise Retry(0, count=False)
         has_rows = self.has_steps or self.commit_in_test is not None
-        kept_for = self.task.keep_result or kept_for
+        stored_for = self.task.keep_result or stored_for
         if self.step_log is not None and self.step_log.errors.unstored is not None:  # so that `tasks.steps` shows it
             Steps(stores).save(self.stored.queue, self.stored.id, self.step_log.errors.unstored)
         end_calls(
             stores,
             [self.stored],
             "succeeded",
-            kept_for=kept_for,
+            stored_for=stored_for,
             history=self.history,
             result=self._result,
             has_rows=has_rows,

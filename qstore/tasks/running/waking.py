@@ -12,12 +12,14 @@ from sqlalchemy import Engine
 
 from qstore.backends.database.lock_waits import is_lock_timeout
 from qstore.calls.dependencies import Dependencies, wake_lost
+from qstore.calls.limit_keys import lock_order
 from qstore.calls.limit_locks import LimitLocks, despite_locked_limit
-from qstore.calls.limits import Backlog, LimitQueue, Starts, lock_order
+from qstore.calls.limits import LimitQueue
 from qstore.calls.parking import BATCH, Parked, PollResult
 from qstore.calls.schedules.keys import first_due_keys
+from qstore.calls.starts import Backlog, Starts
 from qstore.calls.steps import Steps
-from qstore.calls.steps.signals import Signals, deliver_kept
+from qstore.calls.steps.signals import Signals, deliver_stored
 from qstore.calls.stored import CallId
 from qstore.calls.stores import CallStores, by_queue, in_batches
 from qstore.errors import StoreBusy
@@ -140,7 +142,7 @@ class Waker:
                 continue
             limit = next((limit for limit in task.task_limits if backlog.key.startswith(limit.prefix)), None)
             if limit is None:
-                outdated.add(backlog.line)  # a deployment has changed or removed the limit
+                outdated.add(backlog.parked_key)  # a deployment has changed or removed the limit
                 continue
             if backlog.can_wake(limit.rule):
                 due[backlog.key] = LimitQueue(backlog.key, limit.rule)
@@ -168,7 +170,7 @@ def wake_due(stores: CallStores, found: PollResult) -> set[str]:
     """Wake the calls that have their signal, or whose dependencies have ended. Returns their queues."""
     woken = _wake(stores, found.signalled.get("", []))
     for name in filter(None, found.signalled):
-        woken |= stores.transaction(partial(deliver_kept, name=name))
+        woken |= stores.transaction(partial(deliver_stored, name=name))
     for calls in in_batches(found.dependency_ended, 50):
         woken |= stores.transaction(partial(_advance, calls=calls))
     return woken

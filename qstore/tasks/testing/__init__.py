@@ -15,7 +15,7 @@ from sqlalchemy.util import await_only
 
 from qstore.backends.binds import CallerTransaction, write_for
 from qstore.backends.commit_writes import expect_no_commit, has_pending, write_pending
-from qstore.calls.ending import KEPT_FOR, free_unique_keys
+from qstore.calls.ending import STORED_FOR, free_unique_keys
 from qstore.calls.parking import BATCH, Parked
 from qstore.calls.steps import Steps
 from qstore.calls.steps.undos import marker_of
@@ -248,7 +248,7 @@ def _run(
             savepoints.commit_for_worker()
             if not atomic:
                 queue.delete(stored.id)
-            call.succeed(stores, kept_for=KEPT_FOR)
+            call.succeed(stores, stored_for=STORED_FOR)
             savepoints.commit_for_worker()
     return True
 
