@@ -69,6 +69,7 @@ nav:
           - dashboard.md
           - monitoring.md
           - troubleshooting.md
+          - production.md
   - How it works:
       - leases.md
       - replay.md
