@@ -47,7 +47,7 @@ def test_from_step_runs_this_step_and_the_later_steps_again(app, trips):
     assert (state_of(app, other), len(app.tasks.steps(app.engine, other))) == ("dead", 4)
 
 
-def test_retry_all_from_a_step_judges_each_dead_call(app, trips, monkeypatch):
+def test_retry_all_from_a_step_judges_each_dead_call(app, trips, monkeypatch, caplog):
     monkeypatch.setattr("qstore.calls.operations.BATCH", 2)
     first = trips.start(trips.trip, "hotel")
     refused = [trips.start(trips.trip, "quote"), trips.start(trips.trip, "hotel", "unbook")]
@@ -55,6 +55,9 @@ def test_retry_all_from_a_step_judges_each_dead_call(app, trips, monkeypatch):
     with app.sessions() as session:
         queued = trips.trip.send(session)
         assert app.tasks.retry_all(session, task=trips.trip, from_step="<flight>") == 2
+        [warning] = [message for message in caplog.messages if "retry_all has refused 2 of 4 calls" in message]
+        assert f"{refused[0].ref}: expected a stored step, found '<flight>'" in warning
+        assert f"{refused[1].ref}: the step '<flight>' would lose its pending undo" in warning
         assert app.tasks.cancel(session, queued)
         trips.broken = set()
         assert app.tasks.drain(session) == 2
