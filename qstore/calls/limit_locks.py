@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections.abc import Callable
-from time import monotonic
 from typing import Any, TypeVar, TypeVarTuple
 
 from qstore.backends.database.lock_waits import IDLE_TIMEOUT, is_lock_timeout, lock_timeout
@@ -51,7 +51,7 @@ class LimitLocks(Table):
         """
         if not self._sql[_LOCK].text:  # the write lock is enough
             return True
-        since_timeout = monotonic() - _timed_out_at.get(key, -math.inf)
+        since_timeout = time.monotonic() - _timed_out_at.get(key, -math.inf)
         if since_timeout >= NO_WAIT_FOR:
             has_lock = self._wait(key, only_if, binds)
         else:
@@ -69,7 +69,7 @@ class LimitLocks(Table):
             return bool(self._returning(f"{_LOCK} WHERE {only_if}", key=key, timeout=lock_timeout(WAIT), **binds))
         except Exception as error:
             if is_lock_timeout(error):
-                _timed_out_at[key] = monotonic()
+                _timed_out_at[key] = time.monotonic()
                 _needs_warning[key] = True
             raise
 

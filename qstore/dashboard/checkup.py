@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from time import monotonic
+import time
 
 from qstore.backends.database.errors import hide_passwords, in_one_line
 from qstore.dashboard.request_context import Checkup
@@ -32,7 +32,7 @@ class Checkups:
         with self._lock:
             is_running = self._thread is not None and self._thread.is_alive()
             last = self._last
-            checkup = None if last is None else Checkup(last[0], monotonic() - last[1])
+            checkup = None if last is None else Checkup(last[0], time.monotonic() - last[1])
             if not is_running and (checkup is None or checkup.age >= INTERVAL):
                 self._thread = threading.Thread(target=self._run, name="qstore-dashboard-doctor", daemon=True)
                 self._thread.start()
@@ -52,4 +52,4 @@ class Checkups:
             _log.exception("doctor has failed")
             sentence = f"the checks have failed: {hide_passwords(in_one_line(error))}"
             findings = [Problem("cannot be checked", sentence, command="doctor PLACE", subject="doctor")]
-        self._last = findings, monotonic()
+        self._last = findings, time.monotonic()

@@ -9,8 +9,8 @@ from __future__ import annotations
 import logging
 import math
 import threading
+import time
 from collections import OrderedDict
-from time import monotonic
 
 from qstore.worker.logs import log
 
@@ -41,7 +41,7 @@ class LockTimeout:
 
     def seconds(self) -> float:
         """Return how long the next try may wait."""
-        return WAIT if monotonic() >= self._waits_from else 0
+        return WAIT if time.monotonic() >= self._waits_from else 0
 
     def note_free(self, name: str) -> None:
         """Note that a try has got its lock."""
@@ -51,7 +51,7 @@ class LockTimeout:
     def note_locked(self, name: str, *, waited: float) -> None:
         """Note that a try has not got its lock. Logs one warning when that has gone on for long."""
         with self._mutex:
-            now = monotonic()
+            now = time.monotonic()
             if waited:
                 self._waits_from = now + NO_WAIT_FOR
             first, latest = self._held_back.pop(name, (now, now))

@@ -14,10 +14,10 @@ import zlib
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
+from secrets import token_hex
 from shutil import copymode
 from tempfile import TemporaryFile
 from typing import IO, Any, cast
-from uuid import uuid4
 
 from qstore.backends.targets import read_file_name
 from qstore.errors import InvalidInput, InvalidType
@@ -201,7 +201,7 @@ def _new_file(path: str, *, overwrite: bool) -> Iterator[IO[bytes]]:
     If the process is killed in the block, the unfinished file `<name>.<8 characters>.partial` remains.
     """
     _check_name(path, overwrite=overwrite)
-    partial = f"{path}.{uuid4().hex[:8]}.partial"
+    partial = f"{path}.{token_hex(4)}.partial"
     try:
         with _create(partial, path) as new:
             if os.path.exists(path):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b
+from secrets import token_hex
 from typing import Any
-from uuid import uuid4
 
 from qstore.errors import InvalidInput, short_repr
 from qstore.transfer.contents import Content, Line
@@ -57,7 +57,7 @@ class Conversion:
             return line
         if has_version(line.table, line.row):
             return _without_version(line)
-        return line._replace(row={**line.row, "version": uuid4().hex})
+        return line._replace(row={**line.row, "version": token_hex(16)})
 
     def comparable(self, lines: Iterable[Line]) -> Iterator[Line]:
         """Yield rows of the source or the target with the columns that both have."""

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -135,7 +136,7 @@ def test_doctor_runs_in_the_background_once_a_minute_and_its_failure_is_a_findin
         raise RuntimeError("broken")
 
     monkeypatch.setattr(checkup, "examine", doctor)
-    monkeypatch.setattr(checkup, "monotonic", lambda: now)
+    monkeypatch.setattr(checkup, "time", SimpleNamespace(monotonic=lambda: now))
     app = create()
     call(app, "/")
     call(app, "/")

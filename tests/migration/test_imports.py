@@ -35,6 +35,25 @@ def test_import_loads_no_migrations_no_driver_and_no_optional_dependency(tmp_pat
     assert not set(found) - {"asyncio"}
 
 
+UNDER_MOCKS = """
+import sys
+from unittest import mock
+import qstore
+
+with mock.patch("uuid.uuid4"), mock.patch("time.monotonic"), mock.patch("time.time"), mock.patch("time.sleep"):
+    import qstore.calls.operations, qstore.explore, qstore.steps, qstore.tasks.running.worker, qstore.transfer
+    qstore.Tasks
+for module in [module for name, module in sys.modules.items() if name.startswith("qstore")]:
+    for name, value in vars(module).items():
+        if isinstance(value, mock.Mock):
+            print(module.__name__, name)
+"""
+
+
+def test_a_module_that_is_first_used_in_a_test_keeps_no_mock_of_that_test(tmp_path: Path) -> None:
+    assert printed(UNDER_MOCKS, tmp_path) == ""
+
+
 SHOP = """
 import sys
 import qstore

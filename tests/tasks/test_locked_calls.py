@@ -1,5 +1,7 @@
 """On PostgreSQL, claims, wake-ups and ticks go past the calls that an open transaction has locked."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from qstore import Limit
@@ -119,7 +121,7 @@ def test_call_ends_while_its_key_is_locked(app, ending):
 
 @no_worker
 def test_tick_with_a_locked_group_is_logged_once_and_holds_back_no_other(app, monkeypatch, caplog):
-    monkeypatch.setattr(lock_timeout, "monotonic", app.clock)
+    monkeypatch.setattr(lock_timeout, "time", SimpleNamespace(monotonic=app.clock))
     record = recorder(app, "orders")
     for name in ("locked", "free"):
         app.tasks.schedule(record, name=name, every=20, arguments={"value": name})

@@ -78,7 +78,7 @@ def test_tasks_take_turns_and_the_worker_waits_as_long_as_a_batch_took(app, monk
         now[0] += 3
         return send(*args)
 
-    for name, value in {"BATCH": 2, "monotonic": lambda: now[0], "send_ticks": slowly}.items():
+    for name, value in {"BATCH": 2, "time": SimpleNamespace(monotonic=lambda: now[0]), "send_ticks": slowly}.items():
         monkeypatch.setattr(at_run_time, name, value)
     for name in "ab":
         store(app.tasks, app.engine, range(5), LONG_AGO, app.recorder(name=name).name)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from secrets import token_hex
 from typing import Any, NamedTuple
-from uuid import uuid4
 
 from qstore.calls.deadlines import until_deadline
 from qstore.calls.ending import forget_postponements
@@ -57,7 +57,7 @@ class Admission:
     ) -> Callable[[], None] | None:
         """Let a call start, or raise Park. Returns a function that frees its concurrency slots, if it has any."""
         limit_queues = [limit.queue_of(call) for limit in task.task_limits]
-        token = uuid4().hex  # identifies the slots of this run
+        token = token_hex(16)  # identifies the slots of this run
         refusals: list[_Refusal | None] = []
 
         def write(join: Join) -> None:
