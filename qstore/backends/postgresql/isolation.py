@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from sqlalchemy import Connection, Engine
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, Dialect, Engine
 
 from qstore.backends.database.transaction import Transaction
 from qstore.backends.sql import Statement
@@ -10,6 +12,19 @@ from qstore.backends.sql import Statement
 _IS_SNAPSHOT_ISOLATED = Statement(
     "SELECT current_setting('transaction_isolation') IN ('repeatable read', 'serializable')"
 )
+
+_IS_SERIALIZABLE_BY_DEFAULT = Statement("SELECT current_setting('default_transaction_isolation') = 'serializable'")
+
+_serializable_by_default: WeakKeyDictionary[Dialect, bool] = WeakKeyDictionary()
+
+
+def is_serializable_by_default(tx: Transaction, dialect: Dialect) -> bool:
+    """Whether a statement that commits by itself is SERIALIZABLE, by a setting of the database, role or connection."""
+    if dialect.default_isolation_level != "SERIALIZABLE":
+        return False
+    if dialect not in _serializable_by_default:  # SQLAlchemy reports the same if only the engine has this level
+        _serializable_by_default[dialect] = bool(tx.rows(_IS_SERIALIZABLE_BY_DEFAULT)[0][0])
+    return _serializable_by_default[dialect]
 
 
 def is_snapshot_isolated(tx: Transaction) -> bool:

@@ -7,8 +7,9 @@ import pytest
 from sqlalchemy import NullPool, create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from qstore import AsyncTransportRepository, TransportRepository
+from qstore import AsyncLocalQueueRepository, AsyncTransportRepository, Event, LocalQueueRepository, TransportRepository
 from qstore.backends.database import lock_waits
+from tests import postgres
 from tests.conditions import wait_until
 from tests.databases import empty_database
 
@@ -101,3 +102,45 @@ def test_a_statement_that_asyncpg_refuses_is_repeated(server):
         return AsyncTransportRepository(engine).redrive()
 
     assert (with_asyncpg(server, redrive), errors) == (0, [])
+
+
+NOTE_LEVELS = """
+    CREATE TABLE levels (level text);
+    CREATE FUNCTION note_level() RETURNS trigger LANGUAGE plpgsql AS
+      $$ BEGIN INSERT INTO levels VALUES (current_setting('transaction_isolation')); RETURN NULL; END $$;
+    CREATE TRIGGER note AFTER INSERT OR UPDATE OR DELETE ON qstore_transport_messages EXECUTE FUNCTION note_level();
+    CREATE TRIGGER note AFTER INSERT OR UPDATE OR DELETE ON qstore_localqueue_messages EXECUTE FUNCTION note_level()"""
+
+
+@pytest.mark.parametrize("way", ["opened", "psycopg", "asyncpg"])
+def test_writes_are_not_serializable_although_that_is_the_default_of_the_database(server, way):
+    """A SERIALIZABLE claim conflicts with the acks of running tasks, and the server then rolls these tasks back."""
+    LocalQueueRepository.open(server.url).close()
+    with postgres.connect(server.url) as connection:
+        connection.execute(NOTE_LEVELS)
+        connection.execute(f"ALTER DATABASE {server.url.database} SET default_transaction_isolation = 'serializable'")
+
+    def cycle(transport, queue):
+        transport.publish("group", Event(kind="placed"))
+        transport.ack(transport.claim("worker"))
+        queue.send("hello")
+        queue.ack(queue.receive()[0])
+
+    async def cycle_async(engine):
+        transport = AsyncTransportRepository(engine)
+        await transport.publish("group", Event(kind="placed"))
+        assert await transport.claim("worker")
+        queue = AsyncLocalQueueRepository(engine)
+        await queue.send("hello")
+        assert await queue.receive()
+
+    if way == "opened":
+        with TransportRepository.open(server.url) as transport, LocalQueueRepository.open(server.url) as queue:
+            cycle(transport, queue)
+    elif way == "psycopg":
+        engine = create_engine(server.url, poolclass=NullPool)
+        cycle(TransportRepository(engine), LocalQueueRepository(engine))
+    else:
+        with_asyncpg(server, cycle_async)
+    with server.connect() as connection:
+        assert connection.scalars(text("SELECT DISTINCT level FROM levels")).all() == ["read committed"]
