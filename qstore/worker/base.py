@@ -18,8 +18,8 @@ from copy import copy
 from typing import Any, Self
 
 from qstore.errors import InvalidInput, InvalidType, QstoreError
+from qstore.worker.loop import WorkerLoop
 from qstore.worker.process import stop_on_signals
-from qstore.worker.run import Run
 from qstore.worker.sessions.base import listen_to_sessions
 from qstore.worker.settings import Settings
 
@@ -30,8 +30,9 @@ class BaseWorker(ABC):
     def __init__(self, settings: Settings, *others: Settings) -> None:
         self.settings = settings
         self._others = others
-        self._run: Run | None = None
-        self._is_running = self._is_stopped = False
+        self._worker_loop: WorkerLoop | None = None
+        self._is_running = False
+        self._is_stopped = False
         if settings.session is not None:
             listen_to_sessions()
         self._prepare()
@@ -80,10 +81,11 @@ class BaseWorker(ABC):
         if isinstance(names, str) or not isinstance(names, Iterable):
             raise InvalidType.of("names", names, "a list of the names of queues")
         names = list(names)
-        if (unknown := [name for name in names if name not in self.queues]) or not names:
+        unknown = [name for name in names if name not in self.queues]
+        if unknown or not names:
             found = repr(unknown[0]) if unknown else "none"
             raise InvalidInput("queues", f"expected queues of this worker ({', '.join(self.queues)}), found {found}")
-        return copy(self)._with([each for each in self.all_settings if each.queue.name in names])
+        return copy(self)._with([settings for settings in self.all_settings if settings.queue.name in names])
 
     @property
     def all_settings(self) -> tuple[Settings, ...]:
@@ -93,7 +95,7 @@ class BaseWorker(ABC):
     @property
     def queues(self) -> tuple[str, ...]:
         """The names of the worker's queues."""
-        return tuple(each.queue.name for each in self.all_settings)
+        return tuple(settings.queue.name for settings in self.all_settings)
 
     @property
     def is_healthy(self) -> bool:
@@ -101,7 +103,8 @@ class BaseWorker(ABC):
 
         It is false if the claims, the acks, the schedules or the heartbeat have made no progress for 30 seconds.
         """
-        return (run := self._run) is not None and run.is_healthy
+        worker_loop = self._worker_loop  # read it once: another thread can reset it
+        return worker_loop is not None and worker_loop.is_healthy
 
     @abstractmethod
     def stop(self) -> None:
@@ -113,13 +116,14 @@ class BaseWorker(ABC):
     def __str__(self) -> str:
         if not self._others:
             return f"worker {self.settings}"
-        return "worker " + "; ".join(f"{each} from {each.queue.name}" for each in self.all_settings)
+        return "worker " + "; ".join(f"{settings} from {settings.queue.name}" for settings in self.all_settings)
 
     @abstractmethod
     def _prepare(self) -> None:
         """Create the state that a sync or an async worker keeps between its runs."""
 
     def _with(self, all_settings: list[Settings]) -> Self:
+        """Initialize this object, which is new or a copy, with copies of these settings."""
         BaseWorker.__init__(self, *map(copy, all_settings))
         return self
 
@@ -131,13 +135,14 @@ class BaseWorker(ABC):
         try:
             yield
         finally:
-            self._run = None
+            self._worker_loop = None
             self._is_running = False
             self._is_stopped = False
 
     def _stopping_on_signals(self, *, repeat: bool = False) -> AbstractContextManager[None]:
-        is_wanted = all(each.handle_signals for each in self.all_settings)
-        return stop_on_signals(self.stop, repeat=repeat) if is_wanted else nullcontext()
+        if all(settings.handle_signals for settings in self.all_settings):
+            return stop_on_signals(self.stop, repeat=repeat)
+        return nullcontext()
 
 
 Variables = dict[ContextVar[Any], object]
@@ -147,30 +152,31 @@ Variables = dict[ContextVar[Any], object]
 def lifespans(all_settings: Sequence[Settings]) -> Iterator[Variables]:
     """Enter the lifespans. Yields the context variables that they have set, because threads do not inherit them."""
     before = copy_context()
-    with _unsuppressed() as watched, ExitStack() as stack:
+    with _unsuppressed() as note_error, ExitStack() as stack:
         for function in _functions(all_settings):
             stack.enter_context(_checked(function()))
-            stack.push(watched)
+            stack.push(note_error)
         yield {key: value for key, value in copy_context().items() if key not in before or before[key] is not value}
 
 
 @asynccontextmanager
 async def async_lifespans(all_settings: Sequence[Settings]) -> AsyncIterator[None]:
     """Enter the lifespans of an async worker, which may be sync or async."""
-    with _unsuppressed() as watched:
+    with _unsuppressed() as note_error:
         async with AsyncExitStack() as stack:
             for function in _functions(all_settings):
-                if isinstance(lifespan := function(), AbstractAsyncContextManager):
+                lifespan = function()
+                if isinstance(lifespan, AbstractAsyncContextManager):
                     await stack.enter_async_context(lifespan)
                 else:
                     stack.enter_context(_checked(lifespan))
-                stack.push(watched)
+                stack.push(note_error)
             yield
 
 
 def _functions(all_settings: Sequence[Settings]) -> list[Callable[[], object]]:
     """Return each `lifespan` function once, also if several queues have it."""
-    functions = [each.lifespan for each in all_settings if each.lifespan is not None]
+    functions = [settings.lifespan for settings in all_settings if settings.lifespan is not None]
     return [function for index, function in enumerate(functions) if function not in functions[:index]]
 
 
@@ -186,7 +192,11 @@ def _checked(lifespan: object) -> AbstractContextManager[object]:
 def _unsuppressed() -> Iterator[Callable[..., None]]:
     """Yield an exit callback. An error that it sees is raised after the block, also if a lifespan has suppressed it."""
     errors: list[BaseException | None] = []
-    yield lambda _kind, error, _traceback: errors.append(error)
+
+    def note_error(_kind: object, error: BaseException | None, _traceback: object) -> None:
+        errors.append(error)
+
+    yield note_error
     for error in errors:
         if error is not None:
             raise error

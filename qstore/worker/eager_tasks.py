@@ -20,7 +20,7 @@ def start_task(work: Callable[[], Awaitable[R]], context: Context | None = None)
     """Create an asyncio task from a greenlet."""
 
     async def run() -> R:
-        if is_eager:
+        if is_eager:  # `create_task` has not returned yet, so it has started this coroutine itself
             await asyncio.sleep(0)
         return await work()
 
@@ -32,7 +32,8 @@ def start_task(work: Callable[[], Awaitable[R]], context: Context | None = None)
 
 def call_application(function: Callable[[], R]) -> R:
     """Call a function of the application that can create asyncio tasks, as with `asyncio.gather`."""
-    if (loop := _eager_loop()) is None:
+    loop = _eager_loop()
+    if loop is None:
         return function()
     loop.set_task_factory(None)
     try:
@@ -46,4 +47,5 @@ def _eager_loop() -> asyncio.AbstractEventLoop | None:
         loop = asyncio.get_running_loop()
     except RuntimeError:  # this thread has no event loop
         return None
-    return loop if EAGER_FACTORY is not None and loop.get_task_factory() is EAGER_FACTORY else None
+    is_eager = EAGER_FACTORY is not None and loop.get_task_factory() is EAGER_FACTORY
+    return loop if is_eager else None

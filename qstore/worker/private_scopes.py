@@ -42,17 +42,28 @@ class PrivateScopes:
 
     def key(self, registry: Any, scope: object) -> object:
         """Return the key that a scope has in a registry."""
-        place = registry, scope
-        if self._thread is None or place in self._keys or place in self._foreign:
-            return self._keys.get(place, scope)
-        if self._thread != threading.get_ident() or (self._task is not None and self._task is not _current_task()):
-            self._foreign.add(place)
-        elif (session := _session(registry, scope)) is not None and session.info.pop(IS_FREE, False):
-            self._keys[place] = scope
-            self._borrowed[place] = session
-        else:
-            self._keys[place] = self, scope
-        return self._keys.get(place, scope)
+        entry = registry, scope
+        is_known = entry in self._keys or entry in self._foreign
+        if self._thread is not None and not is_known:
+            self._choose_key(registry, scope)
+        return self._keys.get(entry, scope)
+
+    def _choose_key(self, registry: Any, scope: object) -> None:
+        """At the first use of a scope: leave it to other code, borrow the lifespan's session, or make a private key."""
+        entry = registry, scope
+        is_other_thread = self._thread != threading.get_ident()
+        is_other_task = self._task is not None and self._task is not _current_task()
+        if is_other_thread or is_other_task:
+            self._foreign.add(entry)
+            return
+        session = _session(registry, scope)
+        if session is not None:
+            is_free = session.info.pop(IS_FREE, False)
+            if is_free:
+                self._keys[entry] = scope
+                self._borrowed[entry] = session
+                return
+        self._keys[entry] = self, scope
 
     @contextmanager
     def around_hook(self) -> Iterator[None]:
@@ -67,7 +78,9 @@ class PrivateScopes:
         finally:
             current_scopes.reset(token)
             self._give_back()
-            self._keys = {place: key for place, key in self._keys.items() if key in place[0].registry}
+            self._keys = {
+                (registry, scope): key for (registry, scope), key in self._keys.items() if key in registry.registry
+            }
             self._foreign.clear()
 
     def close(self) -> None:
@@ -79,29 +92,34 @@ class PrivateScopes:
         self._thread = None
         self._task = None
         for (registry, _), key in keys.items():
-            if (session := _session(registry, key)) is not None:
+            session = _session(registry, key)
+            if session is not None:
                 del registry.registry[key]
                 session.close()
 
     def _give_back(self) -> None:
         while self._borrowed:
-            place, session = self._borrowed.popitem()
-            if _session(*place) is session:  # otherwise, `remove()` has ended it
-                del self._keys[place]
+            (registry, scope), session = self._borrowed.popitem()
+            if _session(registry, scope) is session:  # otherwise, `remove()` has ended it
+                del self._keys[registry, scope]
                 _roll_back(session)
                 session.info[IS_FREE] = True
 
     def _close_children(self) -> None:
         """Close the sessions of finished asyncio tasks. A commit would repeat changes that the hook has merged."""
         for registry, child in list(self._foreign):
-            if isinstance(child, asyncio.Task) and child.done() and (session := _session(registry, child)) is not None:
+            if not (isinstance(child, asyncio.Task) and child.done()):
+                continue
+            session = _session(registry, child)
+            if session is not None:
                 del registry.registry[child]
                 session.close()
 
     def _end_transactions(self, *, commit: bool) -> None:
         self._close_children()  # first, because a commit can need their locks
         for (registry, _), key in list(self._keys.items()):
-            if (session := _session(registry, key)) is not None:
+            session = _session(registry, key)
+            if session is not None:
                 _end_transaction(session, commit=commit)
 
 
@@ -121,7 +139,8 @@ def lend(registry: Any) -> None:
     except Exception:  # noqa: BLE001  there is no scope. Each framework has its own error for this
         return
     registry()
-    if (session := _session(registry, scope)) is not None and HAS_FLUSHED not in session.info:
+    session = _session(registry, scope)
+    if session is not None and HAS_FLUSHED not in session.info:
         session.info.update({IS_FREE: True, HAS_FLUSHED: False})
         event.listen(session, "after_flush", _note_flush)
         event.listen(session, "after_transaction_end", _forget_flush)
@@ -133,13 +152,13 @@ def rolling_back_on_error(registries: Iterable[Any]) -> Iterator[None]:
 
     Otherwise they stay open, because the thread's next hook or handler can rely on their locks and objects.
     """
-    idle = [each for each in registries if not (each.has() and each().in_transaction())]
+    idle = [registry for registry in registries if not (registry.has() and registry().in_transaction())]
     try:
         yield
     except BaseException:
-        for each in idle:
-            if each.has():
-                _end_transaction(each(), commit=False)
+        for registry in idle:
+            if registry.has():
+                _end_transaction(registry(), commit=False)
         raise
 
 
@@ -156,11 +175,18 @@ def commit_without_expiry(session: Session) -> None:
 def _end_transaction(session: Session, *, commit: bool) -> None:
     if not session.in_transaction():
         return
-    keeps = commit and session.is_active
-    if (manager := transaction_manager(session)) is None:
-        commit_without_expiry(session) if keeps else _roll_back(session)
+    commits = commit and session.is_active
+    manager = transaction_manager(session)
+    if manager is None:
+        if commits:
+            commit_without_expiry(session)
+        else:
+            _roll_back(session)
     elif current_transaction(manager) is not None:
-        manager.commit() if keeps else manager.abort()
+        if commits:
+            manager.commit()
+        else:
+            manager.abort()
 
 
 def _roll_back(session: Session) -> None:
@@ -168,11 +194,12 @@ def _roll_back(session: Session) -> None:
     if not session.in_transaction():
         return
     has_changes = session.info.get(HAS_FLUSHED, True) or session.new or session.dirty or session.deleted
-    kept = [] if has_changes or not session.autobegin or transaction_manager(session) else list(session)
-    if kept:
+    must_expire = has_changes or not session.autobegin or transaction_manager(session)
+    unchanged = [] if must_expire else list(session)
+    if unchanged:
         session.expunge_all()
     session.rollback()
-    session.add_all(kept)
+    session.add_all(unchanged)
 
 
 def _note_flush(session: Session, _context: object) -> None:
@@ -185,7 +212,10 @@ def _forget_flush(session: Session, ended: SessionTransaction) -> None:
 
 
 def _key(registry: Any, scopefunc: Callable[[], object]) -> object:
-    return scopefunc() if (scopes := current_scopes.get()) is None else scopes.key(registry, scopefunc())
+    scopes = current_scopes.get()
+    if scopes is None:
+        return scopefunc()
+    return scopes.key(registry, scopefunc())
 
 
 def _session(registry: Any, key: object) -> Session | None:

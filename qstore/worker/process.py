@@ -34,7 +34,7 @@ class Process:
         """Note that a handler with this timeout is about to start."""
 
     def beat(self, timeout: float) -> None:
-        """Send a heartbeat to the parent. `timeout`: the longest timeout of the held messages, or 0 without any."""
+        """Send a heartbeat to the parent. `timeout`: the longest timeout of the leased messages, or 0 without any."""
 
     def retire(self, reason: Reason) -> None:
         """Ask for a replacement. This process only finishes its handlers."""
@@ -105,12 +105,16 @@ def stop_on_signals(stop: Callable[[], object], *, repeat: bool = False) -> Iter
         if process.listeners == [listener] and not process.ignores_further_signals:
             _give_back(process)
         process.listeners.remove(listener)
-        if listener.received and not any(other.received for other in process.listeners):
-            handler = process.previous[listener.received[0]]
+        others_are_stopping = any(other.received for other in process.listeners)
+        if listener.received and not others_are_stopping:
+            number, frame = listener.received
+            handler = process.previous[number]
             if not _is_default(handler) and not _is_of_event_loop(handler):
-                handler(*listener.received)
-    if repeat and listener.received and not process.listeners and _is_default(process.previous[listener.received[0]]):
-        signal.raise_signal(listener.received[0])
+                handler(number, frame)
+    if repeat and listener.received:
+        number, _ = listener.received
+        if not process.listeners and _is_default(process.previous[number]):
+            signal.raise_signal(number)
 
 
 def ignore_further_signals() -> None:
@@ -122,10 +126,12 @@ def ignore_further_signals() -> None:
 
 
 def _take_over(process: _SignalState) -> None:
+    """Install the worker's signal handler, and remember the previous handlers."""
     process.has_signal = False
     for number in SIGNALS:
         process.previous.setdefault(number, signal.SIG_DFL)
-        if (handler := signal.signal(number, _handle)) is not _handle:
+        handler = signal.signal(number, _handle)
+        if handler is not _handle:
             process.previous[number] = signal.SIG_DFL if handler is None else handler
 
 
@@ -133,7 +139,8 @@ def _give_back(process: _SignalState) -> None:
     """Restore the signal handlers, except those that the application has replaced in the meantime."""
     for number, handler in process.previous.items():
         current = signal.getsignal(number)
-        if current is _handle or (current is signal.SIG_DFL and process.has_signal):
+        was_reset_by_signal = current is signal.SIG_DFL and process.has_signal
+        if current is _handle or was_reset_by_signal:
             signal.signal(number, handler)
 
 
@@ -149,8 +156,8 @@ def _handle(number: int, frame: FrameType | None) -> None:
     else:
         process.has_signal = True
         if not process.ignores_further_signals:
-            for each in SIGNALS:
-                signal.signal(each, signal.SIG_DFL)
+            for second_signal in SIGNALS:
+                signal.signal(second_signal, signal.SIG_DFL)
         for listener in tuple(process.listeners):
             if listener.received is None:
                 listener.received = number, frame
@@ -159,8 +166,10 @@ def _handle(number: int, frame: FrameType | None) -> None:
 
 def _is_default(handler: Any) -> bool:
     """Whether a signal handler is that of the system, of Python, or of `asyncio.run`."""
-    owner = getattr(getattr(handler, "func", handler), "__self__", None)
-    return not callable(handler) or handler is signal.default_int_handler or isinstance(owner, asyncio.Runner)
+    if not callable(handler) or handler is signal.default_int_handler:
+        return True
+    method = getattr(handler, "func", handler)  # `asyncio.run` installs a `partial` of a method
+    return isinstance(getattr(method, "__self__", None), asyncio.Runner)
 
 
 def _is_of_event_loop(handler: Any) -> bool:

@@ -19,6 +19,7 @@ Runner: TypeAlias = "int | weakref.ref[asyncio.Task[Any]]"
 _IS_COPY = "__qstore_copy__"
 
 _BEFORE_HANDLER = ("threading.", "sqlalchemy.util.", "qstore.worker.", "qstore.tasks.")
+"""The modules of the frames that call a handler. A stack begins after them."""
 
 
 class Position(NamedTuple):
@@ -32,22 +33,35 @@ class Position(NamedTuple):
 
 def current_runner(*, is_async: bool) -> Runner:
     """Return the asyncio task or the thread of the caller."""
-    return weakref.ref(task) if is_async and (task := asyncio.current_task()) else threading.get_ident()
+    if is_async:
+        task = asyncio.current_task()
+        if task is not None:
+            return weakref.ref(task)
+    return threading.get_ident()
 
 
 def stack_of(runner: Runner | None) -> list[Position]:
     """Return the stack of a handler, outermost first. This reads no file, so the renewal thread can call it."""
-    frames: list[FrameType] = []
+    stack = []
+    for frame in _frames_of(runner):
+        module = str(frame.f_globals.get("__name__"))
+        stack.append(Position(module, frame.f_code.co_filename, frame.f_code.co_name, frame.f_lineno or 0))
+    for index, position in enumerate(stack):
+        if not f"{position.module}.".startswith(_BEFORE_HANDLER):
+            return stack[index:]
+    return stack
+
+
+def _frames_of(runner: Runner | None) -> list[FrameType]:
+    """Return the frames of a thread or an asyncio task, outermost first."""
+    if runner is None:
+        return []
     if isinstance(runner, int):
-        frames = _up_to(sys._current_frames().get(runner))
-    elif runner is not None and (task := runner()) is not None:
-        frames = list(_awaited_by(task.get_coro()))
-    stack = [
-        Position(str(each.f_globals.get("__name__")), each.f_code.co_filename, each.f_code.co_name, each.f_lineno or 0)
-        for each in frames
-    ]
-    first = next((index for index, each in enumerate(stack) if not f"{each.module}.".startswith(_BEFORE_HANDLER)), 0)
-    return stack[first:]
+        return _up_to(sys._current_frames().get(runner))
+    task = runner()
+    if task is None:
+        return []
+    return list(_awaited_by(task.get_coro()))
 
 
 def as_traceback(stack: Sequence[Position]) -> TracebackType | None:
@@ -70,7 +84,11 @@ def _empty() -> Iterator[None]:
 
 
 def _up_to(innermost: FrameType | None) -> list[FrameType]:
-    return [] if innermost is None else [frame for frame, _ in walk_stack(innermost)][::-1]
+    """Return a frame and its callers, outermost first."""
+    if innermost is None:
+        return []
+    frames = [frame for frame, _ in walk_stack(innermost)]
+    return frames[::-1]
 
 
 def _awaited_by(coroutine: Any) -> Iterator[FrameType]:

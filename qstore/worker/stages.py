@@ -17,7 +17,7 @@ from qstore.worker.store.leases import Leases
 
 
 class Stages:
-    """Runs jobs. A job skips each stage that it does not need. `Handling` turns an exception into an outcome."""
+    """Runs jobs, which skip the stages that they do not need. `MessageProcessor` turns an exception into an outcome."""
 
     def __init__(
         self, settings: Settings, runtime: Runtime, leases: Leases, acks: Acks, sessions: Sessions | None
@@ -31,8 +31,12 @@ class Stages:
     def run(self, delivery: Delivery) -> None:
         """Run the handler once. After its success, the ack is committed, or waits for a batch."""
         job = delivery.job
-        session = None if self._sessions is None else AttemptSession(self._sessions, delivery)
-        session_of_attempt.set(None if session is None else session.get)  # the first use creates the session
+        if self._sessions is None:
+            session = None
+            session_of_attempt.set(None)
+        else:
+            session = AttemptSession(self._sessions, delivery)
+            session_of_attempt.set(session.get)  # the first use creates the session
         try:
             run = job.check(delivery)  # the deadline, the dependencies and the arguments
             try:

@@ -87,8 +87,8 @@ def test_mount_loads_no_tasks_and_a_send_loads_no_worker(tmp_path: Path) -> None
     )
 
     assert not mount & {"qstore.tasks", "qstore.calls", "qstore.steps", "qstore.worker.job", "cronsim"}
-    assert not send & {"qstore.worker.run", "qstore.worker.handling", "qstore.tasks.running.job"}
-    assert "qstore.worker.run" in work
+    assert not send & {"qstore.worker.loop", "qstore.worker.processor", "qstore.tasks.running.job"}
+    assert "qstore.worker.loop" in work
     assert not work & FOR_OPERATORS
 
 
@@ -106,7 +106,7 @@ def test_qstore_work_loads_no_other_command(options: list[str], tmp_path: Path) 
     in_log = {line.split()[-1] for line in (tmp_path / "log").read_text().splitlines()}  # also of the supervisor
     by_typer = printed(f"import typer; {LOADED}", tmp_path).split()  # old versions import rich
 
-    assert "qstore.worker.run" in in_worker
+    assert "qstore.worker.loop" in in_worker
     assert not (in_worker | in_log) & {*FOR_OPERATORS, "rich"} - {*by_typer}
 
 

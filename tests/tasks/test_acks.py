@@ -19,7 +19,7 @@ from tests.tasks.application import BOTH_KINDS, Note
 def batches(monkeypatch):
     """The size of each batch of acks."""
     sizes, ack, ack_many = [], Queue.ack, Queue.ack_many
-    monkeypatch.setattr("qstore.worker.lanes.claiming.BATCH_TIME", 1000)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.BATCH_TIME", 1000)
     monkeypatch.setattr("qstore.worker.background.renewal.INTERVAL", 1000)
 
     def one(queue, message):
@@ -80,7 +80,7 @@ def test_on_event_gets_each_success_after_its_ack_in_the_context_of_its_task(eac
 
 
 def test_a_finished_task_is_acked_and_reported_while_the_next_one_of_its_thread_runs(each_app, monkeypatch):
-    monkeypatch.setattr("qstore.worker.lanes.claiming.BATCH_TIME", 1000)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.BATCH_TIME", 1000)
     events = Counter()
 
     @each_app.task(max_attempts=2)

@@ -65,7 +65,9 @@ def test_a_message_below_min_priority_causes_no_claims(app, monkeypatch):
 
     worker = tasks.worker(app.sessions, total_concurrency=2, min_priority=3)
     (thread := threading.Thread(target=worker.run)).start()
-    wait_until(lambda: worker._run and all(lane.consumer.is_idle for lane in worker._run.lanes))
+    wait_until(
+        lambda: worker._worker_loop and all(queue_state.consumer.is_idle for queue_state in worker._worker_loop.queues)
+    )
     first = len(claims)
     threading.Event().wait(0.3)
     worker.stop()

@@ -114,7 +114,7 @@ def test_queues_and_schedules_go_on_after_a_failover(fault):
 
 @pytest.fixture
 def impatient(monkeypatch):
-    for name, value in {"LONGEST_SILENCE": 1.5, "PATIENCE": 0.05, "INTERVAL": 0.05}.items():
+    for name, value in {"RESPONSE_TIMEOUT": 1.5, "CHECK_AFTER": 0.05, "INTERVAL": 0.05}.items():
         monkeypatch.setattr(f"qstore.worker.background.failover.{name}", value)
 
 
@@ -191,14 +191,16 @@ def test_a_worker_is_not_healthy_while_a_part_of_it_is_stuck(app, monkeypatch, o
         return original(*arguments)
 
     monkeypatch.setattr(owner, method, hang)
-    monkeypatch.setattr("qstore.worker.run.HEALTHY_FOR", 2)
+    monkeypatch.setattr("qstore.worker.loop.HEALTHY_FOR", 2)
     monkeypatch.setattr("qstore.worker.background.renewal.CHECK_INTERVAL", 0)
     app.recorder().send(app.engine)
     with running(app.tasks, app.engine.url, concurrency=2, queues=["default"]) as worker:
         try:
             assert is_stuck.wait(60)
             wait_until(
-                lambda: not worker.is_healthy and time.monotonic() - worker._run.lanes[0].consumer.answered_at < 2
+                lambda: (
+                    not worker.is_healthy and time.monotonic() - worker._worker_loop.queues[0].consumer.answered_at < 2
+                )
             )
         finally:
             goes_on.set()

@@ -30,7 +30,7 @@ class SlowHook:
 def test_successes_are_reported_by_few_threads(each_app, monkeypatch):
     monkeypatch.setattr("qstore.worker.background.renewal.INTERVAL", 0.01)
     app, hook = each_app, SlowHook("succeeded")
-    monkeypatch.setattr("qstore.worker.lanes.claiming.BATCH_TIME", 1000)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.BATCH_TIME", 1000)
     app.recorder().send_many(app.engine, [{}] * 20)
 
     app.drain(queues=["default"], on_event=hook.awaited if app.is_async else hook)
@@ -40,8 +40,8 @@ def test_successes_are_reported_by_few_threads(each_app, monkeypatch):
 
 
 def test_cancellations_of_prefetched_calls_are_reported_by_few_threads(app, monkeypatch):
-    monkeypatch.setattr("qstore.worker.lanes.claiming.BATCH_TIME", 1000)
-    monkeypatch.setattr("qstore.worker.lanes.claiming.LONGEST_WAIT", 1000)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.BATCH_TIME", 1000)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.LONGEST_WAIT", 1000)
     hook, has_started = SlowHook("cancelled"), threading.Event()
     app.recorder().send(app.engine)  # a quick call, after which the worker prefetches
 
@@ -63,7 +63,7 @@ def test_cancellations_of_prefetched_calls_are_reported_by_few_threads(app, monk
 
 def test_a_stopped_worker_reports_more_successes_at_once(app, monkeypatch):
     """Three at a time, slow hooks would not finish before the run ends."""
-    monkeypatch.setattr("qstore.worker.lanes.claiming.BATCH_TIME", 1000)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.BATCH_TIME", 1000)
     app.is_async = True
     begun, finished = [], []
     all_hooks = asyncio.Barrier(6)

@@ -92,7 +92,7 @@ def statements(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         return seconds_until_messages(repositories)
 
     monkeypatch.setattr(Queue, "claim", note_claim)
-    monkeypatch.setattr("qstore.worker.lanes.dispatcher.seconds_until_messages", note_look)
+    monkeypatch.setattr("qstore.worker.dispatching.dispatcher.seconds_until_messages", note_look)
     return seen
 
 
@@ -133,7 +133,9 @@ def running(app: Application, gate: Gate | None = None, **options: Any) -> Itera
 
 
 def wait_until_idle(worker: Any) -> None:
-    wait_until(lambda: worker._run and all(lane.consumer.is_idle for lane in worker._run.lanes))
+    wait_until(
+        lambda: worker._worker_loop and all(queue_state.consumer.is_idle for queue_state in worker._worker_loop.queues)
+    )
 
 
 def states(app: Application) -> Counter[str]:
@@ -244,8 +246,8 @@ def test_a_free_thread_takes_a_higher_call_that_was_sent_just_now(
 def test_calls_that_were_claimed_in_advance_go_back(
     app: Application, gate: Gate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("qstore.worker.lanes.claiming.BATCH_TIME", 1000)
-    monkeypatch.setattr("qstore.worker.lanes.claiming.LONGEST_WAIT", 0)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.BATCH_TIME", 1000)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.LONGEST_WAIT", 0)
     gate.send("reports", 5)
     with running(app, gate, **ONE_THREAD):
         gate.wait_for(1)
@@ -286,7 +288,7 @@ def test_a_paused_queue_holds_up_no_other(app: Application, send: Any, monkeypat
 def test_a_queue_whose_claims_fail_holds_up_no_other(
     app: Application, send: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("qstore.worker.lanes.claiming.CLAIM_INTERVAL", 0.02)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.CLAIM_INTERVAL", 0.02)
     broken = break_claims(monkeypatch, "orders", StoreBusy("it is locked"))
     send("orders", "reports", "reports")
     with running(app, **ONE_THREAD):
@@ -328,7 +330,7 @@ def test_a_call_that_is_handled_alone_holds_up_no_other_queue(app: Application, 
         gate.wait_for(1)
         app.clock.advance(101)
         gate.send("default")
-        wait_until(lambda: worker._run.lanes[0].isolation.expects_suspect)
+        wait_until(lambda: worker._worker_loop.queues[0].isolation.expects_poison)
         send("reports")
         wait_until(lambda: app.calls)
         assert gate.started == ["default"]
@@ -391,11 +393,11 @@ def test_a_worker_whose_queues_are_all_paused_is_healthy(app: Application) -> No
 def test_a_worker_is_not_healthy_while_the_claims_of_one_queue_keep_failing(
     app: Application, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("qstore.worker.lanes.claiming.CLAIM_INTERVAL", 0.02)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.CLAIM_INTERVAL", 0.02)
     broken = break_claims(monkeypatch, "reports", StoreBusy("it is locked"))
     with running(app, **ONE_THREAD) as worker:
         wait_until(lambda: worker.is_healthy)
-        [shared], others = worker._run.dispatchers, worker._run.lanes[0].consumer
+        [shared], others = worker._worker_loop.dispatchers, worker._worker_loop.queues[0].consumer
         wait_until(lambda: others.answered_at > shared.progress_at + 0.1)
         broken.clear()
         now = time.monotonic()
@@ -403,7 +405,7 @@ def test_a_worker_is_not_healthy_while_the_claims_of_one_queue_keep_failing(
 
 
 def test_a_stop_leaves_no_call_in_flight(app: Application, gate: Gate, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("qstore.worker.lanes.claiming.BATCH_TIME", 3)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.BATCH_TIME", 3)
     for queue in QUEUES:
         gate.send(queue, 4)
     with running(app, gate, total_concurrency=2) as worker:
@@ -488,7 +490,7 @@ def test_a_claim_costs_one_look_and_none_in_the_empty_queues(
 
 
 def test_free_threads_do_not_poll(app: Application, statements: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("qstore.worker.lanes.dispatcher.PAUSED_INTERVAL", 0.001)
+    monkeypatch.setattr("qstore.worker.dispatching.dispatcher.PAUSED_INTERVAL", 0.001)
     monkeypatch.setattr("qstore.worker.store.consumer.LONGEST_UNWATCHED", 3600)
     with running(app, total_concurrency=4) as worker:
         wait_until_idle(worker)
@@ -499,8 +501,8 @@ def test_free_threads_do_not_poll(app: Application, statements: list[str], monke
 
 def test_the_watcher_wakes_a_free_thread(app: Application, send: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (
-        "lanes.dispatcher.PAUSED_INTERVAL",
-        "lanes.dispatcher.IDLE_WAIT",
+        "dispatching.dispatcher.PAUSED_INTERVAL",
+        "dispatching.dispatcher.IDLE_WAIT",
         "store.consumer.LONGEST_UNWATCHED",
     ):
         monkeypatch.setattr(f"qstore.worker.{name}", 3600)

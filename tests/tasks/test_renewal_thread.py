@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 import qstore
-from qstore.worker.run import Run
+from qstore.worker.loop import WorkerLoop
 from tests.conditions import wait_until
 from tests.tasks.application import BOTH_KINDS, Note, message
 
@@ -61,13 +61,13 @@ def test_a_long_lock_is_logged_once_and_the_outcome_follows_its_rollback(on_serv
 
 
 def test_a_worker_that_stops_frees_the_group_of_a_cancelled_call(each_app, monkeypatch):
-    app, is_ending, can_end = each_app, threading.Event(), vars(Run)["can_end"].fget
+    app, is_ending, can_end = each_app, threading.Event(), vars(WorkerLoop)["can_end"].fget
 
     def note_and_check(run):
         is_ending.set()
         return can_end(run)
 
-    monkeypatch.setattr(Run, "can_end", property(note_and_check))
+    monkeypatch.setattr(WorkerLoop, "can_end", property(note_and_check))
 
     @app.task(queue="orders")
     def ship():

@@ -151,7 +151,7 @@ def test_drain_goes_on_after_a_failed_claim_whose_pause_has_already_passed(
         return original(*arguments, **named)
 
     monkeypatch.setattr(Queue, "claim", claim)
-    monkeypatch.setattr("qstore.worker.lanes.claiming.CLAIM_INTERVAL", 0)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.CLAIM_INTERVAL", 0)
     file_shop.send("a")
     assert file_shop.worker(lambda _: None, in_session=False).drain() == 1
 

@@ -58,21 +58,21 @@ def test_ten_idle_queues_need_one_statement_for_each_look_and_one_for_their_paus
     for name in ("PRESENCE_INTERVAL", "IDLE_PRUNING_INTERVAL"):
         monkeypatch.setattr(f"qstore.worker.background.heartbeat.{name}", 3600)
     with idle_worker(url, 10, awaited=awaited) as worker:
-        wait_until(lambda: all(lane.consumer.is_idle for lane in worker._run.lanes))
-        activity = worker._run.lanes[0].history.activity
+        wait_until(lambda: all(queue_state.consumer.is_idle for queue_state in worker._worker_loop.queues))
+        activity = worker._worker_loop.queues[0].history.activity
         for _ in range(2):  # the first round writes the backlog of each queue
             polled_at = activity.polled_at
             wait_until(lambda: activity.polled_at > polled_at)  # noqa: B023  it is called at once
         wait_until(lambda: len(looks) > 1)
         began = time.monotonic()
-        first, answered_at = len(looks) - 1, worker._run.lanes[-1].consumer.answered_at
+        first, answered_at = len(looks) - 1, worker._worker_loop.queues[-1].consumer.answered_at
         time.sleep(1.2)
         wait_until(lambda: len(looks) > first + 5)
         last = len(looks) - 1
         seen = statements[looks[first] : looks[last]]
         assert list(Counter(each for each in seen if "activity_pauses" not in each[1]).values()) == [last - first]
         assert len(seen) - (last - first) <= time.monotonic() - began + 2
-        assert worker._run.lanes[-1].consumer.answered_at > answered_at
+        assert worker._worker_loop.queues[-1].consumer.answered_at > answered_at
         if url.get_backend_name() == "postgresql":
             assert sum("pg_advisory_lock_shared" in statement for _, statement in statements) == 1
 
@@ -84,7 +84,7 @@ def test_worker_claims_by_itself_while_the_watcher_gets_no_answer(
     answers, handled = Flag(), list[Any]()
     monkeypatch.setattr(Watcher, "_poll", lambda *_: answers.wait() and 0.01)
     monkeypatch.setattr("qstore.worker.store.consumer.LONGEST_UNWATCHED", 0.05)
-    monkeypatch.setattr("qstore.worker.lanes.claiming.IDLE_WAIT", 3600)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.IDLE_WAIT", 3600)
     engine = create_engine(url)
     try:
         with idle_worker(url, 1, awaited=awaited, handled=handled):

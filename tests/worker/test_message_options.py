@@ -97,7 +97,7 @@ def test_expired_lease_counts_against_the_attempts_of_the_message(
 
 
 def test_last_attempts_do_not_wait_in_a_batch(one_shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("qstore.worker.lanes.claiming.BATCH_TIME", 1000)
+    monkeypatch.setattr("qstore.worker.dispatching.claiming.BATCH_TIME", 1000)
     leased: list[int] = []
     one_shop.send(*"abcd")
     one_shop.worker(

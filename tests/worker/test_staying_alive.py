@@ -50,7 +50,7 @@ def test_a_worker_stops_although_a_call_of_the_store_never_returns(
         return []
 
     monkeypatch.setattr(Threads, "claim", hang)
-    monkeypatch.setattr("qstore.worker.run.LONGEST_ENDING", 0.2)
+    monkeypatch.setattr("qstore.worker.loop.LONGEST_ENDING", 0.2)
     with shop_on(database, tmp_path, "localqueue") as shop:
         running = Running(shop.worker(print, in_session=False, grace=0))
         assert has_begun.wait(PATIENCE)
@@ -167,8 +167,8 @@ def test_a_busy_worker_stays_healthy(tmp_path: Path, database: str, monkeypatch:
     monkeypatch.setattr("qstore.worker.background.renewal.CHECK_INTERVAL", 0)
 
     def handle(_message: Any) -> None:
-        claimed_at = worker._run.lanes[0].consumer.reached_at
-        wait_until(lambda: worker._run.lanes[0].consumer.reached_at > claimed_at)
+        claimed_at = worker._worker_loop.queues[0].consumer.reached_at
+        wait_until(lambda: worker._worker_loop.queues[0].consumer.reached_at > claimed_at)
         assert worker.is_healthy
 
     with shop_on(database, tmp_path, "localqueue") as shop:

@@ -23,7 +23,8 @@ from qstore.errors import BackendUnsupported
 
 def connections_of(transaction: SessionTransaction) -> list[Connection]:
     """Return the connections that a transaction of a session uses."""
-    return list({entry[0]: None for entry in transaction._connections.values()})
+    connections = [entry[0] for entry in transaction._connections.values()]
+    return list(dict.fromkeys(connections))  # each connection also has an entry under its engine
 
 
 def own_transaction(transaction: SessionTransaction, connection: Connection) -> Any:
@@ -34,8 +35,9 @@ def own_transaction(transaction: SessionTransaction, connection: Connection) -> 
 
 def join(transaction: SessionTransaction, connection: Connection, inner: Any, *, commits: bool) -> None:
     """Let a session use a connection without closing it. A rollback ends `inner`. With `commits`, so does a commit."""
-    entries = transaction._connections
-    entries[connection] = entries[connection.engine] = connection, inner, commits, False
+    entry = (connection, inner, commits, False)
+    transaction._connections[connection] = entry
+    transaction._connections[connection.engine] = entry
 
 
 def join_at_first_use(transaction: SessionTransaction, before_connect: Callable[[Engine], None]) -> None:
@@ -59,7 +61,8 @@ class _ConnectionsWithHook(dict[Any, Any]):
 def check_private_api() -> None:
     """Raise BackendUnsupported unless the functions above work with this version of SQLAlchemy."""
     try:
-        problem = None if (calls := _trial()) == EXPECTED else f"the calls {', '.join(calls)}"
+        calls = _trial()
+        problem = None if calls == EXPECTED else f"the calls {', '.join(calls)}"
     except Exception as error:  # noqa: BLE001  it is named below
         problem = repr(error)
     if problem is not None:
@@ -77,8 +80,9 @@ def _trial() -> list[str]:
     calls: list[str] = []
 
     def stand_in(name: str, *methods: str, **attributes: Any) -> Any:
-        noting = {each: staticmethod(partial(calls.append, f"{name}.{each}")) for each in methods}
-        return type(name, (), noting | attributes)()
+        """Return a mock object with these attributes, whose methods only add their names to `calls`."""
+        recorders = {method: staticmethod(partial(calls.append, f"{name}.{method}")) for method in methods}
+        return type(name, (), recorders | attributes)()
 
     def connect(_engine: object) -> Any:
         calls.append("engine.connect")
@@ -88,17 +92,23 @@ def _trial() -> list[str]:
         join(session.get_transaction(), connection, inner, commits=True)
 
     ends = "commit", "rollback", "close"
-    root, first, second = (stand_in(it, *ends, is_active=False) for it in ("root", "first", "second"))
+    root = stand_in("root", *ends, is_active=False)
+    first = stand_in("first", *ends, is_active=False)
+    second = stand_in("second", *ends, is_active=False)
     engine = stand_in("engine", connect=connect)
     connection = stand_in("connection", "close", engine=engine, in_transaction=lambda _: False, begin=lambda _: root)
     session: Any = Session(engine)
     session.dispatch = stand_in("dispatch", __getattr__=lambda *_: _NoListeners())
+
+    # The first transaction connects. Its commit must neither reach `root` nor close the connection.
     session.connection()
     transaction = session.get_transaction()
     if (connections_of(transaction), own_transaction(transaction, connection)) != ([connection], root):
         calls.append("other entries")
     join(transaction, connection, root, commits=False)
     session.commit()
+
+    # The later transactions must use the same connection, and end only their inner transactions.
     for inner, end in ((first, session.commit), (second, session.rollback)):
         join_at_first_use(session.begin(), partial(go_on, inner))
         session.connection()

@@ -11,7 +11,7 @@ from qstore.backends.backend import backend_of
 from qstore.backends.checkouts import Use, use_of_connections
 from qstore.backends.database.errors import in_one_line
 from qstore.errors import QstoreError
-from qstore.worker.delivery import HANDLED, Delivery, State
+from qstore.worker.delivery import HANDLED, Delivery, Rerun, State
 from qstore.worker.events import LOST, Reporter
 from qstore.worker.executor import Executor
 from qstore.worker.logs import log
@@ -35,6 +35,9 @@ from qstore.worker.store.write_lock import WriteLock
 PAUSES = (0.01, 0.05, 0.25)
 """Seconds until a handler runs again after a conflict with another transaction. After that, the attempt has failed."""
 
+DECAY = 0.8
+"""Each quicker handler shrinks the distance between `usual_duration` and its own duration by this factor."""
+
 CRASHED = "the worker ended or lost the lease, and reported no result"
 
 ACKED_BY_ITSELF = (
@@ -43,7 +46,7 @@ ACKED_BY_ITSELF = (
 )
 
 
-class Handling:
+class MessageProcessor:
     """Runs the handler of one queue for claimed messages. The threads or tasks of the queue share this object."""
 
     def __init__(
@@ -74,26 +77,29 @@ class Handling:
         if settings.session is not None:
             sessions = Sessions(settings, runtime, write_lock, SessionLease(consumer, self.leases, history))
         self._stages = Stages(settings, runtime, self.leases, self.acks, sessions)
-        self._acks_each = report.has_listener and not settings.handler.can_report_later
+        self._reports_at_once = report.has_listener and not settings.handler.can_report_later
+        """Whether `on_event` must get each success before the thread's next handler starts."""
         self.usual_duration = 1.0
         """The seconds that handlers have recently taken, for the size of a prefetch. It rises at once, falls slowly."""
 
     @property
     def has_work(self) -> bool:
         """Whether the renewal thread can have anything to do."""
-        return self.leases.has_work or self.acks.has_work or bool(self.cancellations.placeholders)
+        has_messages = self.leases.has_work or self.acks.has_work
+        return has_messages or bool(self.cancellations.placeholders)
 
     @property
-    def count_held(self) -> int:
+    def count_leased(self) -> int:
         """How many messages the worker has yet to handle, settle or delete."""
         consumer = self._consumer
-        return len(consumer.held) + consumer.count_unsettled + len(self.cancellations.placeholders)
+        return len(consumer.leased) + consumer.count_unsettled + len(self.cancellations.placeholders)
 
     @property
     def is_settled(self) -> bool:
         """Whether all outcomes are stored and reported, and no cancelled handler blocks its group within `grace`."""
-        blocks_group = self.cancellations.placeholders and time.monotonic() < self._consumer.stops_at
-        return not (self.acks.has_work or self._consumer.count_unsettled or blocks_group)
+        blocks_group = self.cancellations.placeholders and not self._consumer.is_grace_over
+        has_pending_outcomes = self.acks.has_work or self._consumer.count_unsettled
+        return not (has_pending_outcomes or blocks_group)
 
     def finish(self) -> None:
         """After the last round of renewals, leave the remaining leases to expire, and wait for the executors."""
@@ -104,27 +110,34 @@ class Handling:
 
     def handle(self, deliveries: list[Delivery]) -> None:
         """Run the handler for some messages. Ack each message, try it again later, or make it a dead letter."""
-        began = time.monotonic()
+        batch_began = time.monotonic()
         for index, delivery in enumerate(deliveries):
-            started = time.monotonic()
+            began = time.monotonic()
             try:
-                if index and self.serial_writes.should_give_back(deliveries):
+                if index > 0 and self.serial_writes.should_give_back(deliveries):
                     self.leases.give_back_unstarted(deliveries[index:])
                     break
-                self._runtime.isolate(context := copy_context(), self._handle, delivery)
+                context = copy_context()
+                self._runtime.isolate(context, self._handle, delivery)
                 if delivery.is_unreported:
                     self.acks.report_later(delivery, context)
             except Exception as error:  # noqa: BLE001  the other messages must be handled all the same
-                self._consumer.held.discard(delivery)  # its lease expires
+                self._consumer.note_released(delivery)  # its lease expires
                 self._on_error(error)
             finally:
-                self._consumer.abandoned.discard(delivery)
+                self._consumer.note_handler_ended(delivery)
             if delivery.started is not None:
-                self.serial_writes.measure(delivery, started)
+                self.serial_writes.measure(delivery, began)
+        self._end_batch(deliveries, batch_began)
+
+    def _end_batch(self, deliveries: list[Delivery], began: float) -> None:
+        """Update `usual_duration`, and then send and report the acks that the handlers have left."""
         self.serial_writes.end(deliveries)
-        if count := len(deliveries) - [delivery.started for delivery in deliveries].count(None):
-            mean = (time.monotonic() - began) / count
-            self.usual_duration = mean + max(0, self.usual_duration - mean) * 0.8**count
+        started = [delivery for delivery in deliveries if delivery.started is not None]
+        if started:
+            mean = (time.monotonic() - began) / len(started)
+            excess = max(0, self.usual_duration - mean)
+            self.usual_duration = mean + excess * DECAY ** len(started)
         if State.FINISHED in [delivery.state for delivery in deliveries]:
             self.acks.send()
         self.acks.report_acked(deliveries)
@@ -140,28 +153,21 @@ class Handling:
         self.cancellations.renew_placeholders()
 
     def _handle(self, delivery: Delivery) -> None:
-        rules = delivery.rules
+        """Run the handler for one message, or give the message back if its queue is paused."""
         consumer = self._consumer
         use_of_connections.set(Use.APPLICATION)
         if self.history.is_paused():
             if delivery.decide():
                 consumer.give_back(consumer.queue, delivery)
-        elif self._may_start(delivery) and self._start(delivery):
-            if self._report.has_listener:
-                self._report("started", delivery)
-            for pause in (*(() if rules.max_attempts == 1 else PAUSES), None):
-                if self._attempt(delivery, may_repeat=pause is not None):
-                    break
-                if delivery.duration > delivery.renewal_interval:  # the renewal can have caused the conflict
-                    self._hold_for_repeat(delivery)
-                self._runtime.pause(pause or 0)
-                if delivery.is_abandoned or self._is_cancelled(delivery):
-                    break
+        else:
+            may_start = self._review_earlier_attempts(delivery)
+            if may_start:
+                self._run_attempt(delivery)
         if delivery.state not in (State.FINISHED, State.ABANDONED):  # `Acks` and `Leases` settle these
-            consumer.held.discard(delivery)
+            consumer.note_released(delivery)
 
-    def _may_start(self, delivery: Delivery) -> bool:
-        """Count the earlier attempts, and settle the previous one if it has crashed. False if the delivery ends."""
+    def _review_earlier_attempts(self, delivery: Delivery) -> bool:
+        """Count the earlier attempts, and settle the last one if it has crashed. Returns whether to start another."""
         message = delivery.message
         if message.attempt <= 1 and not message.previous_lease_expired:
             return True
@@ -173,64 +179,97 @@ class Handling:
         if not message.previous_lease_expired or delivery.is_abandoned:
             return True
         outcome = delivery.job.outcome(delivery, Crashed(CRASHED))
-        if outcome.kind == "failed" or delivery.decide():
+        if outcome.kind == "failed":  # this delivery is the retry
             self._settling.settle(self._consumer.queue, delivery, outcome)  # now, because this attempt can crash too
-        return outcome.kind == "failed"
+            return True
+        if delivery.decide():
+            self._settling.settle(self._consumer.queue, delivery, outcome)
+        return False
 
-    def _start(self, delivery: Delivery) -> bool:
+    def _run_attempt(self, delivery: Delivery) -> None:
+        """Start the handler, and run it again for as long as there is a reason for a `Rerun`."""
         self._settings.process.expect(delivery.rules.timeout)
         if self._consumer.is_shutting_down:
-            delivery.is_stopping = True
-        delivery.runner = current_runner(is_async=self._runtime.is_async)
-        return delivery.start()
+            delivery.ask_to_stop()
+        delivery.note_runner(current_runner(is_async=self._runtime.is_async))
+        if not delivery.start():
+            return
+        if self._report.has_listener:
+            self._report("started", delivery)
 
-    def _is_cancelled(self, delivery: Delivery) -> bool:
+        pauses_left = [] if delivery.rules.max_attempts == 1 else list(PAUSES)
+        while True:
+            # No rerun may begin in `except`: during an exception, the handler's `session.close()` drops its changes.
+            rerun = self._run_once(delivery, repeats_conflict=bool(pauses_left))
+            if rerun is None:
+                return
+            if rerun is Rerun.CONFLICT:
+                self._back_off(delivery, pauses_left.pop(0))
+                if delivery.is_abandoned:
+                    return
+            self._end_if_cancelled(delivery)
+            if delivery.is_cancelled:
+                return
+            delivery.note_rerun_started()
+
+    def _end_if_cancelled(self, delivery: Delivery) -> None:
         """Check for a cancellation before a handler runs again, because it can be why the transaction has failed."""
-        if self.cancellations.check(delivery) and delivery.decide():
+        if not self.cancellations.check(delivery):
+            return
+        if delivery.decide():
             self._settling.lose(delivery)
-        return delivery.is_cancelled
 
-    def _hold_for_repeat(self, delivery: Delivery) -> None:
-        if self._settings.session is not None and backend_of(self._consumer.queue.engine).has_row_locks:
+    def _back_off(self, delivery: Delivery, seconds: float) -> None:
+        """Wait after a conflict. If a renewal of the lease can have caused the conflict, end the renewals first."""
+        was_renewed = delivery.duration > delivery.renewal_interval
+        can_conflict = self._settings.session is not None and backend_of(self._consumer.queue.engine).has_row_locks
+        if was_renewed and can_conflict:
             self.leases.hold_until_timeout(delivery)
+        self._runtime.pause(seconds)
 
-    def _attempt(self, delivery: Delivery, *, may_repeat: bool) -> bool:
-        """Run the handler, and tell the store the result. Returns False after a conflict: then run it again."""
-        is_repeated = delivery.has_store_failed = False
+    def _run_once(self, delivery: Delivery, *, repeats_conflict: bool) -> Rerun | None:
+        """Run the handler, and tell the store the result. Returns why the handler must run again, if it must."""
         try:
             self._stages.run(delivery)
         except BaseException as error:  # noqa: BLE001  a SystemExit of the handler must not end the thread
-            if delivery.state in HANDLED:
-                text = "%s was handled, but a listener or `around` has failed after the commit"
-                self._report.log(logging.ERROR, text, delivery, error=error)
-            elif delivery.has_committed:  # an uncounted repeat could commit the same changes again and again
-                self._fail(delivery, error)
-                return True
-            elif isinstance(error, NotRecorded) and delivery.repeat():
-                delivery.is_unrecorded = is_repeated = True
-            elif may_repeat and is_conflict(error) and time.monotonic() < delivery.ends_at and delivery.repeat():
-                log(logging.INFO, "%s: running the handler again: %s", delivery, in_one_line(error))
-                delivery.had_conflict = True
-                return False
-            else:
-                self._fail(delivery, error)
-                return True
-        if is_repeated and self._is_cancelled(delivery):
-            return True
-        if is_repeated:  # not in `except`: during an exception, the handler's `session.close()` drops its changes
-            return self._attempt(delivery, may_repeat=may_repeat)
+            if delivery.state not in HANDLED:
+                return self._repeat_or_fail(delivery, error, repeats_conflict=repeats_conflict)
+            text = "%s was handled, but a listener or `around` has failed after the commit"
+            self._report.log(logging.ERROR, text, delivery, error=error)
         if delivery.state in HANDLED:
             self._succeed(delivery)
-        return True
+        return None
+
+    def _repeat_or_fail(self, delivery: Delivery, error: BaseException, *, repeats_conflict: bool) -> Rerun | None:
+        """After an error, prepare a rerun and return its reason. Otherwise, end the attempt."""
+        may_repeat_conflict = repeats_conflict and time.monotonic() < delivery.ends_at
+        if delivery.has_committed:  # an uncounted rerun could commit the same changes again and again
+            rerun = None
+        elif isinstance(error, NotRecorded):
+            rerun = Rerun.NOT_RECORDED
+        elif may_repeat_conflict and is_conflict(error):
+            rerun = Rerun.CONFLICT
+        else:
+            rerun = None
+
+        if rerun is None:
+            self._fail(delivery, error)
+            return None
+        if not delivery.repeat(rerun):  # the worker has abandoned the delivery, and settles it elsewhere
+            return None
+        if rerun is Rerun.CONFLICT:
+            log(logging.INFO, "%s: running the handler again: %s", delivery, in_one_line(error))
+        return rerun
 
     def _fail(self, delivery: Delivery, error: BaseException) -> None:
+        """End an attempt after an error, unless the worker has already taken the message from this thread."""
         if not delivery.decide():
             return
         if is_worker_cancelled() and is_failure(error):  # a cancelled driver can raise any error
             self._end(delivery, GraceOver("its handler was cancelled together with the worker"))
         elif not isinstance(error, LeaseLost):
             self._end(delivery, error)
-        elif self.leases.is_still_held(delivery):  # the rollback has undone what made the ack fail
+        elif self.leases.is_still_leased(delivery):  # the rollback has undone what made the ack fail
             self._end(delivery, QstoreError(ACKED_BY_ITSELF))
         else:
             self._settling.lose(delivery)
@@ -239,13 +278,13 @@ class Handling:
         self._settling.settle(self._consumer.queue, delivery, delivery.job.outcome(delivery, error))
 
     def _succeed(self, delivery: Delivery) -> None:
-        if not delivery.is_unreported:
-            self._consumer.held.discard(delivery)
-        elif self._acks_each or delivery.is_last_attempt:  # after a last attempt, a crash makes a dead letter
+        """Report a success now, unless its ack can wait for a batch."""
+        if not delivery.is_unreported:  # the handler's session has committed the ack
+            self._consumer.note_released(delivery)
+            self.acks.report(delivery)
+        elif self._reports_at_once or delivery.is_last_attempt:  # after a last attempt, a crash makes a dead letter
             self.acks.send()
             if delivery.state is State.FINISHED:  # another transaction has locked the message
                 return
-            delivery.is_unreported = False
-        else:
-            return
-        self.acks.report(delivery)
+            delivery.note_reported()
+            self.acks.report(delivery)

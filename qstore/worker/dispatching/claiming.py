@@ -10,12 +10,12 @@ from collections.abc import Callable
 from qstore.backends.database.errors import in_one_line
 from qstore.errors import BackendUnsupported, StoreBusy
 from qstore.worker.delivery import Delivery, State
-from qstore.worker.handling import Handling
+from qstore.worker.dispatching.draining import CLAIM_INTERVAL, Drain
+from qstore.worker.dispatching.isolation import Isolation
 from qstore.worker.job import Job
-from qstore.worker.lanes.draining import CLAIM_INTERVAL, Drain
-from qstore.worker.lanes.isolation import Isolation
 from qstore.worker.logs import log
 from qstore.worker.message import Message
+from qstore.worker.processor import MessageProcessor
 from qstore.worker.rules import Rules
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
@@ -51,7 +51,7 @@ class Claiming:
         settings: Settings,
         runtime: Runtime,
         consumer: Consumer,
-        handling: Handling,
+        processor: MessageProcessor,
         isolation: Isolation,
         drain: Drain,
         shown_name: str | None,
@@ -59,7 +59,7 @@ class Claiming:
         self._settings = settings
         self._runtime = runtime
         self._consumer = consumer
-        self._handling = handling
+        self._processor = processor
         self._isolation = isolation
         self._drain = drain
         self._shown_name = shown_name
@@ -73,10 +73,14 @@ class Claiming:
         """Whether a claim has ever worked. After that, a read-only server means a failover, and not a wrong setup."""
         self.due_at = -math.inf
         """Until when the queue counts as empty. Only a queue that shares threads has to remember that."""
-        self.served_at = self.failed_at = self._failing_since = -math.inf
+        self.served_at = -math.inf
+        """When a claim has last found messages."""
+        self.failed_at = -math.inf
+        """When the last claim has failed. Minus infinity if it has worked."""
+        self._failing_since = -math.inf
 
     @property
-    def room(self) -> int:
+    def spare_threads(self) -> int:
         """How many more threads the queue's `concurrency` allows."""
         return self._settings.concurrency - len(self.batches)
 
@@ -88,25 +92,46 @@ class Claiming:
     @property
     def is_open(self) -> bool:
         """Whether the queue may use another thread, handles no message alone, and is not backing off."""
-        return self.room > 0 and self._isolation.suspect is None and not self.is_backing_off
+        can_start_handler = self.spare_threads > 0 and self._isolation.poison is None
+        return can_start_handler and not self.is_backing_off
 
     @property
     def can_claim(self) -> bool:
         """Whether the queue may have messages, and may start them."""
-        return time.monotonic() >= self.due_at and self.is_open and not self._handling.history.is_paused()
+        if time.monotonic() < self.due_at:
+            return False
+        return self.is_open and not self._processor.history.is_paused()
 
     @property
     def failing_since(self) -> float:
         """Since when the claims have failed. Infinite if none has failed recently."""
-        return self._failing_since if time.monotonic() < self.failed_at + FAILURE_MEMORY else math.inf
+        if time.monotonic() < self.failed_at + FAILURE_MEMORY:
+            return self._failing_since
+        return math.inf
 
     @property
     def is_abandoned(self) -> bool:
         """For the `WriteLock`: whether a claim should stop waiting for the lock."""
         return self._consumer.is_stopped
 
+    def make_due(self) -> None:
+        """Note that the queue may have messages."""
+        self.due_at = -math.inf
+
+    def assume_empty(self) -> None:
+        """Let the queue count as empty for `IDLE_WAIT` seconds, or until `make_due` is called."""
+        self.due_at = time.monotonic() + IDLE_WAIT
+
+    def note_other_queue_claimed(self) -> None:
+        """Let `has_claimed` be true, unless a claim of this queue has failed. A low priority can get its turn late."""
+        if self.failed_at == -math.inf:
+            self.has_claimed = True
+
     def claim(self, count_free: Callable[[], int], *, waits: bool) -> list[Batch]:
-        """Claim a batch for each free thread, or a suspect. `waits`: if the queue is empty, wait for a message."""
+        """Claim a batch for each free thread. A poison message goes to the `Isolation`, and then there is no batch.
+
+        `waits`: if the queue is empty, wait for a message.
+        """
         messages = self._receive(count_free, IDLE_WAIT if waits else 0)
         self.has_claimed = True
         self.failed_at = -math.inf
@@ -114,27 +139,32 @@ class Claiming:
             return []
         self.served_at = time.monotonic()
         threads = count_free()
-        kept = self._hold(messages, threads)
-        size = max(self._batch_size(), math.ceil(len(kept) / threads))
-        return [kept[start : start + size] for start in range(0, len(kept), size)]
+        accepted = self._accept(messages, threads)
+        size = max(self._batch_size(), math.ceil(len(accepted) / threads))
+        return [accepted[start : start + size] for start in range(0, len(accepted), size)]
 
     def note_failure(self, error: Exception) -> bool:
         """Back off after a failed claim. Returns whether trying again is enough, and then logs a warning."""
-        self._failing_since = min(self.failing_since, now := time.monotonic())
+        now = time.monotonic()
+        self._failing_since = min(self.failing_since, now)
         self.failed_at = now
-        self.due_at = -math.inf
-        is_unsupported = isinstance(error, BackendUnsupported) and not self.has_claimed
-        if not isinstance(error, StoreBusy if self._drain.is_on else TRANSIENT) or is_unsupported:
+        self.make_due()
+        retried_errors = StoreBusy if self._drain.is_on else TRANSIENT
+        is_wrong_setup = isinstance(error, BackendUnsupported) and not self.has_claimed
+        if is_wrong_setup or not isinstance(error, retried_errors):
             return False
         log(logging.WARNING, "cannot claim messages, trying again: %s", in_one_line(error))
         return True
 
     def _receive(self, count_free: Callable[[], int], wait: float) -> list[Message]:
+        """Claim messages. If sessions are using SQLite's write lock, first take a turn among them, without a wait."""
         consumer = self._consumer
-        write_lock = self._handling.write_lock
+        write_lock = self._processor.write_lock
         if write_lock.contenders:  # in SQLite's own wait, the claim would sleep until the sessions have no more work
+            messages = []
             try:
-                messages = consumer.claim(self._claim_size(count_free()), 0) if write_lock.take(self) else []
+                if write_lock.take(self):
+                    messages = consumer.claim(self._claim_size(count_free()), 0)
             finally:
                 write_lock.release(self)
             if messages or not wait:
@@ -145,44 +175,60 @@ class Claiming:
         """Return how many messages a thread takes at a time, so that quick handlers need few transactions."""
         if self._expects_last_attempts:
             return 1
-        return max(1, min(int(BATCH_TIME / max(self._handling.usual_duration, 1e-6)), MAX_BATCH))
+        usual_duration = max(self._processor.usual_duration, 1e-6)
+        size = int(BATCH_TIME / usual_duration)
+        return max(1, min(size, MAX_BATCH))
 
     def _claim_size(self, threads: int) -> int:
         """Return how many messages to claim: a batch for each thread, as far as the prefetch limit allows."""
-        prefetched = [each.state for each in tuple(self._consumer.held)].count(State.WAITING)
-        count = max(threads, min(threads * self._batch_size(), MAX_BATCH, MAX_PREFETCH - prefetched))
-        return self._settings.quota.limit(1 if self._isolation.expects_suspect else count)
+        if self._isolation.expects_poison:
+            return 1
+        prefetched = [delivery for delivery in tuple(self._consumer.leased) if delivery.state is State.WAITING]
+        count = min(threads * self._batch_size(), MAX_BATCH, MAX_PREFETCH - len(prefetched))
+        return self._settings.quota.limit(max(threads, count))
 
-    def _hold(self, messages: list[Message], threads: int) -> list[Delivery]:
-        """Return the deliveries for claimed messages, except a suspect. Give back those that must not be prefetched."""
-        consumer = self._consumer
+    def _accept(self, messages: list[Message], threads: int) -> list[Delivery]:
+        """Return the deliveries for the free threads. Isolate a poison message, and give back the excess prefetch."""
         new_lock = self._runtime.new_lock
         visibility = self._settings.visibility
-        claimed = [Delivery(self._job_for(each), new_lock(), visibility, self._shown_name) for each in messages]
-        consumer.held.update(claimed)  # so the leases are renewed if `find_suspect` waits for a connection
-        suspect = self._isolation.find_suspect(claimed)
-        self._expects_last_attempts = any([each.is_last_attempt for each in claimed])  # noqa: C419  a generator is slower
-        if consumer.is_stopped:  # during the claim
-            kept = []
-        elif suspect is not None:
-            kept = [suspect]
+        claimed = [Delivery(self._job_for(message), new_lock(), visibility, self._shown_name) for message in messages]
+        self._consumer.note_leased(*claimed)  # so the leases are renewed if `find_poison` waits for a connection
+        poison = self._isolation.find_poison(claimed)
+        last_attempts = [delivery for delivery in claimed if delivery.is_last_attempt]
+        self._expects_last_attempts = bool(last_attempts)
+
+        if self._consumer.is_stopped:  # during the claim
+            accepted = []
+        elif poison is not None:
+            accepted = [poison]
         elif self._expects_last_attempts:
-            kept = claimed[:threads]
+            accepted = claimed[:threads]
         else:
-            kept = claimed
-        if len(kept) < len(claimed) and (surplus := [each for each in claimed if each not in kept and each.decide()]):
-            consumer.held.difference_update(surplus)
-            consumer.give_back_many(consumer.queue, surplus)
-        self._settings.quota.left -= len(kept)
-        self._drain.note_claim()  # last: a thread that sees it must also see the held messages
-        if kept and suspect is not None:
-            self._isolation.isolate(suspect)
+            accepted = claimed
+        if len(accepted) < len(claimed):
+            self._give_back([delivery for delivery in claimed if delivery not in accepted])
+
+        self._settings.quota.left -= len(accepted)
+        self._drain.note_claim()  # last: a thread that sees it must also see the leased messages
+        if accepted and poison is not None:
+            self._isolation.isolate(poison)
             return []
-        return kept
+        return accepted
+
+    def _give_back(self, excess: list[Delivery]) -> None:
+        """Return claimed messages to the queue, except those that the renewal thread has taken meanwhile."""
+        decided = []
+        for delivery in excess:
+            if delivery.decide():
+                decided.append(delivery)
+        if decided:
+            self._consumer.note_released(*decided)
+            self._consumer.give_back_many(self._consumer.queue, decided)
 
     def _job_for(self, message: Message) -> Job:
         rules = self._rules
-        if (options_for := self._settings.options_for) is not None:
+        options_for = self._settings.options_for
+        if options_for is not None:
             try:
                 rules = rules.replaced(options_for(message.received))
             except (Exception, SystemExit) as error:  # noqa: BLE001  it is logged
@@ -192,6 +238,6 @@ class Claiming:
 
 def limit_prefetch(batch: Batch) -> None:
     """Limit the time for which the messages of one thread wait behind its first one."""
-    ends_at = time.monotonic() + LONGEST_WAIT
+    deadline = time.monotonic() + LONGEST_WAIT
     for delivery in batch[1:]:
-        delivery.ends_at = ends_at
+        delivery.wait_until(deadline)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from qstore.worker.runtime import Runtime
 
@@ -14,6 +14,15 @@ CLAIM_INTERVAL = 1.0
 
 POLL_INTERVAL = 0.005
 """Seconds between two checks whether the other handlers have ended."""
+
+
+class Load(NamedTuple):
+    """How busy a dispatcher is. When this changes, a further claim can find messages."""
+
+    messages: int
+    """The messages that the dispatcher has yet to handle or settle."""
+    closed_queues: int
+    """The queues that cannot take another thread now."""
 
 
 class Drained(Protocol):
@@ -27,15 +36,15 @@ class Drained(Protocol):
     def failed_at(self) -> float:
         """When a claim has last failed."""
 
-    def load(self) -> tuple[int, int]:
-        """Return how many messages it holds, and how many of its queues cannot take another thread now."""
+    def load(self) -> Load:
+        """Return how busy the dispatcher is."""
 
     def wake_parked(self) -> bool:
         """Make more messages due. Returns whether there can be some."""
 
 
 class Drain:
-    """The state that all dispatchers of a run share. It does nothing unless `is_on`."""
+    """The state that all dispatchers of a worker share. It does nothing unless `is_on`."""
 
     def __init__(self, runtime: Runtime, *, is_on: bool) -> None:
         self._runtime = runtime
@@ -53,7 +62,7 @@ class Drain:
     def has_ended(self) -> bool:
         """Whether each queue was empty after the last handler had ended. A handler can send to any of them."""
         latest = self._latest
-        return self.is_on and all(self._empty_after.get(each) is latest for each in self.dispatchers)
+        return self.is_on and all(self._empty_after.get(dispatcher) is latest for dispatcher in self.dispatchers)
 
     def note_claim(self) -> None:
         """Note that a claim has found messages, so that each queue must be found empty again."""
@@ -71,27 +80,43 @@ class Drain:
         load = dispatcher.load()
         is_last_claim = self._is_idle(dispatcher)
         began = time.monotonic()
-        if claim(is_last_claim):
+        has_found = claim(is_last_claim)
+        if has_found:
             self._found_nothing.discard(dispatcher)
             return
         self._found_nothing.add(dispatcher)
         if not is_last_claim:
             self._wait_for_change(dispatcher, load)
-        elif dispatcher.failed_at < began and dispatcher.load() == load and not dispatcher.is_stopped:
+            return
+        has_claim_failed = dispatcher.failed_at >= began
+        if not has_claim_failed and _is_unchanged(dispatcher, load):
             self._wake_or_end(dispatcher, latest)
 
     def _is_idle(self, dispatcher: Drained) -> bool:
-        """Whether no message is held, and the dispatcher can claim. The threads of another one may hang."""
-        return not any(dispatcher.load()) and not any(each.load()[0] for each in self.dispatchers)
+        """Whether no dispatcher has a message, and all queues of this dispatcher can claim.
 
-    def _wait_for_change(self, dispatcher: Drained, load: tuple[int, int]) -> None:
-        ends = time.monotonic() + CLAIM_INTERVAL
-        while dispatcher.load() == load and not dispatcher.is_stopped and time.monotonic() < ends:
-            if len(self._found_nothing) == len(self.dispatchers) and self._is_idle(dispatcher):
+        The closed queues of other dispatchers do not count, because their threads may hang.
+        """
+        load = dispatcher.load()
+        if load.messages or load.closed_queues:
+            return False
+        return not any(other.load().messages for other in self.dispatchers)
+
+    def _wait_for_change(self, dispatcher: Drained, load: Load) -> None:
+        """After an empty claim, wait for at most `CLAIM_INTERVAL` until the dispatcher has a reason to claim again.
+
+        One reason is that its load changes, as when a handler ends. The other is that the whole worker has run out of
+        messages, so that the next claim can end the drain.
+        """
+        deadline = time.monotonic() + CLAIM_INTERVAL
+        while _is_unchanged(dispatcher, load) and time.monotonic() < deadline:
+            all_found_nothing = len(self._found_nothing) == len(self.dispatchers)
+            if all_found_nothing and self._is_idle(dispatcher):
                 return
             self._runtime.pause(POLL_INTERVAL)
 
     def _wake_or_end(self, dispatcher: Drained, latest: object) -> None:
+        """Wake parked messages. If there are none, note that the dispatcher has drained its queues."""
         while not self._waking.acquire(blocking=False):
             self._runtime.pause(POLL_INTERVAL)
         try:
@@ -101,3 +126,8 @@ class Drain:
                 self._empty_after[dispatcher] = latest
         finally:
             self._waking.release()
+
+
+def _is_unchanged(dispatcher: Drained, load: Load) -> bool:
+    """Whether a dispatcher still has this load, and was not stopped."""
+    return dispatcher.load() == load and not dispatcher.is_stopped
