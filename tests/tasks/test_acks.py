@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import Engine, create_engine, event, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from qstore import StoreBusy
+from qstore import AsyncWorker, StoreBusy, Worker  # noqa: F401  a later import would keep the patched `INTERVAL`
 from qstore.worker.store.queue import Queue
 from tests.conditions import wait_until
 from tests.tasks.application import BOTH_KINDS, Note
