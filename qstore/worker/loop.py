@@ -227,7 +227,7 @@ class WorkerLoop:
     def _longest_timeout(self) -> float:
         """Return the longest timeout of the leased messages, or 0 without any."""
         leased = [delivery for queue in self.queues for delivery in tuple(queue.consumer.leased)]
-        return max((delivery.rules.timeout for delivery in leased), default=0)
+        return max((delivery.policy.timeout for delivery in leased), default=0)
 
     def _on_error(self, queue: QueueState, error: Exception) -> None:
         """Stop the worker, or only log the error, as `Mode` describes."""

@@ -188,7 +188,7 @@ class MessageProcessor:
 
     def _run_attempt(self, delivery: Delivery) -> None:
         """Start the handler, and run it again for as long as there is a reason for a `Rerun`."""
-        self._settings.process.expect(delivery.rules.timeout)
+        self._settings.process.expect(delivery.policy.timeout)
         if self._consumer.is_shutting_down:
             delivery.ask_to_stop()
         delivery.note_runner(current_runner(is_async=self._runtime.is_async))
@@ -197,7 +197,7 @@ class MessageProcessor:
         if self._report.has_listener:
             self._report("started", delivery)
 
-        pauses_left = [] if delivery.rules.max_attempts == 1 else list(PAUSES)
+        pauses_left = [] if delivery.policy.max_attempts == 1 else list(PAUSES)
         while True:
             # No rerun may begin in `except`: during an exception, the handler's `session.close()` drops its changes.
             rerun = self._run_once(delivery, repeats_conflict=bool(pauses_left))

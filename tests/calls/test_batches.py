@@ -68,8 +68,8 @@ def test_cancel_all_needs_few_statements(scene, state):
         assert scene.ask("cancel_all", task="charge") == CALLS
     found = {call.id: call.state for call in scene.ask("find", limit=1000)}
     assert found == dict.fromkeys(cancelled, "cancelled") | dict.fromkeys(others, state)
-    stubs = [each.id for each in scene.queue.peek(cancelled, limit=CALLS) if each.is_in_flight]
-    assert stubs == (cancelled if scene.is_ordered and state == "running" else [])
+    placeholders = [each.id for each in scene.queue.peek(cancelled, limit=CALLS) if each.is_in_flight]
+    assert placeholders == (cancelled if scene.is_ordered and state == "running" else [])
 
 
 @pytest.mark.parametrize("state", ["delayed", "dead"])

@@ -1,4 +1,4 @@
-"""With aiosqlite, the repository of `with_own_pool` goes to the driver's thread once for each operation."""
+"""With aiosqlite, the repository of `with_dedicated_pool` goes to the driver's thread once for each operation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import FormatError, StaleReceipt, StoreBusy, mount
 from qstore.activity.records import Attempt
-from qstore.repository import followed_by, in_transaction_of, with_own_pool
+from qstore.repository import followed_by, in_transaction_of, with_dedicated_pool
 
 SETTINGS = [{}, {"isolation_level": None}, *([{"autocommit": False}] if sys.version_info >= (3, 12) else [])]
 
@@ -32,7 +32,7 @@ async def own_queue(tmp_path, **connect_args):
         async with engine.begin() as connection:
             await connection.run_sync(metadata.create_all)
         with closing(sqlite3.connect(tmp_path / "app.sqlite", isolation_level=None)) as other:
-            async with with_own_pool(stores.localqueue(engine)) as queue:
+            async with with_dedicated_pool(stores.localqueue(engine)) as queue:
                 await queue.send("first")
                 yield queue, other
     finally:

@@ -19,7 +19,7 @@ from sqlalchemy.util import greenlet_spawn
 from qstore import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.backends.database.fork import socket_fd
 from qstore.backends.postgresql.listener import Listener
-from qstore.repository import end_silent_calls, engine_behind, with_own_pool
+from qstore.repository import end_silent_calls, engine_behind, with_dedicated_pool
 from tests import postgres
 from tests.awaiting import EventLoop
 from tests.backends import MOUNTED, HostBackend
@@ -48,7 +48,7 @@ def test_own_pool_works_while_the_application_uses_all_connections(store_url: UR
         assert engine_behind(queue.within(session)) is engine
         session.connection()
         seen.clear()
-        with with_own_pool(queue) as own:
+        with with_dedicated_pool(queue) as own:
             own.send("text")
     assert seen or has_options
     assert engine.pool is pool
@@ -64,7 +64,7 @@ def test_async_own_pool_works_while_the_application_uses_all_connections(store_u
         engine = create_async_engine(url, poolclass=AsyncAdaptedQueuePool, **ONE_CONNECTION)
         queue = AsyncLocalQueueRepository(engine, naming=MOUNTED)
         assert engine_behind(queue) is engine.sync_engine
-        async with engine.connect(), with_own_pool(queue) as own:
+        async with engine.connect(), with_dedicated_pool(queue) as own:
             await own.send("text")
         received = await queue.receive()
         await engine.dispose()
@@ -81,12 +81,12 @@ def test_closing_the_copy_of_an_opened_file_does_nothing(tmp_path: Path, backend
 
     async def run() -> int:
         async with AsyncLocalQueueRepository.open(tmp_path, backend=backend_name) as twin:
-            async with with_own_pool(twin) as copied:
+            async with with_dedicated_pool(twin) as copied:
                 await copied.send("third")
             return len(await twin.receive(2) + await copied.receive())
 
     with LocalQueueRepository.open(tmp_path, backend=backend_name) as queue:
-        with with_own_pool(queue) as own:
+        with with_dedicated_pool(queue) as own:
             own.send("first")
         own.send("second")
         assert end_silent_calls(queue, 0) == 0

@@ -15,7 +15,7 @@ from qstore.explore.activity.tables import ATTEMPTS, PAUSES, Source, sources_of
 from qstore.explore.activity.workers import workers_of
 from qstore.explore.durations import format_duration
 from qstore.explore.rows.reading import Reader
-from qstore.queues.cancelling import STUB_HOLDER
+from qstore.queues.cancelling import PLACEHOLDER_HOLDER
 
 KEPT_FAILURES = 20
 """The number of failures that an old message keeps."""
@@ -72,7 +72,9 @@ class Situation:
     def holder(self, id: int, locked_by: str | None = None) -> SeenWorker | None:
         """Return the worker that has a message. Only the transport stores the name, in `locked_by`."""
         if isinstance(locked_by, str):
-            return next((each for each in self.workers if each.worker_id == locked_by.removeprefix(STUB_HOLDER)), None)
+            return next(
+                (each for each in self.workers if each.worker_id == locked_by.removeprefix(PLACEHOLDER_HOLDER)), None
+            )
         return next((each for each in self.workers if id in each.messages), None)
 
     def last_attempt(self, id: int, *, succeeded: bool = False) -> LastAttempt | None:

@@ -34,8 +34,8 @@ def with_activity(reader: Reader, found: Explanation) -> Explanation:
     sentences = [found.sentence]
     commands = [found.command]
     data = dict(found.data)
-    is_stub = any(states.is_stub(data.get(name)) for name in ("holder", "lost_by"))
-    failure = situation.last_attempt(id) if situation and not is_stub else None
+    is_placeholder = any(states.is_placeholder(data.get(name)) for name in ("holder", "lost_by"))
+    failure = situation.last_attempt(id) if situation and not is_placeholder else None
     waited = data["now"] - data["visible_at"] if state == "ready" and "visible_at" in data else 0
     if (
         "visible_at" in data

@@ -24,7 +24,7 @@ from qstore.tasks.queues import TaskQueues
 from qstore.tasks.sending.scheduling import Scheduler
 from qstore.tasks.sent import AnyCall
 from qstore.worker import MessageOptions
-from qstore.worker.rules import check_atomic, check_max_attempts, check_retry_delay, check_retry_on, check_timeout
+from qstore.worker.policy import check_atomic, check_max_attempts, check_retry_delay, check_retry_on, check_timeout
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -30,7 +30,7 @@ from qstore.tasks.steps.log import StepLog
 from qstore.worker.handler import current_session
 from qstore.worker.job import AttemptState
 from qstore.worker.outcomes import Reject, Retry
-from qstore.worker.rules import Rules
+from qstore.worker.policy import RetryPolicy
 from qstore.worker.runtime import entered
 from qstore.worker.sessions.base import sync_session
 from qstore.worker.stacks import Runner
@@ -40,16 +40,24 @@ from qstore.worker.stacks import Runner
 class DetachedAttempt:
     """The `AttemptState` of a call that no worker is running, as in `tasks.drain`."""
 
-    rules: Rules
+    policy: RetryPolicy
     counted_attempt: int
-    progress: dict[str, bytes] = field(default_factory=dict)
-    runner: Runner | None = None
     duration: float = 0.0
     ends_at: float = math.inf
     is_abandoned: bool = False
     is_cancelled: bool = False
     is_stopping: bool = False
     has_store_failed: bool = False
+
+    def restart_attempt_count(self) -> None:
+        """Let the earlier attempts no longer count."""
+        self.counted_attempt = 1
+
+    def note_runner(self, runner: Runner) -> None:
+        """Do nothing: without a worker, no timeout reports a stack."""
+
+    def set_progress(self, key: str, value: bytes | None) -> None:
+        """Do nothing: without a worker, no heartbeat stores the progress."""
 
 
 @dataclass(slots=True)
@@ -102,7 +110,7 @@ class RunningCall:
         if task.parameters.takes_context and not has_around:
             raise task.missing_around()
         has_session = task.is_async or not is_async
-        return cls(task, call, arguments, attempt, stores, has_session, attempt.rules.atomic)
+        return cls(task, call, arguments, attempt, stores, has_session, attempt.policy.atomic)
 
     @property
     def message(self) -> CurrentMessage:

@@ -24,7 +24,7 @@ from qstore.tasks.running.waking import Waker
 from qstore.tasks.schedules.in_code import Schedules
 from qstore.worker.handler import Capabilities, Handler, PeriodicFunction
 from qstore.worker.message import Message
-from qstore.worker.rules import Rules
+from qstore.worker.policy import RetryPolicy
 
 
 class TaskHandler(Handler):
@@ -91,13 +91,13 @@ class TaskHandler(Handler):
         return any(task.message_options.get("atomic", by_default) for task in self._tasks.registered.copy().values())
 
     @override
-    def job_for(self, message: Message, rules: Rules) -> CallJob:
+    def job_for(self, message: Message, policy: RetryPolicy) -> CallJob:
         columns = {"group": message.group, "attempts": message.attempt, "enqueued_at": message.enqueued_at}
         stored = StoredCall.of(self._queue, message.id, message.payload, **columns)
         task = None if stored is None else self._tasks.lookup(stored.task)
         plan = self._plans.get(task)
-        if plan is None or plan.worker_rules is not rules:  # with `options_for`, each message can have other rules
-            plan = TaskPlan(task, rules, is_async=self._shared.is_async)
+        if plan is None or plan.worker_rules is not policy:  # with `options_for`, each message can have other rules
+            plan = TaskPlan(task, policy, is_async=self._shared.is_async)
             self._plans[task] = plan
         return CallJob(self._shared, plan, message, stored)
 

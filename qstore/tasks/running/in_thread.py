@@ -37,7 +37,7 @@ async def run_in_thread(call: RunningCall, context: object) -> Any:
 
     def run() -> None:
         run_on_loop.set(partial(_run_on, loop))
-        call.attempt.runner = current_runner(is_async=False)
+        call.attempt.note_runner(current_runner(is_async=False))
         value = None
         try:
             value = call.run(context)

@@ -23,7 +23,7 @@ from qstore.calls.steps.undos import marker_of
 from qstore.calls.stored import StoredCall
 from qstore.calls.stores import CallStores
 from qstore.errors import InvalidInput
-from qstore.queues.cancelling import STUB
+from qstore.queues.cancelling import PLACEHOLDER
 from qstore.tasks.current import CurrentMessage, message_of
 from qstore.tasks.defining.task import Catalog, Task
 from qstore.tasks.running.admission import Admission
@@ -43,7 +43,7 @@ from qstore.worker.job import AttemptState, GetSession, Job, WriteWithLease
 from qstore.worker.logs import log
 from qstore.worker.message import Message
 from qstore.worker.outcomes import Crashed, Dropped
-from qstore.worker.rules import Rules
+from qstore.worker.policy import RetryPolicy
 from qstore.worker.runtime import Runtime
 
 UNKNOWN_TASK = MessageOptions(max_attempts=None)
@@ -71,10 +71,10 @@ class WorkerQueue(NamedTuple):
 class TaskPlan:
     """A worker's shared state for the calls of a task. `task` is None for the calls of unknown tasks."""
 
-    def __init__(self, task: Task[..., Any] | None, worker_rules: Rules, *, is_async: bool) -> None:
+    def __init__(self, task: Task[..., Any] | None, worker_rules: RetryPolicy, *, is_async: bool) -> None:
         self.task = task
         self.worker_rules = worker_rules
-        self.rules = worker_rules.replaced(UNKNOWN_TASK if task is None else task.message_options)
+        self.policy = worker_rules.replaced(UNKNOWN_TASK if task is None else task.message_options)
         self.has_limits = task is not None and bool(task.limits)
         self.keeps_result = task is not None and task.keep_result is not None
         is_sync_task = task is not None and not task.is_async
@@ -94,7 +94,7 @@ class CallJob(Job):
     """The most seconds by which a retry is delayed, because the call's deadline passes then."""
 
     def __init__(self, queue: WorkerQueue, plan: TaskPlan, message: Message, stored: StoredCall | None) -> None:
-        super().__init__(message, plan.rules)
+        super().__init__(message, plan.policy)
         self._queue = queue
         self._plan = plan
         self._stores = queue.stores
@@ -109,7 +109,7 @@ class CallJob(Job):
     def uncounted_attempts(self) -> int:
         """Return the number of attempts before the latest step."""
         call = self._stored
-        if call is None or self.rules.atomic:
+        if call is None or self.policy.atomic:
             return 0
         with before_task(call):
             if not self._stores.activity.has_calls():
@@ -218,7 +218,7 @@ class CallJob(Job):
             if not call.has_steps and not self._plan.keeps_result:  # the ack is all that has to be written
                 return SUCCEEDED
             return Outcome("succeeded", writes=(self._write(call.succeed),))
-        if self._stored is None and self.message.payload == STUB:  # its expired lease is no crash of a call
+        if self._stored is None and self.message.payload == PLACEHOLDER:  # its expired lease is no crash of a call
             return Outcome("dropped")
         verdict = Verdict()
         if call is not None and call.step_log is not None:
@@ -297,7 +297,7 @@ class CallJob(Job):
             return CurrentMessage(message.id, queue.name, "", message.group, message.attempt, True, None, {})
         if isinstance(error, Crashed):
             stored = replace(stored, attempts=stored.attempts - 1)
-        attempt = DetachedAttempt(self.rules, stored.attempts)
+        attempt = DetachedAttempt(self.policy, stored.attempts)
         task = self._plan.task
         try:
             call = RunningCall.read(task, stored, self._stores, attempt, is_async=queue.is_async, has_around=True)

@@ -19,7 +19,7 @@ from qstore.tasks.steps.undos import Undos
 from qstore.tasks.steps.verdict import Verdict
 from qstore.worker.logs import log
 from qstore.worker.outcomes import Dropped, Reject, Retry, decision, describe
-from qstore.worker.rules import MessageOptions
+from qstore.worker.policy import MessageOptions
 from qstore.worker.sessions.base import has_uncommitted_changes
 
 UNDO_OPTIONS = MessageOptions(retry_on=BaseException)

@@ -20,7 +20,7 @@ from qstore.tasks.steps.state import RunState
 from qstore.tasks.steps.undos import Undos
 from qstore.worker.deciding import Outcome
 from qstore.worker.outcomes import storable
-from qstore.worker.rules import MessageOptions
+from qstore.worker.policy import MessageOptions
 from qstore.worker.sessions.scoped import LOST_CHANGES, has_lost_changes
 from qstore.worker.store.history import error_line
 

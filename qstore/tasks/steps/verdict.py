@@ -25,16 +25,16 @@ class Verdict(NamedTuple):
 
     def outcome(self, attempt: AttemptState, error: BaseException) -> Outcome:
         """Return the outcome of an attempt that has ended with an error."""
-        rules = attempt.rules
+        policy = attempt.policy
         if self.is_final:
             may_retry = False
-        elif self.has_cleanup and rules.retry_on == ():
+        elif self.has_cleanup and policy.retry_on == ():
             may_retry = attempt.has_store_failed or isinstance(error, Retry)
         else:
-            may_retry = attempt.has_store_failed or is_retried(error, rules.retry_on)
+            may_retry = attempt.has_store_failed or is_retried(error, policy.retry_on)
         if self.retries_step:
-            rules = replace(rules, max_attempts=None)
-        outcome = decide(error, rules, attempt.counted_attempt, may_retry=may_retry)
+            policy = replace(policy, max_attempts=None)
+        outcome = decide(error, policy, attempt.counted_attempt, may_retry=may_retry)
         if outcome.kind == "dead":
             return outcome._replace(warning=self.warning_if_dead)
         return outcome._replace(warning=self.warning_otherwise)

@@ -36,13 +36,13 @@ from qstore.transport import Lease
 from qstore.worker.handler import run_on_loop, using
 from qstore.worker.message import Received
 from qstore.worker.outcomes import Dropped
-from qstore.worker.rules import Rules, check_retry_delay
+from qstore.worker.policy import RetryPolicy, check_retry_delay
 from qstore.worker.runtime import entered
 from qstore.worker.settings import Settings
 
 LONGEST_CHAIN = 100
 
-RULES = Rules(Settings.max_attempts, check_retry_delay(0), Settings.timeout)
+DEFAULT_POLICY = RetryPolicy(Settings.max_attempts, check_retry_delay(0), Settings.timeout)
 
 Around = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
 
@@ -215,12 +215,12 @@ def _run(
     check_ready(stores, stored, ignores_delay=True)
     stored.attempts += 1
     task = tasks.lookup(stored.task)
-    rules = RULES
+    policy = DEFAULT_POLICY
     if task is not None:
-        rules = RULES.replaced(task.message_options)
+        policy = DEFAULT_POLICY.replaced(task.message_options)
         if is_async and task.session_mismatch(is_async=True):
             given = session  # a task of a sync worker. In this greenlet, it can use the session inside the AsyncSession
-    attempt = DetachedAttempt(rules, stored.attempts)
+    attempt = DetachedAttempt(policy, stored.attempts)
     call = RunningCall.read(task, stored, stores, attempt, is_async=given is not session, has_around=around is not None)
     atomic = call.is_atomic
     call.has_undos = stored.started_at is not None and marker_of(stores, stored) is not None

@@ -15,8 +15,8 @@ from qstore.worker.dispatching.isolation import Isolation
 from qstore.worker.job import Job
 from qstore.worker.logs import log
 from qstore.worker.message import Message
+from qstore.worker.policy import RetryPolicy
 from qstore.worker.processor import MessageProcessor
-from qstore.worker.rules import Rules
 from qstore.worker.runtime import Runtime
 from qstore.worker.settings import Settings
 from qstore.worker.store.consumer import TRANSIENT, Consumer
@@ -64,7 +64,9 @@ class Claiming:
         self._drain = drain
         self._shown_name = shown_name
         """The name of the queue for log records, if the worker has several."""
-        self._rules = Rules(settings.max_attempts, settings.retry_delay, settings.timeout, atomic=settings.atomic)
+        self._policy = RetryPolicy(
+            settings.max_attempts, settings.retry_delay, settings.timeout, atomic=settings.atomic
+        )
         self._expects_last_attempts = settings.max_attempts == 1
         """Whether to claim only for free threads. After a crash, each message at its last attempt is a dead letter."""
         self.batches: list[Batch] = []
@@ -226,14 +228,14 @@ class Claiming:
             self._consumer.give_back_many(self._consumer.queue, decided)
 
     def _job_for(self, message: Message) -> Job:
-        rules = self._rules
+        policy = self._policy
         options_for = self._settings.options_for
         if options_for is not None:
             try:
-                rules = rules.replaced(options_for(message.received))
+                policy = policy.replaced(options_for(message.received))
             except (Exception, SystemExit) as error:  # noqa: BLE001  it is logged
                 log(logging.ERROR, "options_for failed. The worker goes on without it: %r", error, error=error)
-        return self._settings.handler.job_for(message, rules)
+        return self._settings.handler.job_for(message, policy)
 
 
 def limit_prefetch(batch: Batch) -> None:

@@ -100,9 +100,9 @@ def _is_poison(delivery: Delivery) -> bool:
     One expired lease is no reason, because a killed worker loses all its leases.
     """
     attempt = delivery.message.attempt
-    max_attempts = delivery.rules.max_attempts or math.inf
+    max_attempts = delivery.policy.max_attempts or math.inf
     threshold = min(POISON_ATTEMPT, max_attempts)
-    may_run = attempt <= max_attempts or not delivery.rules.atomic  # `recount_once` can lower the attempt
+    may_run = attempt <= max_attempts or not delivery.policy.atomic  # `recount_once` can lower the attempt
     if attempt < threshold or not may_run:
         return False
     with suppress(Exception):  # the handler's thread tries again, and reports the error

@@ -102,7 +102,7 @@ class QueueState:
         # A handler that has lost its lease is also abandoned, but may end soon.
         if not abandoned or any(time.monotonic() < delivery.ends_at + seconds for delivery in abandoned):
             return None
-        timeout = max(delivery.rules.timeout for delivery in abandoned)
+        timeout = max(delivery.policy.timeout for delivery in abandoned)
         return (
             f"all handlers ({len(abandoned)}) run longer than the timeout of {timeout:g} s"
             f" in the queue {self.settings.queue.name}"

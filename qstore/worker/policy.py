@@ -33,7 +33,7 @@ class MessageOptions(TypedDict, total=False):
 
 
 @dataclass(slots=True)
-class Rules:
+class RetryPolicy:
     """The settings that can differ from message to message."""
 
     max_attempts: int | None
@@ -42,7 +42,7 @@ class Rules:
     retry_on: Errors = BaseException
     atomic: bool = True
 
-    def replaced(self, options: MessageOptions) -> Rules:
+    def replaced(self, options: MessageOptions) -> RetryPolicy:
         """Check the options of a message, and return these rules with the options applied."""
         checked = check_options(options)
         if not checked:
@@ -55,7 +55,7 @@ class Rules:
 
 
 def check_options(options: MessageOptions) -> dict[str, Any]:
-    """Check a result of `options_for`, and return its values as `Rules` has them."""
+    """Check a result of `options_for`, and return its values as `RetryPolicy` has them."""
     if not isinstance(options, (dict, Mapping)):
         raise InvalidType.of("options_for", options, "a dict as its result")
     for name in options:
