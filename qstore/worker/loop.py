@@ -179,7 +179,8 @@ class WorkerLoop:
                 if not self.is_stopped:
                     self._runtime.pause(1)
             except BaseException as error:  # noqa: BLE001  the thread that started the loop raises it
-                self._stop_with(error)
+                if not self._has_ended:  # otherwise, an async worker has cancelled a hook that outlasts the grace
+                    self._stop_with(error)
                 return
 
     def supervise(self) -> None:
