@@ -101,7 +101,8 @@ class BaseWorker(ABC):
     def is_healthy(self) -> bool:
         """Whether the worker runs and reaches its database, for a health check.
 
-        It is false if the claims, the acks, the schedules or the heartbeat have made no progress for 30 seconds.
+        It is false if the claims, the acks, the schedules or the heartbeat have made no progress for 30 seconds, so
+        also while ticks keep failing. A function in `periodic` that fails has no effect on it.
         """
         worker_loop = self._worker_loop  # read it once: another thread can reset it
         return worker_loop is not None and worker_loop.is_healthy

@@ -60,6 +60,11 @@ class Waker:
     def __repr__(self) -> str:
         return "the waking of parked calls"
 
+    @property
+    def is_failing(self) -> bool:
+        """Whether the due ticks of a task cannot be sent. The worker's health check reads this."""
+        return bool(self._ticks.failing)
+
     def __call__(self, engine: Engine) -> float:
         """Poll once, and send a batch of ticks. Returns the seconds until the next poll."""
         try:
