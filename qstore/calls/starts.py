@@ -263,21 +263,23 @@ class Starts(Table):
         self._delete_where(f"has_place = FALSE AND kept_until <= <now> AND {self._is_lost(if_unknown=True)}")
 
     def first_in_line(self, key: str, queues: Sequence[str], *, starting: int, resuming: int) -> list[Waiting]:
-        """Return the first calls of each queue that wait to start, and the first that wait to resume.
+        """Return the oldest calls that are parked for the limit with this key.
 
-        This leaves out the calls that cannot be woken, because another transaction has locked them.
+        For each queue, these are at most `starting` calls that wait to start, and `resuming` calls that wait to resume.
+        The inner query sorts the parked calls whose messages still exist. The outer query locks the message of each
+        call that was not woken yet, and skips the call if another transaction has that lock.
         """
         parts = []
         for queue in queues:
             column, [messages] = self._stores.tables_of(queue, "messages")
-            for parked_key, most in ((":key", ":starting"), (":resuming_key", ":resuming")):
+            for parked_key, max_calls in ((":key", ":starting"), (":resuming_key", ":resuming")):
                 parts.append(f"""SELECT * FROM (SELECT * FROM (
                     SELECT queue, message_id, key, {IS_ASLEEP} AS is_asleep FROM {{parked}} AS p
                      WHERE {_WAITS_FOR_LIMIT} AND key = CAST({parked_key} AS text) AND queue = '{queue}'
                        AND (SELECT 1 FROM {messages} AS m WHERE m.{column} = p.message_id) IS NOT NULL
                      ORDER BY message_id <lazily>) AS p
                      WHERE CASE WHEN is_asleep THEN {self._gets_lock(queue, "p.message_id")} ELSE 1 = 1 END
-                     ORDER BY message_id LIMIT CAST({most} AS bigint)) AS w""")
+                     ORDER BY message_id LIMIT CAST({max_calls} AS bigint)) AS w""")
         text = " UNION ALL ".join(parts)
         rows = self._read(text, key=key, resuming_key=RESUMING + key, starting=starting, resuming=resuming)
         return [

@@ -38,7 +38,9 @@ class PrivateScopes:
         self._keys: dict[tuple[Any, object], object] = {}
         """For each registry and scope, the key of a session that ends with this object."""
         self._foreign: set[tuple[Any, object]] = set()
+        """The registries and scopes that another thread or asyncio task has used first. They keep their usual keys."""
         self._borrowed: dict[tuple[Any, object], Session] = {}
+        """For each registry and scope, the session of the worker's `lifespan` that this attempt or hook is using."""
 
     def key(self, registry: Any, scope: object) -> object:
         """Return the key that a scope has in a registry."""

@@ -145,7 +145,10 @@ class MessageProcessor:
             self.cancellations.renew_placeholders()
 
     def stop_cancelled(self) -> None:
-        """Take cancelled messages from their handlers, and renew or delete the placeholders that block their groups."""
+        """Interrupt the handlers of cancelled messages, and renew or delete the placeholders of such messages.
+
+        In an ordered queue, a placeholder message blocks the group until the cancelled handler has ended.
+        """
         for delivery in self.cancellations.found_by_last_poll():
             if delivery.state in (State.WAITING, State.RUNNING):
                 self.cancellations.mark_cancelled(delivery)

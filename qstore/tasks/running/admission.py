@@ -89,18 +89,21 @@ class Admission:
     def _take_slots(
         self, stores: CallStores, call: StoredCall, limit_queues: list[LimitQueue], token: str
     ) -> _Refusal | None:
-        """Count a call as started under all of its limits, or return why it cannot start."""
+        """Count a call as started under all of its limits, or return why it cannot start.
+
+        `token` identifies the slots of this run, so that the run can free them later.
+        """
         call_id = CallId(call.queue, call.id)
         stores.activity.require_calls()
-        if len(limit_queues) == 1:
+        if len(limit_queues) == 1:  # a fast path. If it does not admit the call, the full check below decides
             is_admitted = limit_queues[0].admit_if_free(stores, call_id, token)
             if is_admitted:
                 return None
         resumes = bool(self._resuming(stores, [call]))
-        full = admit(stores, limit_queues, call_id, token, resumes=resumes)
-        if full is None:
+        full_limit = admit(stores, limit_queues, call_id, token, resumes=resumes)
+        if full_limit is None:
             return None
-        return _Refusal(full, resumes)
+        return _Refusal(full_limit, resumes)
 
     def _free_slots(self, call: CallId, limit_queues: list[LimitQueue], token: str) -> None:
         """Free the slots of a run, and wake the calls that wait for them."""

@@ -264,9 +264,9 @@ class Scheduler(DefaultSender[P]):
             record = self.with_present_options(stored)
             now = stores.now()
             fields = cast("Fields", record.at(datetime.fromtimestamp(now, UTC), now))
-            # Unlike a tick, this call can come from a task, and its commit can be forgotten.
+            # Unlike a tick, this call can be in the caller's transaction. `Outgoing` warns if that is never committed.
             outgoing = Outgoing(task.tasks, task.name, self._options, [(record.group or "", fields)])
-            return outgoing.write(transaction, {})[0]
+            return outgoing.write(transaction, headers={})[0]
 
         return write_schedules(task.tasks, bind, send)
 
@@ -303,7 +303,11 @@ class Scheduler(DefaultSender[P]):
         return on_bind(bind, tasks.stores.naming, get)
 
     def with_present_options(self, record: Record) -> Record:
-        """Return a schedule with the task's present name and options. InvalidInput if the queue would refuse a tick."""
+        """Return a copy of a stored schedule with the name and options that the task has in the current code.
+
+        A deployment can have changed them since the schedule was stored. If the task has the option `group`, the group
+        is computed again from the stored arguments. Raises InvalidInput if the queue would refuse the schedule's calls.
+        """
         task = self._task
         fields = record.message | {"kind": task.name}
         if self.keep_arguments:
@@ -316,9 +320,9 @@ class Scheduler(DefaultSender[P]):
             with suppress(InvalidInput):  # the call is sent all the same: a worker with other code may read it
                 group, _ = task.encode(task.parameters.decode(fields.get("data"), fields.get("data_types")))
         options = {"queue": task.queue, "group": group, "message": fields, "expires": task.expires}
-        present = record.model_copy(update=options)
-        self._check_tick(present)
-        return present
+        updated = record.model_copy(update=options)
+        self._check_tick(updated)
+        return updated
 
     def _check_tick(self, message: TickMessage) -> None:
         fields = cast("Fields", message.at(_LONGEST_TIME, _LONGEST_TIME.timestamp()))

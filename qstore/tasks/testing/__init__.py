@@ -202,7 +202,11 @@ def _waiting(tasks: Catalog, bind: CallerTransaction, last_ids: dict[str, int]) 
 def _run(
     tasks: Catalog, stores: CallStores, session: Session, given: object, around: Around | None, entry: _Entry
 ) -> bool:
-    """Run one call in a savepoint. False if a task has removed its message. Dropped if it is expired or cancelled."""
+    """Run one call as a worker would, but with savepoints in place of commits.
+
+    `given` is the session that the test has passed: either `session`, or an AsyncSession around it. Returns False if
+    an earlier task has removed the call's message. Raises Dropped if the call has expired or was cancelled.
+    """
     queue = stores.queue(entry.queue)
     is_async = given is not session
     locked = internals(queue).lock([entry.message.id])

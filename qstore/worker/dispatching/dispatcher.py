@@ -198,7 +198,7 @@ class Dispatcher:
         """For a drain: return how busy the dispatcher is."""
         return Load(
             messages=sum(queue.processor.count_leased for queue in self._queues),
-            closed_queues=sum(not queue.claiming.is_open for queue in self._queues),
+            blocked_queues=sum(not queue.claiming.is_open for queue in self._queues),
         )
 
     def wake_parked(self) -> bool:
@@ -226,15 +226,17 @@ class Dispatcher:
         return sum(len(queue.consumer.abandoned) for queue in self._queues) >= threads
 
     def hanging(self, threads: int, seconds: float) -> str | None:
-        """Return the text for an error if handlers that are `seconds` beyond their timeouts block all further work.
+        """Return an error message if hanging handlers block all further work, or else None.
 
-        That is so if they have all threads of the dispatcher, or all threads that one queue may use.
+        A handler hangs if it still runs `seconds` after its timeout. Such handlers block the work if they occupy all
+        `threads` of the dispatcher, or all threads that one queue may use.
         """
         texts = {queue: queue.overrun(seconds) for queue in self._queues if queue.consumer.abandoned}
         overruns = {queue: text for queue, text in texts.items() if text is not None}
         if not overruns:
             return None
-        if len(overruns) == len(texts) and self.is_stuck(threads):
+        all_abandoned_hang = len(overruns) == len(texts)
+        if all_abandoned_hang and self.is_stuck(threads):
             return ", and ".join(overruns.values())
         for queue, text in overruns.items():
             if queue.is_stuck:

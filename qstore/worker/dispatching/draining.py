@@ -21,7 +21,7 @@ class Load(NamedTuple):
 
     messages: int
     """The messages that the dispatcher has yet to handle or settle."""
-    closed_queues: int
+    blocked_queues: int
     """The queues that cannot take another thread now."""
 
 
@@ -95,10 +95,10 @@ class Drain:
     def _is_idle(self, dispatcher: Drained) -> bool:
         """Whether no dispatcher has a message, and all queues of this dispatcher can claim.
 
-        The closed queues of other dispatchers do not count, because their threads may hang.
+        Queues of other dispatchers that cannot claim are ignored: their threads may hang, and the drain must still end.
         """
         load = dispatcher.load()
-        if load.messages or load.closed_queues:
+        if load.messages or load.blocked_queues:
             return False
         return not any(other.load().messages for other in self.dispatchers)
 
