@@ -1,7 +1,8 @@
-"""Counts the calls of Python functions, in all threads, for each task while a worker drains a backlog on PostgreSQL.
+"""Counts the calls of Python functions for each task while a worker drains a backlog on PostgreSQL.
 
 `python -m tests.plans.worker_costs` prints the counts, and with `-v` also the functions.
-The worker's clock stands still. Otherwise its batches and its periodic work would depend on the machine's speed.
+The worker's clock stands still. Otherwise its batches and its periodic work would depend on the machine's speed. For
+the same reason, the threads that a timer wakes are left out: the longer the run takes, the more rounds they make.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ import qstore
 from tests import postgres
 
 TASKS = 1000
+
+COUNTED_THREADS = ("qstore-worker", "qstore-activity")
 
 
 class Base(DeclarativeBase):
@@ -44,12 +47,12 @@ def add_row(session: Session, kind: str, number: int) -> None:
     session.add(Row())
 
 
-def calls_of(work: Callable[[], object]) -> Counter[str]:
-    """Count the calls of each Python function, also in the threads that `work` starts."""
+def calls_of(work: Callable[[], object], threads: tuple[str, ...] = COUNTED_THREADS) -> Counter[str]:
+    """Count the calls of each Python function in the threads whose names begin with one of `threads`."""
     codes = []
 
     def profile(frame, event, _argument):
-        if event == "call":
+        if event == "call" and threading.current_thread().name.startswith(threads):
             codes.append(frame.f_code)
 
     threading.setprofile(profile)
@@ -87,7 +90,7 @@ def counted(url: URL) -> dict[str, dict[str, float]]:
                 add_row.function(session, "row", 1)
 
     found = {"empty task": for_each(empty), "task with a row": for_each(add_row)}
-    found["task with a row"].subtract(calls_of(without_queue))
+    found["task with a row"].subtract(calls_of(without_queue, threads=("MainThread",)))
     engine.dispose()
     return {work: {name: count / TASKS for name, count in calls.most_common()} for work, calls in found.items()}
 
