@@ -29,7 +29,7 @@ class BaseWorker(ABC):
 
     def __init__(self, settings: Settings, *others: Settings) -> None:
         self.settings = settings
-        self._others = others
+        self._other_settings = others
         self._worker_loop: WorkerLoop | None = None
         self._is_running = False
         self._is_stopped = False
@@ -90,7 +90,7 @@ class BaseWorker(ABC):
     @property
     def all_settings(self) -> tuple[Settings, ...]:
         """The settings of each queue. The attribute `settings` has those of the first queue."""
-        return (self.settings, *self._others)
+        return (self.settings, *self._other_settings)
 
     @property
     def queues(self) -> tuple[str, ...]:
@@ -115,7 +115,7 @@ class BaseWorker(ABC):
         return f"<{self}>"
 
     def __str__(self) -> str:
-        if not self._others:
+        if not self._other_settings:
             return f"worker {self.settings}"
         return "worker " + "; ".join(f"{settings} from {settings.queue.name}" for settings in self.all_settings)
 
@@ -130,6 +130,7 @@ class BaseWorker(ABC):
 
     @contextmanager
     def _running(self) -> Iterator[None]:
+        """Mark the worker as running during the block. Afterwards it can run again, also if it was stopped."""
         if self._is_running:
             raise QstoreError("this worker is already running")
         self._is_running = True
@@ -141,6 +142,10 @@ class BaseWorker(ABC):
             self._is_stopped = False
 
     def _stopping_on_signals(self, *, repeat: bool = False) -> AbstractContextManager[None]:
+        """Return a context manager in which SIGTERM and Ctrl-C stop the worker, unless `handle_signals` is off.
+
+        `repeat`: afterwards, raise the signal again if the application has no handler for it.
+        """
         if all(settings.handle_signals for settings in self.all_settings):
             return stop_on_signals(self.stop, repeat=repeat)
         return nullcontext()
@@ -154,8 +159,8 @@ def lifespans(all_settings: Sequence[Settings]) -> Iterator[Variables]:
     """Enter the lifespans. Yields the context variables that they have set, because threads do not inherit them."""
     before = copy_context()
     with _unsuppressed() as note_error, ExitStack() as stack:
-        for function in _functions(all_settings):
-            stack.enter_context(_checked(function()))
+        for function in _lifespan_functions(all_settings):
+            stack.enter_context(_checked_sync_lifespan(function()))
             stack.push(note_error)
         yield {key: value for key, value in copy_context().items() if key not in before or before[key] is not value}
 
@@ -165,23 +170,23 @@ async def async_lifespans(all_settings: Sequence[Settings]) -> AsyncIterator[Non
     """Enter the lifespans of an async worker, which may be sync or async."""
     with _unsuppressed() as note_error:
         async with AsyncExitStack() as stack:
-            for function in _functions(all_settings):
+            for function in _lifespan_functions(all_settings):
                 lifespan = function()
                 if isinstance(lifespan, AbstractAsyncContextManager):
                     await stack.enter_async_context(lifespan)
                 else:
-                    stack.enter_context(_checked(lifespan))
+                    stack.enter_context(_checked_sync_lifespan(lifespan))
                 stack.push(note_error)
             yield
 
 
-def _functions(all_settings: Sequence[Settings]) -> list[Callable[[], object]]:
+def _lifespan_functions(all_settings: Sequence[Settings]) -> list[Callable[[], object]]:
     """Return each `lifespan` function once, also if several queues have it."""
     functions = [settings.lifespan for settings in all_settings if settings.lifespan is not None]
     return [function for index, function in enumerate(functions) if function not in functions[:index]]
 
 
-def _checked(lifespan: object) -> AbstractContextManager[object]:
+def _checked_sync_lifespan(lifespan: object) -> AbstractContextManager[object]:
     if isinstance(lifespan, AbstractContextManager):
         return lifespan
     if isinstance(lifespan, AbstractAsyncContextManager):
@@ -191,7 +196,11 @@ def _checked(lifespan: object) -> AbstractContextManager[object]:
 
 @contextmanager
 def _unsuppressed() -> Iterator[Callable[..., None]]:
-    """Yield an exit callback. An error that it sees is raised after the block, also if a lifespan has suppressed it."""
+    """Keep lifespans from suppressing the worker's errors.
+
+    This yields a callback for `ExitStack.push`, which the caller pushes after each lifespan. So the callback sees an
+    error before the lifespan does, and the error is raised again after the block.
+    """
     errors: list[BaseException | None] = []
 
     def note_error(_kind: object, error: BaseException | None, _traceback: object) -> None:

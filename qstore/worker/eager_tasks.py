@@ -17,7 +17,7 @@ EAGER_FACTORY = getattr(asyncio, "eager_task_factory", None)
 
 
 def start_task(work: Callable[[], Awaitable[R]], context: Context | None = None) -> asyncio.Task[R]:
-    """Create an asyncio task from a greenlet."""
+    """Create an asyncio task from a greenlet. `work` begins in the event loop, even with an eager task factory."""
 
     async def run() -> R:
         if is_eager:  # `create_task` has not returned yet, so it has started this coroutine itself
@@ -31,7 +31,10 @@ def start_task(work: Callable[[], Awaitable[R]], context: Context | None = None)
 
 
 def call_application(function: Callable[[], R]) -> R:
-    """Call a function of the application that can create asyncio tasks, as with `asyncio.gather`."""
+    """Call a function of the application that can create asyncio tasks, as with `asyncio.gather`.
+
+    An eager task factory is switched off meanwhile, so that these tasks do not begin in the calling greenlet.
+    """
     loop = _eager_loop()
     if loop is None:
         return function()
@@ -43,6 +46,7 @@ def call_application(function: Callable[[], R]) -> R:
 
 
 def _eager_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the running event loop if it has the eager task factory, or else None."""
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:  # this thread has no event loop

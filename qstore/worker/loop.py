@@ -3,6 +3,9 @@
 Each queue has a `QueueState`. Several threads or tasks run `handle_messages` for each dispatcher, and each service in
 `background` has one thread or task. The thread or task that has started the loop calls `supervise`. It never waits for
 the store, so the loop ends in time whatever the server does.
+
+A child process of `qstore work --processes` is *replaceable*. It *retires* after a timeout, or when it has used its
+quota of messages: it claims no more, finishes its handlers, and its parent starts another process.
 """
 
 from __future__ import annotations
@@ -90,14 +93,17 @@ class WorkerLoop:
         if self._failover.servers:
             self.services["failover"] = self._failover
         self._error: BaseException | None = None
+        """The first error that has stopped the loop. `result` raises it."""
         self._supervised_at = time.monotonic()
         shortest_lease = min(settings.visibility for settings in all_settings)
         self._longest_stall = max(shortest_lease * 2 / 3, SHORTEST_LOSS)
         """A longer stall lets leases expire, because a lease is renewed after a third of its length."""
         self._next_warning_at = 0.0
-        self._in_turn = cycle(self.queues)
+        """The earliest time for the next warning of a stall that has not let leases expire yet."""
+        self._queues_in_turn = cycle(self.queues)
         self._process = all_settings[0].process
         self._quota = all_settings[0].quota
+        """The messages that are left of `--max-messages`."""
         self._has_ended = False
         self._process.start()
 
@@ -131,6 +137,7 @@ class WorkerLoop:
             queue.consumer.ask_handlers_to_stop()
 
     def _stop_claiming(self, grace: float | None) -> None:
+        """Stop the claims of all queues, and begin their grace periods. With None, each queue has its own `grace`."""
         for queue in self.queues:
             seconds = queue.settings.grace if grace is None else grace
             queue.consumer.stop(time.monotonic() + seconds)
@@ -139,7 +146,7 @@ class WorkerLoop:
         """Stop because all handlers of a queue hang: with an error, unless the process is replaced."""
         if self._process.is_replaceable:
             self._process.has_timed_out = True
-            self._retire_after_timeout()
+            self._retire_if_timed_out()
         else:
             self._stop_with(error)
 
@@ -170,8 +177,8 @@ class WorkerLoop:
                 if not deliveries:
                     return
                 unstarted = [delivery for delivery in deliveries if delivery.started is None]
-                self._quota.left += len(unstarted)
-                self._retire_after_timeout()
+                self._quota.left += len(unstarted)  # their claim has counted them, but they were not handled
+                self._retire_if_timed_out()
                 if self._quota.is_used:
                     self._retire("quota")
             except Exception as error:  # noqa: BLE001  it is logged, or raised by the thread that started the loop
@@ -191,14 +198,14 @@ class WorkerLoop:
         if stalled > SHORTEST_STALL:
             self._warn_of_stall(stalled)
         # Before a stop, one queue at a time is often enough. So idle queues cost nothing here.
-        queues = self.queues if self.is_stopped else [next(self._in_turn)]
+        queues = self.queues if self.is_stopped else [next(self._queues_in_turn)]
         for queue in queues:
             self._failover.end_silent_calls(queue)
             # A handler that has lost its lease has a timeout too.
             if any(now >= delivery.ends_at for delivery in tuple(queue.consumer.abandoned)):
                 self._process.has_timed_out = True
         if self._process.is_replaceable:
-            self._retire_after_timeout()
+            self._retire_if_timed_out()
             self._process.beat(0 if self._has_ended else self._longest_timeout())
 
     def _warn_of_stall(self, seconds: float) -> None:
@@ -215,7 +222,8 @@ class WorkerLoop:
             log(logging.WARNING, text, self._runtime.stalled, seconds)
             self._next_warning_at = now + self._longest_stall
 
-    def _retire_after_timeout(self) -> None:
+    def _retire_if_timed_out(self) -> None:
+        """Have a replaceable process replaced once a handler has timed out, because its thread can still run."""
         if self._process.is_replaceable and self._process.has_timed_out:
             self._retire("timeout")
 
@@ -231,7 +239,7 @@ class WorkerLoop:
         return max((delivery.policy.timeout for delivery in leased), default=0)
 
     def _on_error(self, queue: QueueState, error: Exception) -> None:
-        """Stop the worker, or only log the error, as `Mode` describes."""
+        """Stop the worker with an error during a drain, or before the first claim of `run`. Otherwise, only log it."""
         is_starting = self._mode == "run" and not queue.claiming.has_claimed
         if self._mode == "drain" or is_starting:
             self._stop_with(error)

@@ -43,7 +43,7 @@ class RetryPolicy:
     atomic: bool = True
 
     def replaced(self, options: MessageOptions) -> RetryPolicy:
-        """Check the options of a message, and return these rules with the options applied."""
+        """Check the options of a message, and return this policy with the options applied."""
         checked = check_options(options)
         if not checked:
             return self

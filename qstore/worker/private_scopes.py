@@ -2,6 +2,10 @@
 
 Several of them can have the same scope at once: a Flask context that `lifespan` has opened, or the id of the request
 that has sent their calls. So the key of a session in the registry also names the attempt or the call of the hook.
+
+A *registry* is the `ScopedRegistry` of a scoped session: it maps a *scope*, the result of its `scopefunc`, to a
+session. A *hook* is a function of the application that the worker calls, such as `on_event`. If the worker's `lifespan`
+has a session, one attempt or hook at a time can *borrow* it.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ IS_FREE = "qstore_is_free"
 """A key of `Session.info`: this is the session of the lifespan, and no attempt or hook has borrowed it."""
 
 HAS_FLUSHED = "qstore_has_flushed"
-"""A key of `Session.info`, for the present transaction of the lifespan's session."""
+"""A key of `Session.info`, for the current transaction of the lifespan's session."""
 
 
 class PrivateScopes:
@@ -34,7 +38,9 @@ class PrivateScopes:
 
     def __init__(self) -> None:
         self._thread: int | None = threading.get_ident()
+        """The thread of the attempt or hook. None after `close`, when no further scope gets a private key."""
         self._task = _current_task()
+        """The asyncio task of the attempt or hook, if it has one."""
         self._keys: dict[tuple[Any, object], object] = {}
         """For each registry and scope, the key of a session that ends with this object."""
         self._foreign: set[tuple[Any, object]] = set()
@@ -69,7 +75,10 @@ class PrivateScopes:
 
     @contextmanager
     def around_hook(self) -> Iterator[None]:
-        """Let a hook use these scopes. Like the session of a task, their sessions commit unless the hook fails."""
+        """Let a hook use these scopes. Like the session of a task, their sessions commit unless the hook fails.
+
+        Afterwards, only the keys that still have a session are kept, for the next call of a periodic function.
+        """
         token = current_scopes.set(self)
         try:
             yield
@@ -100,6 +109,7 @@ class PrivateScopes:
                 session.close()
 
     def _give_back(self) -> None:
+        """Roll back each borrowed session of the lifespan, and let the next attempt or hook borrow it."""
         while self._borrowed:
             (registry, scope), session = self._borrowed.popitem()
             if _session(registry, scope) is session:  # otherwise, `remove()` has ended it
@@ -108,7 +118,10 @@ class PrivateScopes:
                 session.info[IS_FREE] = True
 
     def _close_children(self) -> None:
-        """Close the sessions of finished asyncio tasks. A commit would repeat changes that the hook has merged."""
+        """Close the sessions of the finished asyncio tasks that a hook has started, where each task is its own scope.
+
+        They are not committed, because that would repeat changes that the hook has merged into its own session.
+        """
         for registry, child in list(self._foreign):
             if not (isinstance(child, asyncio.Task) and child.done()):
                 continue
@@ -118,6 +131,7 @@ class PrivateScopes:
                 session.close()
 
     def _end_transactions(self, *, commit: bool) -> None:
+        """Commit or roll back the sessions that a hook has used."""
         self._close_children()  # first, because a commit can need their locks
         for (registry, _), key in list(self._keys.items()):
             session = _session(registry, key)
@@ -175,6 +189,10 @@ def commit_without_expiry(session: Session) -> None:
 
 
 def _end_transaction(session: Session, *, commit: bool) -> None:
+    """Commit or roll back a session, through its zope transaction manager if it has one.
+
+    A session whose flush has failed is always rolled back.
+    """
     if not session.in_transaction():
         return
     commits = commit and session.is_active
@@ -192,7 +210,10 @@ def _end_transaction(session: Session, *, commit: bool) -> None:
 
 
 def _roll_back(session: Session) -> None:
-    """Roll back. Unchanged objects of the lifespan keep their values, because async code cannot load them again."""
+    """Roll back a session. If it is the lifespan's session and has no changes, its objects keep their values.
+
+    A rollback expires all objects, and async code cannot load them again. So they leave the session meanwhile.
+    """
     if not session.in_transaction():
         return
     has_changes = session.info.get(HAS_FLUSHED, True) or session.new or session.dirty or session.deleted
@@ -205,15 +226,18 @@ def _roll_back(session: Session) -> None:
 
 
 def _note_flush(session: Session, _context: object) -> None:
+    """Note that the transaction of the lifespan's session has changes, so that `_roll_back` expires its objects."""
     session.info[HAS_FLUSHED] = True
 
 
 def _forget_flush(session: Session, ended: SessionTransaction) -> None:
+    """Reset `HAS_FLUSHED` when the outermost transaction of the lifespan's session ends."""
     if ended.parent is None:
         session.info[HAS_FLUSHED] = False
 
 
 def _key(registry: Any, scopefunc: Callable[[], object]) -> object:
+    """Replaces the `scopefunc` of a registry: return the key of the scope for the running attempt or hook, if any."""
     scopes = current_scopes.get()
     if scopes is None:
         return scopefunc()
@@ -221,6 +245,7 @@ def _key(registry: Any, scopefunc: Callable[[], object]) -> object:
 
 
 def _session(registry: Any, key: object) -> Session | None:
+    """Return the sync session that a registry has under a key, without creating one."""
     found: Session | None = registry.registry.get(key)
     return getattr(found, "sync_session", found)
 

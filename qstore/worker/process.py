@@ -76,6 +76,7 @@ class _SignalState:
     previous: dict[int, Any] = field(default_factory=dict)
     """The signal handlers from before the first worker."""
     has_signal: bool = False
+    """Whether a signal has arrived since the handlers were installed."""
     ignores_further_signals: bool = False
 
 
@@ -97,13 +98,15 @@ def stop_on_signals(stop: Callable[[], object], *, repeat: bool = False) -> Iter
     process = _processes.setdefault(os.getpid(), _SignalState())
     listener = _Listener(stop)
     process.listeners.append(listener)
-    if process.listeners == [listener]:
-        _take_over(process)
+    is_first_listener = process.listeners == [listener]
+    if is_first_listener:
+        _install_handlers(process)
     try:
         yield
     finally:
-        if process.listeners == [listener] and not process.ignores_further_signals:
-            _give_back(process)
+        is_last_listener = process.listeners == [listener]
+        if is_last_listener and not process.ignores_further_signals:
+            _restore_handlers(process)
         process.listeners.remove(listener)
         others_are_stopping = any(other.received for other in process.listeners)
         if listener.received and not others_are_stopping:
@@ -125,7 +128,7 @@ def ignore_further_signals() -> None:
     _processes.setdefault(os.getpid(), _SignalState()).ignores_further_signals = True
 
 
-def _take_over(process: _SignalState) -> None:
+def _install_handlers(process: _SignalState) -> None:
     """Install the worker's signal handler, and remember the previous handlers."""
     process.has_signal = False
     for number in SIGNALS:
@@ -135,7 +138,7 @@ def _take_over(process: _SignalState) -> None:
             process.previous[number] = signal.SIG_DFL if handler is None else handler
 
 
-def _give_back(process: _SignalState) -> None:
+def _restore_handlers(process: _SignalState) -> None:
     """Restore the signal handlers, except those that the application has replaced in the meantime."""
     for number, handler in process.previous.items():
         current = signal.getsignal(number)
@@ -145,6 +148,10 @@ def _give_back(process: _SignalState) -> None:
 
 
 def _handle(number: int, frame: FrameType | None) -> None:
+    """The handler of SIGTERM and SIGINT: stop each worker of the process, and let a second signal end the process.
+
+    If no worker runs in this process, the signal has the effect that it would have without qstore.
+    """
     process = _processes.get(os.getpid())
     if process is None:  # a process that a handler has forked: the signal ends it, as without the worker
         signal.signal(number, signal.SIG_DFL)

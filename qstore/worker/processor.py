@@ -1,4 +1,9 @@
-"""Takes a delivery from its start to its outcome. `stages.py` has one run of its handler."""
+"""Takes a delivery from its start to its outcome. `stages.py` has one run of its handler.
+
+To *settle* an attempt is to store its outcome, such as a nack or a dead letter, and to report it. A *rerun* calls the
+handler again within the same attempt, as after a conflict between transactions. A *placeholder* is a message that
+blocks the group of a cancelled call until its handler has ended.
+"""
 
 from __future__ import annotations
 
@@ -109,7 +114,11 @@ class MessageProcessor:
             self._runtime.pause(PAUSES[0])
 
     def handle(self, deliveries: list[Delivery]) -> None:
-        """Run the handler for some messages. Ack each message, try it again later, or make it a dead letter."""
+        """Run the handler for some messages. Ack each message, try it again later, or make it a dead letter.
+
+        Each message gets a copy of the context variables. The unstarted rest of the batch goes back to the queue if
+        another thread has begun a later batch, and both would only compete for SQLite's write lock.
+        """
         batch_began = time.monotonic()
         for index, delivery in enumerate(deliveries):
             began = time.monotonic()
@@ -170,7 +179,10 @@ class MessageProcessor:
             consumer.note_released(delivery)
 
     def _review_earlier_attempts(self, delivery: Delivery) -> bool:
-        """Count the earlier attempts, and settle the last one if it has crashed. Returns whether to start another."""
+        """Count the earlier attempts, and settle the last one if it has crashed. Returns whether to start another.
+
+        A crashed attempt could not report its failure, so the worker that gets the message next does that.
+        """
         message = delivery.message
         if message.attempt <= 1 and not message.previous_lease_expired:
             return True
@@ -223,7 +235,10 @@ class MessageProcessor:
             self._settling.lose(delivery)
 
     def _back_off(self, delivery: Delivery, seconds: float) -> None:
-        """Wait after a conflict. If a renewal of the lease can have caused the conflict, end the renewals first."""
+        """Wait after a conflict. If a renewal of the lease can have caused the conflict, end the renewals first.
+
+        With snapshot isolation, a renewal during the handler's transaction makes its ack fail.
+        """
         was_renewed = delivery.duration > delivery.renewal_interval
         can_conflict = self._settings.session is not None and backend_of(self._consumer.queue.engine).has_row_locks
         if was_renewed and can_conflict:
@@ -244,7 +259,10 @@ class MessageProcessor:
         return None
 
     def _repeat_or_fail(self, delivery: Delivery, error: BaseException, *, repeats_conflict: bool) -> Rerun | None:
-        """After an error, prepare a rerun and return its reason. Otherwise, end the attempt."""
+        """After an error, prepare a rerun and return its reason. Otherwise, end the attempt.
+
+        `repeats_conflict`: whether the attempt has a rerun left for a conflict with another transaction.
+        """
         may_repeat_conflict = repeats_conflict and time.monotonic() < delivery.ends_at
         if delivery.has_committed:  # an uncounted rerun could commit the same changes again and again
             rerun = None
@@ -269,15 +287,16 @@ class MessageProcessor:
         if not delivery.decide():
             return
         if is_worker_cancelled() and is_failure(error):  # a cancelled driver can raise any error
-            self._end(delivery, GraceOver("its handler was cancelled together with the worker"))
+            self._settle_error(delivery, GraceOver("its handler was cancelled together with the worker"))
         elif not isinstance(error, LeaseLost):
-            self._end(delivery, error)
+            self._settle_error(delivery, error)
         elif self.leases.is_still_leased(delivery):  # the rollback has undone what made the ack fail
-            self._end(delivery, QstoreError(ACKED_BY_ITSELF))
+            self._settle_error(delivery, QstoreError(ACKED_BY_ITSELF))
         else:
             self._settling.lose(delivery)
 
-    def _end(self, delivery: Delivery, error: BaseException) -> None:
+    def _settle_error(self, delivery: Delivery, error: BaseException) -> None:
+        """Let the job choose the outcome for an error, such as a retry or a dead letter, and store that outcome."""
         self._settling.settle(self._consumer.queue, delivery, delivery.job.outcome(delivery, error))
 
     def _succeed(self, delivery: Delivery) -> None:

@@ -57,7 +57,7 @@ def _frames_of(runner: Runner | None) -> list[FrameType]:
     if runner is None:
         return []
     if isinstance(runner, int):
-        return _up_to(sys._current_frames().get(runner))
+        return _with_callers(sys._current_frames().get(runner))
     task = runner()
     if task is None:
         return []
@@ -65,10 +65,16 @@ def _frames_of(runner: Runner | None) -> list[FrameType]:
 
 
 def as_traceback(stack: Sequence[Position]) -> TracebackType | None:
-    """Return a traceback of new frames without variables, which logging and error trackers treat like any other."""
+    """Return a traceback of new frames without variables, which logging and error trackers treat like any other.
+
+    Python cannot create a frame directly. So each frame is that of a generator that never starts, and whose code has
+    the file, function and line of the position.
+    """
     traceback = None
     for module, file, function, line in reversed(stack):
-        code = _empty.__code__.replace(co_filename=file, co_name=function, co_qualname=function, co_firstlineno=line)
+        code = _empty_generator.__code__.replace(
+            co_filename=file, co_name=function, co_qualname=function, co_firstlineno=line
+        )
         generator = FunctionType(code, {"__name__": module, _IS_COPY: True})()
         traceback = TracebackType(traceback, generator.gi_frame, -1, line)
     return traceback
@@ -79,11 +85,11 @@ def was_raised(error: BaseException) -> bool:
     return error.__traceback__ is not None and _IS_COPY not in error.__traceback__.tb_frame.f_globals
 
 
-def _empty() -> Iterator[None]:
+def _empty_generator() -> Iterator[None]:
     yield  # unlike the frame of a function, that of a generator does not refer to its caller
 
 
-def _up_to(innermost: FrameType | None) -> list[FrameType]:
+def _with_callers(innermost: FrameType | None) -> list[FrameType]:
     """Return a frame and its callers, outermost first."""
     if innermost is None:
         return []
@@ -92,9 +98,12 @@ def _up_to(innermost: FrameType | None) -> list[FrameType]:
 
 
 def _awaited_by(coroutine: Any) -> Iterator[FrameType]:
-    """Yield the frames of a chain of suspended coroutines, and of the sync code that they run in greenlets."""
+    """Yield the frames of a chain of suspended coroutines, and of the sync code that they run in greenlets.
+
+    The local variable `context` of SQLAlchemy's `greenlet_spawn` is the greenlet.
+    """
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:
         yield frame
         if frame.f_code is greenlet_spawn.__code__:
-            yield from _up_to(getattr(frame.f_locals.get("context"), "gr_frame", None))
+            yield from _with_callers(getattr(frame.f_locals.get("context"), "gr_frame", None))
         coroutine = coroutine.cr_await

@@ -2,6 +2,9 @@
 
 One free thread at a time claims for all free threads. With one queue, the claim itself waits for a message. With
 several, one statement first finds the queues that have messages, and the watcher of the database reports a new one.
+
+A *batch* is the list of messages that one thread handles in a row. A *poison message* is one whose leases keep
+expiring. It runs alone: see `isolation.py`.
 """
 
 from __future__ import annotations
@@ -27,12 +30,13 @@ class Dispatcher:
         self.concurrency = concurrency
         self.on_error = queues[0].on_error
         self._queues = queues
-        self._only = queues[0] if len(queues) == 1 else None
+        self._only_queue = queues[0] if len(queues) == 1 else None
         """The queue, if there is only one."""
         self._runtime = runtime
         self._drain = drain
         drain.dispatchers.append(self)
         self._lock = runtime.new_lock()
+        """Held by the one free thread that takes a batch or claims. The other free threads wait for it."""
         self._wakeup = runtime.new_wakeup()
         self._assigned: deque[tuple[QueueState, Batch]] = deque()
         """Claimed messages. A free thread is waiting for each entry."""
@@ -57,15 +61,19 @@ class Dispatcher:
                 queue.processor.handle(batch)
         finally:
             queue.claiming.batches.remove(batch)
-            if self._only is None or queue.isolation.expects_poison:  # otherwise, no thread waits for this one
+            if self._only_queue is None or queue.isolation.expects_poison:  # otherwise, no thread waits for this one
                 self._wakeup.set()
         return batch
 
     def _next(self) -> tuple[QueueState, Batch] | None:
-        """Take the next batch for the calling thread. If none is assigned, claim for all free threads."""
+        """Take the next batch for the calling thread. If none is assigned, claim for all free threads.
+
+        Returns None when the worker stops or has drained its queues. With a single queue, `serial_writes` first holds
+        the thread back if the handlers would only compete for SQLite's write lock.
+        """
         with self._lock:
-            if self._only is not None:
-                self._only.processor.serial_writes.wait()
+            if self._only_queue is not None:
+                self._only_queue.processor.serial_writes.wait()
             while not self._assigned:
                 poison = self._take_poison()
                 if poison is not None:
@@ -79,15 +87,15 @@ class Dispatcher:
                 else:
                     self._wakeup.wait(PAUSED_INTERVAL)
             queue, batch = self._assigned.popleft()
-            if self._only is not None:
+            if self._only_queue is not None:
                 queue.processor.serial_writes.begin(batch)
         limit_prefetch(batch)
         return queue, batch
 
     def _expects_messages(self) -> bool:
         """Whether to claim now. During a drain of a single queue, `Drain.advance` makes all claims."""
-        if self._only is not None:
-            return not self._drain.is_on and self._only.claiming.can_claim
+        if self._only_queue is not None:
+            return not self._drain.is_on and self._only_queue.claiming.can_claim
         return any(queue.claiming.can_claim for queue in self._queues)
 
     def _take_poison(self) -> tuple[QueueState, Batch] | None:
@@ -101,6 +109,7 @@ class Dispatcher:
         return None
 
     def _count_free(self) -> int:
+        """Return the number of threads that have no batch."""
         return self.concurrency - sum(len(queue.claiming.batches) for queue in self._queues)
 
     def _claim(self, in_each_queue: bool = False) -> bool:
@@ -108,10 +117,10 @@ class Dispatcher:
 
         `in_each_queue`: also try the queues that count as empty.
         """
-        if self._only is not None:
-            if not self._only.claiming.can_claim:
+        if self._only_queue is not None:
+            if not self._only_queue.claiming.can_claim:
                 return False
-            return self._claim_in(self._only, self._count_free, waits=not self._drain.is_on)
+            return self._claim_in(self._only_queue, self._count_free, waits=not self._drain.is_on)
         if in_each_queue:
             for queue in self._queues:
                 queue.claiming.make_due()
@@ -126,15 +135,18 @@ class Dispatcher:
         for position, queue in enumerate(due):
             if self.is_stopped:
                 return False
-            equals = [other for other in due[position:] if other.settings.priority == queue.settings.priority]
-            share = max(1, free // len(equals))
+            same_priority = [other for other in due[position:] if other.settings.priority == queue.settings.priority]
+            share = max(1, free // len(same_priority))
             has_found = self._claim_share(queue, min(share, queue.claiming.spare_threads))
             if has_found:
                 return True
         return False
 
     def _claim_in(self, queue: QueueState, count_free: Callable[[], int], *, waits: bool) -> bool:
-        """Claim in one queue, and assign the batches to the free threads. Returns whether there was a message."""
+        """Claim in one queue, and assign the batches to the free threads. Returns whether there was a message.
+
+        `count_free` returns the number of threads to claim for. `waits`: wait for a message if the queue is empty.
+        """
         try:
             batches = queue.claiming.claim(count_free, waits=waits)
         except Exception as error:  # noqa: BLE001  `fail` reports it
@@ -159,6 +171,7 @@ class Dispatcher:
         return has_found
 
     def _watch(self, queue: QueueState) -> None:
+        """Let the database's watcher wake this dispatcher when an empty queue may have a message again."""
         try:  # the watch lasts beyond `due_at`, when the next claim replaces it
             queue.consumer.watch(2 * IDLE_WAIT, partial(self._wake, queue), backs_off=queue in self._found_empty)
         except Exception as error:  # noqa: BLE001  `fail` reports it
@@ -166,26 +179,31 @@ class Dispatcher:
         self._found_empty.add(queue)
 
     def _wake(self, queue: QueueState) -> None:
+        """Note that a queue may have a message, and end the wait of the claiming thread."""
         queue.claiming.make_due()
         self._wakeup.set()
 
     def _poll(self, queues: Sequence[QueueState]) -> None:
-        """Find out which queues have messages. The watcher would be too late for a call that was sent just now."""
+        """Find out which queues have messages. The watcher would be too late for a call that was sent just now.
+
+        One statement asks for all queues. If it fails, each queue is polled alone, so that only the faulty queue backs
+        off.
+        """
         if not queues or self.is_stopped:
             return
         repositories = [queue.consumer.dedicated_queue.repository for queue in queues]
         try:
-            seconds = self._runtime.call(seconds_until_messages, repositories)
+            delays = self._runtime.call(seconds_until_messages, repositories)
         except Exception as error:  # noqa: BLE001  `fail` reports it
             if len(queues) == 1:
                 queues[0].fail(error)
                 return
-            seconds = None
-        if seconds is None:
+            delays = None
+        if delays is None:
             for queue in queues:  # find the queue that fails, such as one without its table
                 self._poll([queue])
             return
-        for queue, due_in in zip(queues, seconds, strict=True):
+        for queue, due_in in zip(queues, delays, strict=True):
             if due_in <= 0:
                 queue.claiming.make_due()
 
@@ -202,7 +220,7 @@ class Dispatcher:
         )
 
     def wake_parked(self) -> bool:
-        """For a drain: make more messages due. Returns whether there can be some."""
+        """For a drain: wake the parked calls that need not wait any longer. Returns whether there can be some."""
         has_woken = False
         for queue in self._queues:
             engine = queue.consumer.dedicated_queue.engine
@@ -211,13 +229,15 @@ class Dispatcher:
 
     @property
     def progress_at(self) -> float:
-        """For the health check: when the claims and acks have last made progress.
+        """For the health check: the time since which the claims or some ack have made no progress.
 
-        A starved queue makes no claims, so the database's answer for any queue counts for all that do not fail.
+        This is the oldest of: the database's latest answer, the end of each handler whose outcome is not stored yet,
+        and the first error of each queue whose claims fail. An answer for any queue counts for all, because a queue of
+        low priority can go without claims for long.
         """
         times = [max(queue.answered_at for queue in self._queues)]
         times += [delivery.decided_at for queue in self._queues for delivery in queue.consumer.unlocked]
-        if self._only is None:
+        if self._only_queue is None:
             times += [queue.claiming.failing_since for queue in self._queues]
         return min(times)
 

@@ -40,7 +40,7 @@ class Drained(Protocol):
         """Return how busy the dispatcher is."""
 
     def wake_parked(self) -> bool:
-        """Make more messages due. Returns whether there can be some."""
+        """Wake the parked calls that need not wait any longer. Returns whether there can be some."""
 
 
 class Drain:
@@ -50,31 +50,33 @@ class Drain:
         self._runtime = runtime
         self.is_on = is_on
         self.dispatchers: list[Drained] = []
-        self._latest = object()
-        """A token that is replaced whenever a claim finds messages."""
+        self._last_find = object()
+        """A token for the last claim that has found messages. Each such claim replaces it with a new object."""
         self._empty_after: dict[Drained, object] = {}
-        """The value of `_latest` at which each dispatcher has found nothing while no handler was running."""
+        """The value of `_last_find` when each dispatcher last found nothing while no handler was running."""
         self._found_nothing: set[Drained] = set()
+        """The dispatchers whose latest claim has found no message."""
         self._waking = threading.Lock()
         """Held during `wake_parked`. Two polls at once could both skip a call, because the other has locked it."""
 
     @property
     def has_ended(self) -> bool:
         """Whether each queue was empty after the last handler had ended. A handler can send to any of them."""
-        latest = self._latest
-        return self.is_on and all(self._empty_after.get(dispatcher) is latest for dispatcher in self.dispatchers)
+        last_find = self._last_find
+        return self.is_on and all(self._empty_after.get(dispatcher) is last_find for dispatcher in self.dispatchers)
 
     def note_claim(self) -> None:
         """Note that a claim has found messages, so that each queue must be found empty again."""
-        self._latest = object()
+        self._last_find = object()
 
     def advance(self, dispatcher: Drained, claim: Callable[[bool], bool]) -> None:
-        """Claim messages. If there are none, wait until a handler can have made some available.
+        """Take one step of a drain: claim, and if that finds nothing, wait or note that the dispatcher is done.
 
-        `claim` gets whether this can be the last claim, and returns whether it has found a message.
+        The dispatcher is done only if its claim was made while the whole worker was idle, because a running handler can
+        send more messages. `claim` gets whether that is so, and returns whether it has found a message.
         """
-        latest = self._latest
-        if self._empty_after.get(dispatcher) is latest:  # the other dispatchers have yet to claim
+        last_find = self._last_find
+        if self._empty_after.get(dispatcher) is last_find:  # the other dispatchers have yet to claim
             self._runtime.pause(POLL_INTERVAL)
             return
         load = dispatcher.load()
@@ -90,7 +92,7 @@ class Drain:
             return
         has_claim_failed = dispatcher.failed_at >= began
         if not has_claim_failed and _is_unchanged(dispatcher, load):
-            self._wake_or_end(dispatcher, latest)
+            self._wake_or_end(dispatcher, last_find)
 
     def _is_idle(self, dispatcher: Drained) -> bool:
         """Whether no dispatcher has a message, and all queues of this dispatcher can claim.
@@ -115,15 +117,18 @@ class Drain:
                 return
             self._runtime.pause(POLL_INTERVAL)
 
-    def _wake_or_end(self, dispatcher: Drained, latest: object) -> None:
-        """Wake parked messages. If there are none, note that the dispatcher has drained its queues."""
+    def _wake_or_end(self, dispatcher: Drained, last_find: object) -> None:
+        """Wake the parked calls that can go on. If there are none, note that the dispatcher has drained its queues.
+
+        `last_find` is the token from before the empty claim. If another claim has replaced it, the note has no effect.
+        """
         while not self._waking.acquire(blocking=False):
             self._runtime.pause(POLL_INTERVAL)
         try:
             if dispatcher.wake_parked():
                 self.note_claim()
             else:
-                self._empty_after[dispatcher] = latest
+                self._empty_after[dispatcher] = last_find
         finally:
             self._waking.release()
 

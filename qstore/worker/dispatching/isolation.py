@@ -27,7 +27,7 @@ class Isolation:
         runtime: Runtime,
         consumer: Consumer,
         processor: MessageProcessor,
-        earlier: Isolation | None,
+        of_other_queue: Isolation | None,
         *,
         is_draining: bool,
     ) -> None:
@@ -35,11 +35,12 @@ class Isolation:
         self._consumer = consumer
         self._processor = processor
         self._is_draining = is_draining
-        self.turn: threading.Lock = threading.Lock() if earlier is None else earlier.turn
-        """Held while a poison message of any queue runs."""
+        self.poison_lock: threading.Lock = threading.Lock() if of_other_queue is None else of_other_queue.poison_lock
+        """Held while a poison message of any queue runs. All queues of a worker share it."""
         self.poison: Delivery | None = None
         """The poison message, from its claim until its handler has ended."""
         self._has_thread = False
+        """Whether a thread has taken `poison`."""
         self.expects_poison = False
         """Whether to claim only one message, because the last claim had a poison message, and so may the next."""
 
@@ -72,11 +73,11 @@ class Isolation:
         try:
             if self._consumer.is_stopped:
                 self._give_back(poison)
-            elif self.turn.acquire(blocking=False):
+            elif self.poison_lock.acquire(blocking=False):
                 try:
                     self._processor.handle([poison])
                 finally:
-                    self.turn.release()
+                    self.poison_lock.release()
             else:
                 self._give_back(poison)
         finally:
@@ -90,7 +91,7 @@ class Isolation:
             consumer.give_back(consumer.queue, poison, delay)
         consumer.note_released(poison)
         if self._is_draining:
-            while self.turn.locked() and not consumer.is_stopped:
+            while self.poison_lock.locked() and not consumer.is_stopped:
                 self._runtime.pause(POLL_INTERVAL)
 
 
@@ -102,7 +103,8 @@ def _is_poison(delivery: Delivery) -> bool:
     attempt = delivery.message.attempt
     max_attempts = delivery.policy.max_attempts or math.inf
     threshold = min(POISON_ATTEMPT, max_attempts)
-    may_run = attempt <= max_attempts or not delivery.policy.atomic  # `recount_once` can lower the attempt
+    # A task with steps is not atomic. `recount_once` can lower its attempt, so that it runs after all.
+    may_run = attempt <= max_attempts or not delivery.policy.atomic
     if attempt < threshold or not may_run:
         return False
     with suppress(Exception):  # the handler's thread tries again, and reports the error

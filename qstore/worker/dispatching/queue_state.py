@@ -42,6 +42,7 @@ class QueueState:
         *,
         is_only: bool,
     ) -> None:
+        """`earlier`: the worker's queues that were set up before. `is_only`: the worker has no other queue."""
         self.settings = settings
         self.on_error: Callable[[Exception], None] = partial(on_error, self)
         queue = Queue(settings.queue, runtime)
@@ -59,6 +60,7 @@ class QueueState:
             settings, runtime, self.consumer, write_lock, self.report, self.history, self.on_error
         )
         self.warnings = settings.handler.begin_run(self.consumer.end_wait, self.consumer.has_backlog)
+        """The handler's warnings, which the loop logs once at its start."""
         self.isolation: Isolation = Isolation(
             runtime, self.consumer, self.processor, earlier[0].isolation if earlier else None, is_draining=drain.is_on
         )
@@ -97,7 +99,10 @@ class QueueState:
             self.on_error(error)
 
     def overrun(self, seconds: float) -> str | None:
-        """Return the text for an error if all abandoned handlers are some seconds beyond their timeouts."""
+        """Return an error message if all abandoned handlers still run `seconds` after their timeouts, or else None.
+
+        A handler is abandoned if the worker has taken its message away, but its thread or task has not ended.
+        """
         abandoned = tuple(self.consumer.abandoned)
         # A handler that has lost its lease is also abandoned, but may end soon.
         if not abandoned or any(time.monotonic() < delivery.ends_at + seconds for delivery in abandoned):
@@ -110,7 +115,10 @@ class QueueState:
 
 
 def _with_dedicated_pools(queue: Queue, earlier: Sequence[QueueState]) -> tuple[Queue, Queue]:
-    """Return the queue on the pool for claims and renewals, and on the heartbeat's pool. An engine has one of each."""
+    """Return two copies of a queue: on the pool for claims and renewals, and on the pool of the heartbeat.
+
+    The queues of one engine share these two pools.
+    """
     for other in earlier:
         if other.engine is queue.engine:
             dedicated_queue = queue.with_dedicated_pool(other.consumer.dedicated_queue)
