@@ -34,14 +34,14 @@ class LockTimeout:
 
     def __init__(self, subject: str, lock: str) -> None:
         self._warning = f"{subject} has waited for %.0f seconds, because an open transaction has locked {lock}"
-        self._waits_from = -math.inf
+        self._no_wait_until = -math.inf
         self._mutex = threading.Lock()
         self._held_back: OrderedDict[str, tuple[float, float]] = OrderedDict()
         """The times of the first and the latest try by name, in the order of the latest."""
 
     def seconds(self) -> float:
         """Return how long the next try may wait."""
-        return WAIT if time.monotonic() >= self._waits_from else 0
+        return WAIT if time.monotonic() >= self._no_wait_until else 0
 
     def note_free(self, name: str) -> None:
         """Note that a try has got its lock."""
@@ -49,18 +49,23 @@ class LockTimeout:
             self._held_back.pop(name, None)
 
     def note_locked(self, name: str, *, waited: float) -> None:
-        """Note that a try has not got its lock. Logs one warning when that has gone on for long."""
+        """Note that a try has not got its lock. Logs one warning when that has gone on for long.
+
+        `waited`: the seconds for which the try has waited. After a wait in vain, no try waits for `NO_WAIT_FOR`.
+        """
         with self._mutex:
             now = time.monotonic()
             if waited:
-                self._waits_from = now + NO_WAIT_FOR
+                self._no_wait_until = now + NO_WAIT_FOR
             first, latest = self._held_back.pop(name, (now, now))
             self._held_back[name] = first, now
             self._forget_tries_before(now - FORGET_AFTER)
-        if latest < first + WARN_AFTER <= now:
+        has_just_become_long = latest < first + WARN_AFTER <= now
+        if has_just_become_long:
             log(logging.WARNING, self._warning, name, now - first)
 
     def _forget_tries_before(self, time: float) -> None:
+        """Forget the names whose latest try was before this time. The caller has just added a newer one."""
         while True:
             _, latest = next(iter(self._held_back.values()))
             if latest >= time:

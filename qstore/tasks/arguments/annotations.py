@@ -62,7 +62,10 @@ def maker_of(function: Any) -> str:
 
 
 def underlying(annotation: Any, *, or_none: bool) -> Any:
-    """Return the class behind `NewType`, type aliases, `Annotated` and type arguments. `or_none`: also `| None`."""
+    """Return the class behind `NewType`, type aliases, `Annotated` and type arguments.
+
+    `or_none`: also return `X` for `X | None`.
+    """
     origin = get_origin(annotation)
     arguments = get_args(annotation)
     if origin is Annotated:
@@ -81,7 +84,7 @@ def underlying(annotation: Any, *, or_none: bool) -> Any:
 
 def unpacked(annotation: Any) -> list[Parameter] | None:
     """Return the parameters that `**kwargs: Unpack[…]` stands for. None for another annotation."""
-    if _form(annotation) != "Unpack":
+    if _special_form_name(annotation) != "Unpack":
         return None
     [fields] = get_args(annotation)
     fields = get_origin(fields) or fields
@@ -91,7 +94,7 @@ def unpacked(annotation: Any) -> list[Parameter] | None:
     for name, hint in get_type_hints(fields, include_extras=True).items():
         kind = hint
         is_required = name in fields.__required_keys__  # it misses the qualifiers in quoted annotations
-        while (form := _form(kind)) in ("Required", "NotRequired", "ReadOnly"):
+        while (form := _special_form_name(kind)) in ("Required", "NotRequired", "ReadOnly"):
             if form != "ReadOnly":
                 is_required = form == "Required"
             [kind] = get_args(kind)
@@ -100,13 +103,14 @@ def unpacked(annotation: Any) -> list[Parameter] | None:
     return parameters
 
 
-def _form(annotation: Any) -> str | None:
+def _special_form_name(annotation: Any) -> str | None:
     """Return the name of a special form such as `Unpack`. `typing` and `typing_extensions` can each define it."""
     origin = get_origin(annotation)
     return None if isinstance(origin, type) else getattr(origin, "__name__", None)
 
 
 def _wrappers(function: Any) -> Iterator[Any]:
+    """Yield the wrappers that decorators have put around a function, outermost first, without the function itself."""
     while hasattr(function, "__wrapped__"):
         yield function
         function = function.__wrapped__
@@ -131,7 +135,12 @@ _has_time = re.compile(r"T\d\d:").search
 
 
 def dump_with_types(name: str, value: Any, adapter: TypeAdapter[Any], marks: list[Mark]) -> str:
-    """Convert an argument to JSON, and append its type marks to `marks`. InvalidInput if it would arrive changed."""
+    """Convert an argument to JSON, and append its type marks to `marks`. InvalidInput if it would arrive changed.
+
+    A type mark (see `TYPES_FIELD`) lets the worker restore what JSON and the annotation lose. If the argument does not
+    survive the round trip, each value such as a UUID that would arrive as text gets a mark, and the conversion is tried
+    again. A datetime with a named time zone always gets a mark.
+    """
     try:
         dumped = dump_typed(name, value, adapter)
     except InvalidInput as error:
@@ -139,17 +148,17 @@ def dump_with_types(name: str, value: Any, adapter: TypeAdapter[Any], marks: lis
             arrived = read(adapter.dump_json(value, warnings=False), adapter)
         except (ValueError, TypeError):
             raise error from error.__cause__
-        texts: dict[Path, Any] = {}  # the parts that would arrive as text, and so need a mark
-        for path, part in _parts(value, (name,)):
+        as_json: dict[Path, Any] = {}  # the parts that would arrive as text, and so need a mark
+        for path, part in _leaves(value, (name,)):
             kind = next((kind for kind, cls in TYPES.items() if isinstance(part, cls)), None)
-            if kind is not None and isinstance(_at(arrived, path[1:]), str):
-                texts[path] = json.loads(dump_typed(name, part, _adapter(kind)))
+            if kind is not None and isinstance(_value_at(arrived, path[1:]), str):
+                as_json[path] = json.loads(dump_typed(name, part, _adapter(kind)))
                 marks.append([list(path), kind])
-        if not texts:
+        if not as_json:
             raise
-        dumped = dump_typed(name, _replaced(value, (name,), texts), adapter)
+        dumped = dump_typed(name, _replaced(value, (name,), as_json), adapter)
     if _has_time(dumped):
-        for path, part in _parts(value, (name,)):
+        for path, part in _leaves(value, (name,)):
             if not isinstance(part, datetime):
                 continue
             if isinstance(part.tzinfo, ZoneInfo) and part.tzinfo.key:
@@ -158,12 +167,15 @@ def dump_with_types(name: str, value: Any, adapter: TypeAdapter[Any], marks: lis
 
 
 def restore_types(arguments: dict[str, Any], marks: Any) -> dict[str, Any]:
-    """Apply type marks to decoded arguments. A value that its annotation has already converted is left alone."""
+    """Restore the types and time zones that the marks (see `TYPES_FIELD`) record for decoded arguments.
+
+    A value that its annotation has already converted is left alone.
+    """
     values: dict[Path, Any] = {}
     try:
         for keys, kind in marks:
             path = tuple(keys)
-            part = values.get(path, _at(arguments, path))
+            part = values.get(path, _value_at(arguments, path))
             if kind.startswith(ZONE):
                 if isinstance(part, datetime) and part.tzinfo is not None:
                     values[path] = _in_zone(part, ZoneInfo(kind.removeprefix(ZONE)))
@@ -181,22 +193,23 @@ def _adapter(kind: str) -> TypeAdapter[Any]:
 
 
 def _in_zone(moment: datetime, zone: ZoneInfo) -> datetime:
+    """Return the same instant in a time zone, with the same local time if that has the right offset."""
     same = moment.replace(tzinfo=zone)  # `astimezone` would move a time that the change of the clocks skips
     return same if same.utcoffset() == moment.utcoffset() else moment.astimezone(zone)
 
 
-def _parts(value: Any, path: Path) -> Iterator[tuple[Path, Any]]:
+def _leaves(value: Any, path: Path) -> Iterator[tuple[Path, Any]]:
     """Yield the path and the value of each leaf in nested dicts, lists and tuples."""
     if isinstance(value, dict) or type(value) in (list, tuple):
         items = value.items() if isinstance(value, dict) else enumerate(value)
         for key, part in items:
             if type(key) in (str, int):
-                yield from _parts(part, (*path, key))
+                yield from _leaves(part, (*path, key))
     else:
         yield path, value
 
 
-def _at(value: Any, path: Path) -> Any:
+def _value_at(value: Any, path: Path) -> Any:
     """Return the value at a path, or None."""
     try:
         for key in path:

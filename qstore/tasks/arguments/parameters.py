@@ -1,4 +1,8 @@
-"""The parameters of a task: converts the arguments of a call to JSON, and back."""
+"""The parameters of a task: converts the arguments of a call to JSON, and back.
+
+A *type mark* records a type or time zone of a value that its JSON would lose: see `TYPES_FIELD`. A task's *context* is
+the value of the worker's `around`.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +78,9 @@ class Parameters:
         self._is_async = inspect.iscoroutinefunction(inner)
         self._returns = return_annotation(inner)
         self._decorators = decorators_of(function)
+        """The names of the function's decorators, for the advice in error messages."""
         self.all = parameters_of(function)
+        """All parameters of the function by name, including the one for the session or context."""
         self.takes_context = takes_context
         """Whether the first parameter gets the value of `around`."""
         for parameter in self.all.values():
@@ -84,9 +90,9 @@ class Parameters:
                     text += f". If {maker_of(inner)} is a decorator, let it use functools.wraps"
                 raise InvalidInput("function", text)
         var_keyword = (parameter for parameter in self.all.values() if parameter.kind is parameter.VAR_KEYWORD)
-        self._rest = next(var_keyword, None)
+        self._var_keyword = next(var_keyword, None)
         """The parameter `**kwargs`, if the function has one."""
-        if takes_context and self._first() is None:
+        if takes_context and self._first_positional() is None:
             advice = "Add one, or pass context=False"
             raise InvalidInput("context", f"expected a first parameter for it in {self._name}, found none. {advice}")
         self._adapters: dict[str, TypeAdapter[Any]] = {}
@@ -94,7 +100,7 @@ class Parameters:
         """The parameters whose annotation is one of `_PLAIN_TYPES`, as far as their adapters were built."""
         self.begins_with_session()  # refuses a session of the wrong kind
 
-    def _first(self) -> Parameter | None:
+    def _first_positional(self) -> Parameter | None:
         """Return the first parameter, if it can be passed by position."""
         first = next(iter(self.all.values()), None)
         if first is None or first.kind in (first.KEYWORD_ONLY, first.VAR_KEYWORD):
@@ -106,11 +112,15 @@ class Parameters:
         parameters = list(self.all.values())
         if self.takes_context or self.begins_with_session():
             del parameters[0]
-        return [parameter for parameter in parameters if parameter is not self._rest]
+        return [parameter for parameter in parameters if parameter is not self._var_keyword]
 
     def begins_with_session(self) -> bool:
-        """Whether the first parameter is for a session, as far as its annotation can be resolved by now."""
-        first = self._first()
+        """Whether the first parameter is for a session, as far as its annotation can be resolved by now.
+
+        An annotation that cannot be resolved is judged by its text. With a default, `Session | None` does not count.
+        Raises InvalidType for a sync session in an async function, and the other way round.
+        """
+        first = self._first_positional()
         if self.takes_context or first is None:
             return False
         if first.annotation is first.empty:
@@ -137,58 +147,68 @@ class Parameters:
         return self.begins_with_session()
 
     @cached_property
-    def _sent(self) -> inspect.Signature:
+    def _sent_signature(self) -> inspect.Signature:
         """The parameters whose arguments are in the message. The keys of `Unpack[…]` replace `**kwargs`."""
         parameters = list(self.all.values())
         if self.takes_context or self.takes_session:
             del parameters[0]
-        if self._rest is not None:
+        if self._var_keyword is not None:
             try:
-                fields = unpacked(self._annotation(self._rest))
+                fields = unpacked(self._annotation(self._var_keyword))
             except UNRESOLVED as error:
-                raise _unresolved(self._rest.name, self._name, error) from error
+                raise _unresolved(self._var_keyword.name, self._name, error) from error
             except ValueError as error:  # a key such as "from"
                 expected = f"expected keys that can be names of parameters in {self._name}"
-                raise InvalidInput(self._rest.name, f"{expected}: {error}. Pass the dict as one argument") from error
+                raise InvalidInput(
+                    self._var_keyword.name, f"{expected}: {error}. Pass the dict as one argument"
+                ) from error
             if fields is not None:
                 parameters[-1:] = fields
         return inspect.Signature(parameters)
 
     @cached_property
-    def _named(self) -> dict[str, Parameter]:
-        return {name: parameter for name, parameter in self._sent.parameters.items() if parameter is not self._rest}
+    def _named_parameters(self) -> dict[str, Parameter]:
+        """The parameters whose arguments are in the message, without `**kwargs`."""
+        return {
+            name: parameter
+            for name, parameter in self._sent_signature.parameters.items()
+            if parameter is not self._var_keyword
+        }
 
     @cached_property
-    def _usual_names(self) -> tuple[str, ...] | None:
+    def _names_if_all_ordinary(self) -> tuple[str, ...] | None:
         """The names of the parameters, if each can be passed by position and by name."""
-        parameters = self._sent.parameters
+        parameters = self._sent_signature.parameters
         are_usual = all(parameter.kind is parameter.POSITIONAL_OR_KEYWORD for parameter in parameters.values())
         return tuple(parameters) if are_usual else None
 
     @cached_property
     def _positional_only(self) -> list[Parameter]:
-        return [parameter for parameter in self._named.values() if parameter.kind is parameter.POSITIONAL_ONLY]
+        return [
+            parameter for parameter in self._named_parameters.values() if parameter.kind is parameter.POSITIONAL_ONLY
+        ]
 
     @cached_property
     def _takes_any_name(self) -> bool:
-        return len(self._named) < len(self._sent.parameters)
+        """Whether the function has a `**kwargs` that `Unpack[…]` does not restrict."""
+        return len(self._named_parameters) < len(self._sent_signature.parameters)
 
     def named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the arguments of a call by name."""
-        names = self._usual_names
+        """Return the arguments of a call by name, including those for `**kwargs`. InvalidType if they do not fit."""
+        names = self._names_if_all_ordinary
         if names is not None and len(args) <= len(names):
             is_complete_and_in_order = tuple(kwargs) == names[len(args) :]
             if is_complete_and_in_order:
                 return dict(zip(names, (*args, *kwargs.values()), strict=True))  # `bind` takes ten times as long
         try:
-            arguments = self._sent.bind(*args, **kwargs).arguments
+            arguments = self._sent_signature.bind(*args, **kwargs).arguments
         except InvalidInput:
             raise
         except TypeError as error:
             raise self._mismatch(f": {error}") from error
-        if self._rest is not None and self._takes_any_name:
-            rest = arguments.pop(self._rest.name, {})
-            twice = rest.keys() & self._named.keys()
+        if self._var_keyword is not None and self._takes_any_name:
+            rest = arguments.pop(self._var_keyword.name, {})
+            twice = rest.keys() & self._named_parameters.keys()
             if twice:
                 raise self._mismatch(f", found the positional-only {min(twice)} as a keyword")
             arguments |= rest
@@ -213,6 +233,7 @@ class Parameters:
         return self._decode(data, marks)
 
     def _decode(self, data: Mapping[str, Any], marks: Any) -> dict[str, Any]:
+        """Convert JSON values to the annotated types, and apply the type marks. This does not check the names."""
         arguments = dict(data)
         for name in self._not_plain(data):
             arguments[name] = self.decode_value(name, json.dumps(data[name]))
@@ -221,7 +242,11 @@ class Parameters:
         return restore_types(arguments, marks)
 
     def _not_plain(self, values: Mapping[str, Any]) -> list[str]:
-        """Return the names of the values that need pydantic. It would neither change nor refuse the others."""
+        """Return the names of the values that need pydantic.
+
+        The others skip it, for speed: a short ASCII text, a 64-bit integer or a bool that has exactly the annotated
+        type. pydantic would neither change nor refuse them.
+        """
         names = []
         for name, value in values.items():
             kind: type = type(value)
@@ -252,7 +277,11 @@ class Parameters:
 
     @staticmethod
     def of_result(function: Callable[..., Any]) -> Parameters:
-        """Return a `Parameters` that encodes the results of any callable, by its return annotation."""
+        """Return a `Parameters` that encodes the results of any callable, such as a step, by its return annotation.
+
+        This looks through decorators, `partial` and bound methods. The result of a class is an instance of that class.
+        Without an annotation, the type is `Any`.
+        """
         inner = function
         if hasattr(function, "__wrapped__"):
             inner = inspect.unwrap(function)
@@ -273,7 +302,7 @@ class Parameters:
         try:
             return _returning(name, hint)
         except TypeError:  # `Annotated` can have values without a hash
-            return _returning.__wrapped__(name, hint)
+            return _returning.__wrapped__(name, hint)  # without the cache
 
     def encode_result(self, value: Any) -> bytes:
         """Return the JSON of a return value. InvalidInput if it would not arrive as it is."""
@@ -301,7 +330,7 @@ class Parameters:
     def problems(self) -> list[str]:
         """List why calls cannot be sent. A parameter with a default may have a type that no message can hold."""
         try:
-            parameters = self._sent.parameters
+            parameters = self._sent_signature.parameters
         except InvalidInput as error:
             return [str(error)]
         found = []
@@ -314,14 +343,15 @@ class Parameters:
         return found
 
     def _check_names(self, arguments: object) -> None:
-        if type(arguments) is dict and arguments.keys() == self._named.keys():
+        """Raise InvalidType unless `arguments` is a dict with each required argument, and with no unknown one."""
+        if type(arguments) is dict and arguments.keys() == self._named_parameters.keys():
             return
         if not isinstance(arguments, Mapping):
             raise self._mismatch(f" in a dict, found a {type(arguments).__name__}")
         for name in arguments:
             if not self.takes(name):
                 raise self._mismatch(f", found the unknown argument {short_repr(name)}")
-        for name, parameter in self._named.items():
+        for name, parameter in self._named_parameters.items():
             if name not in arguments and parameter.default is parameter.empty:
                 raise self._mismatch(f", but {name} is missing")
 
@@ -330,15 +360,16 @@ class Parameters:
 
         `**kwargs` takes any name except the session's or context's.
         """
-        if name in self._named:
+        if name in self._named_parameters:
             return True
         if not self._takes_any_name or not isinstance(name, str):
             return False
-        return self.all.get(name, self._rest) is self._rest
+        return self.all.get(name, self._var_keyword) is self._var_keyword
 
     def _mismatch(self, found: str) -> InvalidType:
-        parameters = self._sent.parameters
-        names = ", ".join(f"**{name}" if parameters[name] is self._rest else name for name in parameters)
+        """Return the error for arguments that do not fit the function. `found` continues its sentence."""
+        parameters = self._sent_signature.parameters
+        names = ", ".join(f"**{name}" if parameters[name] is self._var_keyword else name for name in parameters)
         advice = self._advice_on_decorators()
         return InvalidType("arguments", f"expected the arguments of {self._name}({names}){found}{advice}")
 
@@ -351,7 +382,11 @@ class Parameters:
         )
 
     def _dump(self, name: str, value: Any, marks: list[Mark]) -> str:
-        found = _orm_object(value)
+        """Check a value against its annotation, return its JSON, and append its type marks to `marks`.
+
+        A value that pydantic would have to convert is refused, because the task would get another value than was sent.
+        """
+        found = _find_orm_object(value)
         if found is not None:
             raise InvalidType(name, f"expected a value, found the ORM object {type(found).__name__}. Pass its id")
         adapter = self._adapter(name)
@@ -368,15 +403,16 @@ class Parameters:
         return dump_with_types(name, value, adapter, marks)  # its error names the part that differs
 
     def _adapter(self, name: str) -> TypeAdapter[Any]:
+        """Return the cached pydantic adapter for a parameter, for `RESULT`, or for a name that `**kwargs` takes."""
         adapter = self._adapters.get(name)
         if adapter is not None:
             return adapter
         if name == RESULT:
             parameter = Parameter("result", Parameter.KEYWORD_ONLY, annotation=self._returns)
-        elif self._rest is not None and name not in self._sent.parameters:
-            return self._adapter(self._rest.name)
+        elif self._var_keyword is not None and name not in self._sent_signature.parameters:
+            return self._adapter(self._var_keyword.name)
         else:
-            parameter = self._sent.parameters[name]
+            parameter = self._sent_signature.parameters[name]
         try:
             annotation = self._annotation(parameter)
             adapter = TypeAdapter(annotation)
@@ -393,6 +429,7 @@ class Parameters:
         return adapter
 
     def _annotation(self, parameter: Parameter) -> Any:
+        """Evaluate the annotation of one parameter. Those of the other parameters need not be resolvable."""
         if parameter.annotation is parameter.empty:
             return Any
         holder = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
@@ -416,14 +453,14 @@ def _returning(name: str, hint: Any) -> Parameters:
     return Parameters(function, takes_context=False)
 
 
-def _orm_object(value: Any, depth: int = 3) -> object:
+def _find_orm_object(value: Any, depth: int = 3) -> object:
     """Return an object of a mapped class that is this value or in it, or None."""
     if isinstance(value, (dict, list, tuple, set)):
         if depth == 0:
             return None
         parts = value.values() if isinstance(value, dict) else value
         for part in parts:
-            found = _orm_object(part, depth - 1)
+            found = _find_orm_object(part, depth - 1)
             if found is not None:
                 return found
         return None

@@ -55,6 +55,7 @@ def _sleep_on_loop(pause: float) -> None:
 
 
 def _wait(task: Source, bind: Bind, call: AnyCall, wait: float, sleep: Callable[[float], None]) -> Any:
+    """Poll the status of a call for up to `wait` seconds, and return its decoded result. Errors: see `Task.result`."""
     ends = time.monotonic() + wait
     pause = FIRST_PAUSE
     calls = task.tasks.calls_on(bind)

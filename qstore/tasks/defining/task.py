@@ -90,6 +90,7 @@ class Task(Scheduler[P], Generic[P, F]):
         self.group: str | None = options.get("group")
         self.is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
         self.message_options = _message_options(options)
+        """The options that replace the worker's settings for the calls of this task."""
         self.keep_result, self.keep_arguments, self.expires = _call_options(options)
         super().__init__(self)
         if self.group is not None:
@@ -100,6 +101,7 @@ class Task(Scheduler[P], Generic[P, F]):
         self.limit: Limit | None = next(iter(self.limits), None)
         """The first of the task's `limits`, or None."""
         task_limits = [TaskLimit(limit, tasks.all_queues[0], parameters) for limit in self.limits]
+        """The `limits`, bound to the task's parameters, in the order in which workers lock them."""
         self.task_limits = sorted(task_limits, key=lambda limit: lock_order(limit.prefix))
 
     if TYPE_CHECKING:
@@ -208,12 +210,17 @@ class Task(Scheduler[P], Generic[P, F]):
         return InvalidInput("around", f"{expected}, because the task {self.name} has context=True. Found none")
 
     def _check_parameter(self, option: str, name: str) -> None:
+        """Raise InvalidInput unless an option, such as `group`, names a parameter that a sender passes."""
         names = [parameter.name for parameter in self.parameters.named_for_sender()]
         if name not in names:
             expected = f"a parameter of {self.name} ({', '.join(names) or 'it has none'})"
             raise InvalidInput(option, f"expected {expected}, found {name!r}")
 
     def _named_limits(self, limits: Sequence[Limit]) -> tuple[Limit, ...]:
+        """Check the limits of the task, and return them with names. The default name is that of the task.
+
+        Tasks share the limits that have the same name, so another task must not define one of them differently.
+        """
         named: dict[str, Limit] = {}
         for limit in limits:
             if limit.by is not None:

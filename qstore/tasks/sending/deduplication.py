@@ -1,6 +1,10 @@
 """Deduplication with `unique=`: the sender writes a key to the localkv, in the transaction of the message.
 
 The key stays locked until the commit. The worker must delete it before the task starts: see `unique_keys`.
+
+The key's value is the id of its *holder*: the call that was sent with it. With `replace`, a send overwrites a holder
+that still waits, and *supersedes* the older calls that workers have claimed (see `calls/superseding.py`). With
+`max_delay`, it also *debounces*: it moves the holder to a later time.
 """
 
 from __future__ import annotations
@@ -36,7 +40,10 @@ def key_of(scope: str, task: str, unique: str, *, has_period: bool) -> str:
 
 
 def take_key(stores: CallStores, message: OutgoingMessage) -> Sent | None:
-    """Lock the unique key of a message. Returns the earlier call that it duplicates, or None if it must be sent."""
+    """Lock the unique key of a message. Returns the earlier call that it duplicates, or None if it must be sent.
+
+    With `replace`, that earlier call gets the contents of the message.
+    """
     if message.options.unique_for is not None:
         return _take_key_for_period(stores, message)
     localkv = stores.localkv
@@ -48,7 +55,7 @@ def take_key(stores: CallStores, message: OutgoingMessage) -> Sent | None:
         localkv.delete(key)
     if not id:
         return None
-    holder = _holder(stores, message, id)
+    holder = _waiting_holder(stores, message, id)
     if holder is None:
         return None
     if message.options.replace:
@@ -60,7 +67,7 @@ def take_key(stores: CallStores, message: OutgoingMessage) -> Sent | None:
 
 
 def _take_key_for_period(stores: CallStores, message: OutgoingMessage) -> Sent | None:
-    """As `take_key`, for a message with `unique_for`."""
+    """Take the key of a message with `unique_for`, and return None. If it is taken, return the call that has it."""
     while True:
         is_taken = stores.localkv.put(message.key, b"", ttl=message.options.unique_for, if_not_exists=True)
         if is_taken:
@@ -82,7 +89,7 @@ def save_key(stores: CallStores, message: OutgoingMessage, sent: Sent, delay: fl
 
 
 def _supersede(stores: CallStores, message: OutgoingMessage, call: CallId, delay: float) -> None:
-    """With `replace`, let the older calls of a message's key give way to this call."""
+    """With `replace`, note this call as the latest of its key, so that workers drop the older calls."""
     if message.options.replace:
         for key in (message.key, *_former_keys(message)):
             note_latest(stores, key, call, delay)
@@ -99,7 +106,7 @@ def _former_keys(message: OutgoingMessage) -> list[str]:
     return [key_of(tasks.all_queues[0], former, unique, has_period=False) for former in names]
 
 
-def _holder(stores: CallStores, message: OutgoingMessage, id: int) -> StoredCall | None:
+def _waiting_holder(stores: CallStores, message: OutgoingMessage, id: int) -> StoredCall | None:
     """Return the call to which a key points, in any queue, if it waits for its first attempt and can still start."""
     for name in dict.fromkeys((message.options.queue, *stores.names)):
         for call in stores.calls(name, [id]):
@@ -110,7 +117,11 @@ def _holder(stores: CallStores, message: OutgoingMessage, id: int) -> StoredCall
 
 
 def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> bool:
-    """Give a waiting call the contents of a message. Returns False if the message must be sent as a new call."""
+    """Give a waiting call the contents of a message. Returns False if the message must be sent as a new call.
+
+    That is so if a worker has claimed the old call, or if the group has changed, which cancels the old call. A parked
+    call is woken if its limit has changed, or its deadline has become earlier.
+    """
     queue = stores.queue(old.queue)
     options = message.options
     fields = message.fields.copy()

@@ -1,4 +1,7 @@
-"""The message of a call before it is written to its queue, and the options of its send."""
+"""The message of a call before it is written to its queue, and the options of its send.
+
+The *origin* of a message is the running call, and its step, that sends it.
+"""
 
 from __future__ import annotations
 
@@ -92,6 +95,7 @@ class SendOptions:
             self.expires = seconds("expires", self.expires, above_zero=True)
 
     def _check_queue(self) -> None:
+        """Refuse `group` in a queue that is not ordered, and `delay` or `at` in an ordered queue."""
         if not self.is_ordered:
             if self.group is not None:
                 raise InvalidInput("group", f"expected none, because {self.queue!r} is not one of the ordered_queues")
@@ -186,6 +190,9 @@ class OutgoingMessage:
         """Return the delay of a waiting call after this message has debounced it. A call that is due stays due.
 
         `delay`: the seconds until the call is due without this message. `age`: the seconds since its first send.
+
+        Each send with `max_delay` moves the call to its `delay` from now, but to at most `max_delay` after the first
+        send.
         """
         if delay <= 0:
             return delay

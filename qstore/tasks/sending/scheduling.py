@@ -261,7 +261,7 @@ class Scheduler(DefaultSender[P]):
             if found is None:
                 raise InvalidInput("key", f"expected a schedule of {task.name}, found none for {short_repr(key)}")
             _, stored = found
-            record = self.with_present_options(stored)
+            record = self.with_current_options(stored)
             now = stores.now()
             fields = cast("Fields", record.at(datetime.fromtimestamp(now, UTC), now))
             # Unlike a tick, this call can be in the caller's transaction. `Outgoing` warns if that is never committed.
@@ -302,7 +302,7 @@ class Scheduler(DefaultSender[P]):
 
         return on_bind(bind, tasks.stores.naming, get)
 
-    def with_present_options(self, record: Record) -> Record:
+    def with_current_options(self, record: Record) -> Record:
         """Return a copy of a stored schedule with the name and options that the task has in the current code.
 
         A deployment can have changed them since the schedule was stored. If the task has the option `group`, the group
@@ -325,19 +325,21 @@ class Scheduler(DefaultSender[P]):
         return updated
 
     def _check_tick(self, message: TickMessage) -> None:
+        """Raise InvalidInput if the queue would refuse the call of any tick, for example because of its size."""
         fields = cast("Fields", message.at(_LONGEST_TIME, _LONGEST_TIME.timestamp()))
         OutgoingMessage(self._task.tasks, self._options, message.group or "", fields, "").check()
 
     def _schedule_ids(self, bind: Any, key: str) -> list[ScheduleId]:
         """Check the arguments, and return the ids that the schedule can have.
 
-        The present name is last, so that a change also finds a schedule that another transaction is moving there.
+        The current name is last, so that a change also finds a schedule that another transaction is moving there.
         """
         check_bind(bind)
         key = check_text("key", key, at_most=LONGEST_KEY)
         return [ScheduleId(name, key) for name in (*self.former_names, self._task.name)]
 
     def _change_schedule(self, bind: Any, key: str, change: Callable[[StoredSchedules, ScheduleId], bool]) -> Any:
+        """Apply a change to a schedule under each name of the task. Returns whether it has changed anything."""
         ids = self._schedule_ids(bind, key)
 
         def change_each(stores: CallStores, _: CallerTransaction) -> bool:

@@ -184,6 +184,7 @@ class Sender(Generic[P]):
         return Outgoing(self._task.tasks, self._task.name, self._options, [(group, message)])
 
     def _named(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the arguments of a call by name. If an option of the send is among them, the error says so."""
         try:
             return self._task.named(args, kwargs)
         except InvalidType:
@@ -191,6 +192,7 @@ class Sender(Generic[P]):
             raise
 
     def _encode(self, arguments: Mapping[str, Any]) -> tuple[str, Fields]:
+        """Check the arguments of a call. Returns its group, which `options` can replace, and its message."""
         try:
             group, message = self._task.encode(arguments)
         except InvalidType:
@@ -360,6 +362,7 @@ class Outgoing:
             yield sending
 
     def _messages(self, headers: Mapping[str, Any]) -> list[OutgoingMessage]:
+        """Return a message for each call, with these headers and with its deduplication key."""
         options = self.options
         key = ""
         if options.unique is not None:

@@ -1,6 +1,9 @@
 """Writes the messages of calls to their queues, with few statements.
 
 To avoid deadlocks, it locks the unique keys and then the groups, each in a fixed order.
+
+The *origin* of a message is the running call that sends it. All dicts of stores are by `Tasks`, because one commit can
+send the calls of several.
 """
 
 from __future__ import annotations
@@ -26,12 +29,16 @@ from qstore.transport import TransportRepository
 
 
 def write(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> list[Sent]:
-    """Write messages in a sync session or connection, in order for each queue. A repeated unique key counts once."""
+    """Write messages in a sync session or connection, in order for each queue. A repeated unique key counts once.
+
+    Returns a `Sent` for each remaining message. A message whose unique key belongs to a waiting call is not written,
+    and gets the `Sent` of that call.
+    """
     if len(messages) == 1 and messages[0].is_plain:
         return [_write_plain(transaction, messages[0])]
     messages = _without_repeated_keys(messages)
     sent: dict[OutgoingMessage, Sent] = {}
-    taken: list[OutgoingMessage] = []
+    with_taken_key: list[OutgoingMessage] = []
     stores = {tasks: tasks.call_stores(transaction) for tasks in {message.tasks for message in messages}}
     _add_times(stores, messages)
     _drop_foreign_origins(stores, messages)
@@ -40,7 +47,7 @@ def write(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> li
         for message in sorted(with_keys, key=lambda message: _lock_order(message.tasks, message.key)):
             earlier = deduplication.take_key(stores[message.tasks], message)
             if earlier is None:
-                taken.append(message)
+                with_taken_key.append(message)
             else:
                 sent[message] = earlier
         queues: dict[tuple[TaskQueues, str], list[OutgoingMessage]] = {}
@@ -49,8 +56,8 @@ def write(transaction: CallerTransaction, messages: list[OutgoingMessage]) -> li
                 queues.setdefault((message.tasks, message.options.queue), []).append(message)
         for tasks, name in sorted(queues, key=lambda queue: _lock_order(*queue)):
             sent |= _write_to_queue(stores[tasks], name, queues[tasks, name])
-    except InvalidInput:  # the caller can still commit
-        for message in taken:
+    except InvalidInput:  # the caller can still commit, so leave no key without its call
+        for message in with_taken_key:
             stores[message.tasks].localkv.delete(message.key)
         raise
     _record_origins(stores, messages, sent)
@@ -70,6 +77,7 @@ def _record_origins(
 
 
 def _write_plain(transaction: CallerTransaction, message: OutgoingMessage) -> Sent:
+    """The fast path for a single message that needs only its row in a localqueue."""
     name = message.options.queue
     queue = message.tasks.stores.localqueue(transaction, name=name, clock=message.tasks.clock)
     return Sent(name, queue.send(CallPayload(message.fields), delay=message.options.delay or 0))
@@ -106,7 +114,11 @@ def _add_times(all_stores: dict[TaskQueues, CallStores], messages: list[Outgoing
 
 
 def _add_due_time_and_deadline(message: OutgoingMessage, now: float) -> None:
-    """Apply `at`, `after` and `expires` to a message. `now` is the time of its store."""
+    """Apply `at`, `after` and `expires` to a message. `now` is the time of its store.
+
+    A call with dependencies is hidden until they wake it, or until its deadline. Its own due time then goes into the
+    field `after`, which is 0 without a delay.
+    """
     options = message.options
     delay = message.debounced(options.delay_after(now))
     due_at = now + delay
@@ -123,7 +135,11 @@ def _add_due_time_and_deadline(message: OutgoingMessage, now: float) -> None:
 
 
 def _without_repeated_keys(messages: list[OutgoingMessage]) -> list[OutgoingMessage]:
-    """Keep the first message of each unique key. A later message with `replace` overwrites its contents."""
+    """Keep the first message of each unique key. A later message with `replace` overwrites its contents.
+
+    The overwritten message keeps its options, such as its delay, except `expires`. In an ordered queue, it keeps its
+    position only within the same group.
+    """
     kept: dict[object, OutgoingMessage] = {}
     for number, message in enumerate(messages):
         key = (message.tasks, message.key) if message.key else number
@@ -148,6 +164,7 @@ def _lock_order(tasks: TaskQueues, name: str) -> tuple[str, str, str]:
 
 
 def _write_to_queue(stores: CallStores, name: str, messages: Sequence[OutgoingMessage]) -> dict[OutgoingMessage, Sent]:
+    """Write messages to one queue, with their unique keys and dependencies. Neighbours with one delay are a batch."""
     queue = stores.queue(name)
     sent = {}
     for delay, same_delay in groupby(messages, lambda message: message.delay):

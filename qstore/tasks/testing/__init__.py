@@ -87,14 +87,19 @@ def sent(tasks: Catalog, bind: CallerTransaction) -> list[SentCall]:
     return calls
 
 
-def drain(tasks: Catalog, session: Session, given: object, around: Around | None, *, time_out: bool) -> int:
-    """Implement `Tasks.drain`. `given` is the session that tasks get: `session` itself, or its AsyncSession."""
+def drain(tasks: Catalog, session: Session, task_session: object, around: Around | None, *, time_out: bool) -> int:
+    """Implement `Tasks.drain`: run the waiting calls, and then those that they send. Returns the successes.
+
+    `task_session` is the session that tasks get: `session` itself, or its AsyncSession. A call that has to wait is
+    parked, and holds back its group. When nothing else can run, the parked calls are woken, and with `time_out` their
+    waits for signals time out once.
+    """
     count = 0
     last_ids = dict[str, int]()
     stores = tasks.call_stores(session)
     session.flush()
     loaded = {}
-    if given is not session:
+    if task_session is not session:
         loaded = {state: set(state.dict) for state in session.identity_map.all_states()}
     pending = deque(_Entry(queue, message, depth=1) for queue, message in _waiting(tasks, session, last_ids))
     parked: dict[tuple[str, object], list[_Entry]] = {}  # a parked call, and the later calls of its group
@@ -116,7 +121,7 @@ def drain(tasks: Catalog, session: Session, given: object, around: Around | None
                 continue
             session.expire_all()
             try:
-                count += _run(tasks, stores, session, given, around, entry)
+                count += _run(tasks, stores, session, task_session, around, entry)
             except Dropped as dropped:
                 ended = stores.calls(entry.queue, [entry.message.id])
                 stores.queue(entry.queue).delete(entry.message.id)
@@ -131,7 +136,7 @@ def drain(tasks: Catalog, session: Session, given: object, around: Around | None
     finally:
         expect_no_commit(session)
         session.expire_all()
-        if given is not session and session.is_active:
+        if task_session is not session and session.is_active:
             _reload(session, loaded)
     return count
 
@@ -186,7 +191,10 @@ def _reload(session: Session, loaded: dict[InstanceState[Any], set[str]]) -> Non
 
 
 def _waiting(tasks: Catalog, bind: CallerTransaction, last_ids: dict[str, int]) -> Iterator[tuple[str, QueuedMessage]]:
-    """Yield the waiting messages of each queue that come after its entry in `last_ids`, and update `last_ids`."""
+    """Yield the waiting messages of each queue that come after its entry in `last_ids`, and update `last_ids`.
+
+    It first writes the calls that the session would only write at its commit, so that the test sees them too.
+    """
     session = bind() if isinstance(bind, scoped_session) else bind
     if isinstance(session, Session):
         if tasks.has_watches or has_pending(session):
@@ -200,32 +208,31 @@ def _waiting(tasks: Catalog, bind: CallerTransaction, last_ids: dict[str, int]) 
 
 
 def _run(
-    tasks: Catalog, stores: CallStores, session: Session, given: object, around: Around | None, entry: _Entry
+    tasks: Catalog, stores: CallStores, session: Session, task_session: object, around: Around | None, entry: _Entry
 ) -> bool:
     """Run one call as a worker would, but with savepoints in place of commits.
 
-    `given` is the session that the test has passed: either `session`, or an AsyncSession around it. Returns False if
+    `task_session` is the session that the test has passed: `session`, or an AsyncSession around it. Returns False if
     an earlier task has removed the call's message. Raises Dropped if the call has expired or was cancelled.
     """
     queue = stores.queue(entry.queue)
-    is_async = given is not session
-    locked = internals(queue).lock([entry.message.id])
-    rows = [row for row in locked if row.attempts is None]
-    if not rows:
+    is_async = task_session is not session
+    claimed = _claim(stores, entry)
+    if claimed is None:
         return False
-    stored = StoredCall.locked(entry.queue, rows[0], entry.message)
-    if stored is None:
-        raise QstoreError(f"message {rows[0].id} of the queue {entry.queue} has no kind, so no task can run it")
-    check_ready(stores, stored, ignores_delay=True)
-    stored.attempts += 1
+    stored, payload = claimed
     task = tasks.lookup(stored.task)
     policy = DEFAULT_POLICY
     if task is not None:
         policy = DEFAULT_POLICY.replaced(task.message_options)
         if is_async and task.session_mismatch(is_async=True):
-            given = session  # a task of a sync worker. In this greenlet, it can use the session inside the AsyncSession
+            task_session = (
+                session  # a task of a sync worker. In this greenlet, it can use the session inside the AsyncSession
+            )
     attempt = DetachedAttempt(policy, stored.attempts)
-    call = RunningCall.read(task, stored, stores, attempt, is_async=given is not session, has_around=around is not None)
+    call = RunningCall.read(
+        task, stored, stores, attempt, is_async=task_session is not session, has_around=around is not None
+    )
     atomic = call.is_atomic
     call.has_undos = stored.started_at is not None and marker_of(stores, stored) is not None
     connection = session.connection(bind_arguments={"clause": write_for(tasks.stores.naming)})
@@ -235,7 +242,7 @@ def _run(
         savepoints.in_place_of_commits(),
         in_each_app_context(session),
         in_place_of_zope(session, savepoints) as follow_zope,
-        using(lambda: given),
+        using(lambda: task_session),
         call,
         call.middleware(is_async=is_async),
     ):
@@ -243,10 +250,10 @@ def _run(
         if atomic:
             queue.delete(stored.id)
         savepoints.commit_for_worker()
-        manager = nullcontext() if around is None else around(_as_received(entry.message, rows[0].payload))
+        manager = nullcontext() if around is None else around(_as_received(entry.message, payload))
         with entered("around", manager, is_async=is_async) as context:
             follow_zope()
-            value = _call(call, given, context, is_async=given is not session)
+            value = _call_task(call, task_session, context, is_async=task_session is not session)
             if call.task.keep_result is not None:
                 call.set_result(value)
             savepoints.commit_for_worker()
@@ -257,7 +264,29 @@ def _run(
     return True
 
 
-def _call(call: RunningCall, session: object, context: object, *, is_async: bool) -> Any:
+def _claim(stores: CallStores, entry: _Entry) -> tuple[StoredCall, bytes | str] | None:
+    """Lock the message of an entry, check that its call can start, and count the attempt.
+
+    Returns the call and its raw payload, or None if the message is no longer in its queue.
+    """
+    locked = internals(stores.queue(entry.queue)).lock([entry.message.id])
+    rows = [row for row in locked if row.attempts is None]  # only dead letters have `attempts`
+    if not rows:
+        return None
+    stored = StoredCall.locked(entry.queue, rows[0], entry.message)
+    if stored is None:
+        raise QstoreError(f"message {rows[0].id} of the queue {entry.queue} has no kind, so no task can run it")
+    check_ready(stores, stored, ignores_delay=True)
+    stored.attempts += 1
+    return stored, rows[0].payload
+
+
+def _call_task(call: RunningCall, session: object, context: object, *, is_async: bool) -> Any:
+    """Call the function of a task, and return its result.
+
+    `is_async`: `session` is an AsyncSession. A sync task is then treated as in an async worker: it can send on an async
+    engine without `await`.
+    """
     first = context if call.task.parameters.takes_context else session
     if call.task.is_async:
         return await_only(call.run(first))

@@ -40,11 +40,13 @@ class Savepoints:
         self._connection = connection
         self._has_watches = has_watches
         self._identity = identity_of(connection) if backend_of(connection).has_roles_and_schemas else None
+        """On PostgreSQL, the role and `search_path` from before the task. None on SQLite."""
         self._session = session
         self._atomic = atomic
         self._begin = session.begin
-        self._call = self._begin(nested=True)
-        self._current = self._begin(nested=True)
+        """The session's real `begin`, which `in_place_of_commits` replaces."""
+        self._call_savepoint = self._begin(nested=True)
+        self._transaction_savepoint = self._begin(nested=True)
 
     @contextmanager
     def in_place_of_commits(self) -> Iterator[None]:
@@ -54,7 +56,12 @@ class Savepoints:
         was not committed is undone. After an exception in an atomic task, everything is undone.
         """
         attributes = vars(self._session)
-        replaced = {"commit": self.commit, "rollback": self.rollback, "close": self._close, "begin": self._block}
+        replaced = {
+            "commit": self.commit,
+            "rollback": self.rollback,
+            "close": self._close,
+            "begin": self._begin_for_task,
+        }
         earlier = {name: attributes[name] for name in replaced if name in attributes}
         attributes.update(replaced)
         if self._identity is not None:
@@ -70,14 +77,18 @@ class Savepoints:
                 del attributes[name]
             attributes.update(earlier)
             commit_writes.write_contexts.pop(self._session, None)
-            last = self._call if is_kept else self._call.parent
+            self._end_call(is_kept=is_kept)
+
+    def _end_call(self, *, is_kept: bool) -> None:
+        """Roll back the open savepoints inside that of the call. Then release that one, or roll it back too."""
+        last = self._call_savepoint if is_kept else self._call_savepoint.parent
+        nested = self._session.get_nested_transaction()
+        while nested is not None and nested is not last:
+            nested.rollback()
             nested = self._session.get_nested_transaction()
-            while nested is not None and nested is not last:
-                nested.rollback()
-                nested = self._session.get_nested_transaction()
-            if nested is self._call:
-                listener_error = self._release(self._call)
-                _log(listener_error)
+        if nested is self._call_savepoint:
+            listener_error = self._release(self._call_savepoint)
+            _log_listener_error(listener_error)
 
     def commit(self) -> None:
         """End the task's transaction, and keep its changes."""
@@ -95,20 +106,21 @@ class Savepoints:
         """
         with self._with_deferred_writes():
             listener_error = self._commit(resets_role=True)
-            _log(listener_error)
+            _log_listener_error(listener_error)
 
     def _with_deferred_writes(self) -> AbstractContextManager[None]:
+        """Return a context manager in which a commit first writes the calls of `send_on_commit` and `Tasks.on`."""
         return commit_writes.last_before_commit(self._session, commit_writes.write_pending)
 
     def _commit(self, *, resets_role: bool) -> Exception | None:
-        """Release the savepoint, and begin the next.
+        """Release the savepoint of the task's transaction, and begin the next. Returns the error of a listener, if any.
 
         `resets_role`: also end `SET LOCAL ROLE`, as a real commit does.
         """
         if self._identity is not None:
             # Raise here if a SQL error has aborted the transaction: SQLAlchemy cannot roll back after a failed RELEASE.
             self._connection.exec_driver_sql("SELECT 1")
-        error = self._release(self._current)
+        error = self._release(self._transaction_savepoint)
         if self._identity is not None and resets_role:
             self._connection.execute(SET_LOCAL, self._identity._asdict())
         self._begin_next()
@@ -120,7 +132,7 @@ class Savepoints:
         attributes = vars(self._session)
         block = attributes.pop("_trans_context_manager", None)
         try:
-            self._current = self._begin(nested=True)
+            self._transaction_savepoint = self._begin(nested=True)
         finally:
             attributes["_trans_context_manager"] = block
 
@@ -136,23 +148,24 @@ class Savepoints:
 
     def rollback(self) -> None:
         """End the task's transaction, and undo its changes."""
-        self._current.rollback()
+        self._transaction_savepoint.rollback()
         self._begin_next()
 
     def _close(self) -> None:
+        """Replaces `session.close`. As in a worker, an atomic task keeps its changes, and another task loses them."""
         if self._atomic and self._session.is_active:
             self.commit()
         else:
             self.rollback()
 
-    def _block(self, nested: bool = False) -> Any:
-        """Replaces `session.begin`."""
+    def _begin_for_task(self, nested: bool = False) -> Any:
+        """Replaces `session.begin`. Without `atomic`, the end of the block acts as the task's commit or rollback."""
         if nested or self._atomic:
             return self._begin(nested=True)
         return _Transaction(self)
 
 
-def _log(error: Exception | None) -> None:
+def _log_listener_error(error: Exception | None) -> None:
     if error is not None:
         log(logging.ERROR, "a listener has failed after the commit", error=error)
 
@@ -200,11 +213,11 @@ def in_place_of_zope(session: Session, savepoints: Savepoints) -> Iterator[Calla
     Yields a function that finds managers with which the session was registered since. If `around` or the task registers
     the session, this registration lasts for one call.
     """
-    of_test = _registrations(session)
+    of_test = _zope_registrations(session)
     followed = set[Any]()
 
     def follow(*_: object) -> None:
-        for registration in _registrations(session) - followed:
+        for registration in _zope_registrations(session) - followed:
             followed.add(registration)
             manager = registration.transaction_manager
             manager = getattr(manager, "manager", manager)  # the default manager wraps one for each thread
@@ -222,12 +235,14 @@ def in_place_of_zope(session: Session, savepoints: Savepoints) -> Iterator[Calla
         yield follow
 
 
-def _registrations(session: Session) -> set[Any]:
+def _zope_registrations(session: Session) -> set[Any]:
+    """Return the objects with which `zope.sqlalchemy.register` listens to a session."""
     owners = (getattr(listener, "__self__", None) for listener in session.dispatch.after_flush)
     return {owner for owner in owners if type(owner).__name__ == "ZopeTransactionEvents"}
 
 
 def _unregister(session: Session, registration: Any) -> None:
+    """Undo a `zope.sqlalchemy.register` of the session, and abort the transaction of its manager."""
     for name in ZOPE_EVENTS:
         listener = getattr(registration, name)
         if event.contains(session, name, listener):
@@ -238,6 +253,10 @@ def _unregister(session: Session, registration: Any) -> None:
 
 @contextmanager
 def _ending_savepoints(manager: Any, savepoints: Savepoints) -> Iterator[None]:
+    """During the block, let `commit` and `abort` of a zope transaction manager act on the savepoints.
+
+    Its `begin` returns the transaction that is open, if there is one, because a real `begin` would abort it.
+    """
     begin = manager.begin
     manager.begin = lambda: current_transaction(manager) or begin()
     manager.commit = savepoints.commit
