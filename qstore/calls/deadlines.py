@@ -23,7 +23,7 @@ def time_left(stores: CallStores, call: StoredCall, now: float) -> float:
 
 
 def longest_delay(stores: CallStores, call: StoredCall) -> float:
-    """Return the longest delay of a retry. After it, the call could only expire."""
+    """Return the longest useful delay of a retry: until the call's deadline, or infinite if none applies."""
     if call.deadline is None or _has_begun(stores, call):
         return math.inf
     return until_deadline(math.inf, call.deadline - stores.now())
@@ -37,4 +37,5 @@ def until_deadline(seconds: float, left: float) -> float:
 
 
 def _has_begun(stores: CallStores, call: StoredCall) -> bool:
+    """Whether a call has begun a step, a sleep or a wait. Then its deadline no longer applies."""
     return stores.activity.has_calls() and Steps(stores).has_begun(call.queue, call.id)

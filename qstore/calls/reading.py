@@ -1,4 +1,8 @@
-"""`CallReader`: asks about the calls of some queues and finds them, without the application's code."""
+"""`CallReader`: asks about the calls of some queues and finds them, without the application's code.
+
+A `Place` is a store's tables together with a bind. A *mount* is a set of stores that share one localkv and one activity
+store. The *revision for calls* is the migration that adds the tables for calls to that activity store.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +79,7 @@ class CallReader:
     def statuses(self, refs: Iterable[str]) -> list[CallStatus]:
         """Return the status of each of these calls that is known."""
         found = []
-        for queue, ids in self._named(refs):
+        for queue, ids in self._ids_by_queue(refs):
             self._require_revision([queue])
             for batch in in_batches(ids, BATCH):
                 found += Scan(queue, self._clock, ALL, with_history=True).among(batch)
@@ -149,7 +153,10 @@ class CallReader:
         return None if stored is None else stored.step_failure
 
     def running_step(self, call: CallStatus) -> trail.RunningStep | None:
-        """Return the step or undo that a call is running. Workers write it once a second."""
+        """Return the step or undo that a call is running. Workers write it once a second.
+
+        None if the stored name is outdated: it is from an earlier attempt, or that step has finished since.
+        """
         if call.state != "running":
             return None
         located = self._locate(call.ref)
@@ -202,7 +209,7 @@ class CallReader:
         """Return a page of calls, newest first. `after`: `next` of the page before. `seconds`: how long to search."""
         limit = check_int("limit", limit, at_least=1, at_most=HIGHEST_INTEGER - 1)
         deadline = time.monotonic() + seconds
-        page = search.page(self._chosen(filter), self._clock, filter, limit, after, deadline)
+        page = search.page(self._queues_to_search(filter), self._clock, filter, limit, after, deadline)
         return replace(page, calls=self._with_progress(page.calls))
 
     def count(
@@ -211,10 +218,13 @@ class CallReader:
         """Count calls, up to `cap` and for about `seconds`.
 
         `to`: "cancel", "retry" or "retry-steps", to count only the calls that this action would change.
+
+        The result also has the highest id that can match in each queue, so that an action can skip the calls sent
+        later.
         """
         number = 0
         deadline = time.monotonic() + seconds
-        scans = [self._scan(queue, filter, to) for queue in self._chosen(filter)]
+        scans = [self._scan(queue, filter, to) for queue in self._queues_to_search(filter)]
         most = HIGHEST_INTEGER if cap is None else cap
         up_to = dict[str, int]()
         while scans:
@@ -245,8 +255,11 @@ class CallReader:
         now = float(rows[0][0])
         return checkpoints, now
 
-    def _chosen(self, filter: CallFilter) -> list[Place]:
-        """Return the queues that a search with this filter reads."""
+    def _queues_to_search(self, filter: CallFilter) -> list[Place]:
+        """Return the queues that a search with this filter reads.
+
+        If there are named queues, an unnamed queue without the revision for calls is left out, and is no error.
+        """
         if filter.queue is None:
             queues = list(self._queues.values())
         else:
@@ -259,13 +272,13 @@ class CallReader:
 
     def _locate(self, ref: str) -> _Located | None:
         """Return the queue and the id in a ref. None if the text is no ref, or names an unknown queue."""
-        named = self._named([ref])
+        named = self._ids_by_queue([ref])
         if not named:
             return None
         [(queue, [id])] = named
         return _Located(queue, id)
 
-    def _named(self, refs: Iterable[str]) -> list[tuple[Place, list[int]]]:
+    def _ids_by_queue(self, refs: Iterable[str]) -> list[tuple[Place, list[int]]]:
         """Return each known queue that these refs name, with its sorted ids."""
         ids: dict[str, set[int]] = {}
         for name, id in filter(None, map(parse_ref, check_list("refs", refs, "refs"))):
@@ -290,6 +303,7 @@ class CallReader:
         return Scan(queue, self._clock, filter, states=("queued", "running", "dead"), to_retry=action == "retry")
 
     def _with_progress(self, calls: list[CallStatus]) -> list[CallStatus]:
+        """Return the calls, each running call with the progress that its current attempt has reported."""
         reported: dict[str, Progress] = {}
         for name, queue in self._queues.items():
             running = (call for call in calls if call.state == "running" and call.queue == name)
@@ -310,7 +324,10 @@ class CallReader:
         return None
 
     def _shown_ref(self, beside: Place, stored: str) -> str:
-        """Convert a ref that is stored in the mount of a queue. A view of several mounts has longer names."""
+        """Return a stored ref with the name that this reader has for its queue.
+
+        The ref was read in the mount of the queue `beside`. A view of several mounts has longer names for its queues.
+        """
         name, _, id = stored.rpartition(":")
         for queue in self._queues.values():
             is_in_mount = queue.bind is beside.bind and queue.mount == beside.mount
@@ -319,6 +336,7 @@ class CallReader:
         return stored
 
     def _values_under(self, queue: Place, prefix: str, limit: int) -> list[bytes]:
+        """Return the first `limit` unexpired values whose keys have this prefix, in the localkv of a queue's mount."""
         localkv = self._localkv(queue)
         if localkv is None:
             return []

@@ -28,7 +28,10 @@ def task_names(scan: Scan) -> list[str]:
 def records(
     scan: Scan, tasks: Iterable[str] | None, prefix: str, size: int, after: ScheduleId | None
 ) -> Iterator[tuple[ScheduleId, bytes]]:
-    """Yield the schedules whose keys begin with a prefix, sorted by task and key. Reads `size` at a time."""
+    """Yield the schedules whose keys begin with a prefix, sorted by task and key. Reads `size` at a time.
+
+    `tasks`: their names, or None for all. `after`: the last schedule of the previous page.
+    """
     names = task_names(scan) if tasks is None else sorted(tasks)
     for task in names:
         if after is not None and task < after.task:

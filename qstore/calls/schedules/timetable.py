@@ -49,6 +49,7 @@ class Cron:
         return latest, following
 
     def _tick_before(self, now: datetime) -> datetime:
+        """Return a recent tick before `now`, in the time zone. It skips the times that a clock change omits."""
         # Search without the time zone: with it, cronsim can loop forever where clocks change, as in America/Nuuk.
         local_time = now.astimezone(self.zone).replace(microsecond=0, tzinfo=None)
         earlier = CronSim(self.expression, local_time, reverse=True)
@@ -103,6 +104,7 @@ def from_definition(definition: str) -> Cron | Interval:
 
 
 def _cron(expression: str, zone: tzinfo) -> Cron:
+    """Check a cron expression or a nickname such as `@daily`, and return it with its five fields normalized."""
     nickname = check_text("cron", expression).strip().lower()
     fields = NICKNAMES.get(nickname, expression).upper().split()
     expected = "expected five fields (minute, hour, day of month, month, day of week), such as '0 4 * * *'"

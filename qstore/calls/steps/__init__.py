@@ -124,7 +124,11 @@ class Steps(Table):
         return bool(self._read(f"SELECT 1 FROM {{steps}} WHERE {OF_CALL} LIMIT 1", queue=queue, id=id))
 
     def uncounted_attempts(self, queue: str, id: int, attempt: int) -> int:
-        """Return how many attempts came before the one that last finished a step. A redrive begins again at 0."""
+        """Return how many attempts no longer count, because a later attempt has finished a step.
+
+        The marker row `BEGUN` stores this number. It is ignored unless it is below `attempt`, because a redrive counts
+        the attempts from 0 again.
+        """
         rows = self._read(f"SELECT until FROM {{steps}} WHERE {OF_CALL} AND name = ''", queue=queue, id=id)
         for (count,) in rows:
             if count and count < attempt:

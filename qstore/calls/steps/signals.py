@@ -59,6 +59,8 @@ class Signals(Table):
         """Store the value in each call that waits for it, and wake the calls. Returns their queues.
 
         So a call has the value however late it runs. A call of another `Tasks` is woken by its own worker.
+
+        `expired_at`: when the signal has expired, if it has. Then only the calls that began to wait before that get it.
         """
         rows = self._returning(_TAKE_WAITING, name=name, expired_at=expired_at)
         waiting = [CallId(*row) for row in rows]
