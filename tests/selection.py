@@ -41,7 +41,7 @@ PLAIN_RUNS = 3
 
 WHOLE = re.compile(
     r"(applications|benchmarks|fuzz|plans|unit)/|docs/test_(?!types)"
-    rf"|releases/test_(programs\.py.*\[{RELEASES[-1]}]|running_worker)"
+    rf"|releases/test_(programs\.py.*\[{RELEASES[-1]}]|running_worker|shared_limits)"
     rf"|releases/test_stored_data\.py.*\[{RELEASES[-1]}-(postgresql calls|sqlite workflows|sqlite pauses)]"
 )
 """Slow cases that `--ci` always runs. Of each other test, it runs a sample."""
