@@ -40,7 +40,7 @@ def _race(applications: dict[str, Application], scale: Scale) -> Results:
     for _ in range(scale.of(3, 1)):
         for name, application in applications.items():
             with racing.working(application) as worker:
-                _warm_up(application, workers=1)
+                racing.warm_up_all(application, 1)
                 cpu, statements = racing.used(application, worker)
                 results[LATENCY][name].append(racing.latency(application, calls))
                 cpu_after, statements_after = racing.used(application, worker)
@@ -61,24 +61,12 @@ def _statements(application: Application, calls: int, *, workers: int) -> float:
     with ExitStack() as stack:
         for number in range(workers):
             stack.enter_context(racing.working(application, number, traces_sqlite=application.engine.name == "sqlite"))
-        _warm_up(application, workers=workers)
+        racing.warm_up_all(application, workers)
         before = sum(racing.statements(application, number) for number in range(workers))
         racing.latency(application, calls)
         after = sum(racing.statements(application, number) for number in range(workers))
         time.sleep(LAST_ACKS)
     return (after - before) / calls
-
-
-def _warm_up(application: Application, *, workers: int) -> None:
-    """Wait until the workers have started, and the sender knows of them."""
-    racing.latency(application, 1)
-    if workers > 1:
-        end = time.monotonic() + 60
-        while not all(racing.statements(application, number) for number in range(workers)):
-            if time.monotonic() > end:
-                raise TimeoutError(f"not all {workers} workers of {type(application).__name__} have started")
-            time.sleep(0.02)
-    racing.warm_up(application)
 
 
 def _compared(database: str, results: Results) -> Iterator[Line]:

@@ -1,4 +1,4 @@
-"""Helpers of `tasks`, `light_load` and `workflows`: the server, worker processes, their costs, and the table."""
+"""Helpers of the sections that race task queues: the server, worker processes, their costs, and the table."""
 
 from __future__ import annotations
 
@@ -126,6 +126,18 @@ def warm_up(application: Application) -> None:
     latency(application, 25 if application.engine.name == "postgresql" else 3)
 
 
+def warm_up_all(application: Application, workers: int) -> None:
+    """Wait until this number of workers has started, and the sender knows of them."""
+    latency(application, 1)
+    if workers > 1:
+        end = time.monotonic() + 60
+        while not all(statements(application, number) for number in range(workers)):
+            if time.monotonic() > end:
+                raise TimeoutError(f"not all {workers} workers of {type(application).__name__} have started")
+            time.sleep(0.02)
+    warm_up(application)
+
+
 def wait_for(application: Application, worker: Child | None, calls: int, *, interval: float) -> None:
     end = time.monotonic() + 60
     while application.calls() < calls:
@@ -138,11 +150,18 @@ def wait_for(application: Application, worker: Child | None, calls: int, *, inte
 
 def used(application: Application, worker: Child) -> tuple[float, float]:
     """Return the CPU time of the worker and the server, and the worker's statements on PostgreSQL."""
-    clock = ~(worker.process.pid or 0) << 3 | 2  # `clock_getcpuclockid`. Unlike `schedstat`, it keeps ended threads
-    cpu = time.clock_gettime(clock) * 1e6
+    return cpu_used(application, [worker]), statements(application)
+
+
+def cpu_used(application: Application, workers: list[Child]) -> float:
+    """Return the CPU time of some workers and the server."""
+    cpu = 0.0
+    for worker in workers:
+        clock = ~(worker.process.pid or 0) << 3 | 2  # `clock_getcpuclockid`. Unlike `schedstat`, it keeps ended threads
+        cpu += time.clock_gettime(clock) * 1e6
     if application.engine.name == "postgresql":
         cpu += cpu_time(server_processes(application.url.database))
-    return cpu, statements(application)
+    return cpu
 
 
 def rows(application: Application) -> int:

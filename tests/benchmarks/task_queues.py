@@ -1,6 +1,7 @@
 """One application with each task queue of the section `tasks`.
 
 It has two tasks. `nothing` does nothing, and `row` adds an ORM row. Each appends the time at which it ran to a file.
+For the section `limits`, qstore and pgqueuer also have `limited`, which is `row` under a concurrency limit.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from tests.benchmarks.workers import procrastinate_app
 __all__ = ["CONCURRENCY", "Application", "AsyncQstore", "Huey", "PgQueuer", "Procrastinate", "Qstore"]
 
 CONCURRENCY = 16
+AT_ONCE = 2
 POOL = CONCURRENCY + 4
 TIME = struct.Struct("d")
 
@@ -124,6 +126,7 @@ class Qstore(Application):
         self._metadata = MetaData()
         self._tasks = qstore.Tasks(self._metadata)
         self._by_name = {"nothing": self._tasks.task(nothing), "row": self._tasks.task(row)}
+        self._by_name["limited"] = self._tasks.task(row, name="limited", limit=qstore.Limit(at_once=AT_ONCE))
 
     def install(self) -> None:
         self._metadata.create_all(self.engine)
@@ -165,6 +168,9 @@ class AsyncQstore(AsyncApplication):
 class PgQueuer(AsyncApplication):
     """On asyncpg and uvloop, as its own command runs it. The row has a transaction of its own."""
 
+    has_limit = False
+    """Whether the worker has the task `limited`. A limit can change how it claims the other tasks."""
+
     def install(self) -> None:
         async def install() -> None:
             async with self.async_sessions.begin() as session:
@@ -188,6 +194,8 @@ class PgQueuer(AsyncApplication):
             worker = module.PgQueuer(module.AsyncpgDriver(connection))
             worker.entrypoint("nothing")(nothing)
             worker.entrypoint("row")(row)
+            if self.has_limit:
+                worker.entrypoint("limited", concurrency_limit=AT_ONCE)(row)
             await worker.run(batch_size=CONCURRENCY // 2, max_concurrent_tasks=CONCURRENCY)  # its largest batch
 
         import_module("uvloop").run(work())
