@@ -27,12 +27,14 @@ def ticking(engine, kind):
     tasks = Tasks(metadata := MetaData())
     ticks = []
 
-    @tasks.task(every=0.1 if kind == "in code" else None)
+    @tasks.task
     def collect() -> None:
         ticks.append(None)
 
     metadata.create_all(engine)
-    if kind == "at run time":
+    if kind == "in code":
+        tasks.schedule(collect, every=0.1)
+    else:
         collect.schedule(engine, "shop", every=0.1)
     return tasks, ticks
 
