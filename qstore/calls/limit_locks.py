@@ -9,10 +9,11 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar, TypeVarTuple
 
 from qstore.backends.database.lock_waits import IDLE_TIMEOUT, is_lock_timeout, lock_timeout
+from qstore.backends.database.transaction import Row
 from qstore.calls.stores import Table
 from qstore.errors import StoreBusy, short_repr
 from qstore.worker.logs import log
@@ -51,27 +52,48 @@ class LimitLocks(Table):
         """
         if not self._sql[_LOCK].text:  # the write lock is enough
             return True
-        since_timeout = time.monotonic() - _timed_out_at.get(key, -math.inf)
-        if since_timeout >= NO_WAIT_FOR:
-            has_lock = self._wait(key, only_if, binds)
+        if self.can_wait(key):
+            rows = self._wait(key, f"{_LOCK} WHERE {only_if}", binds)
+            has_lock = bool(rows)
         else:
-            has_lock = self._returning(_TRY_LOCK, key=key)[0][0]
-            if not has_lock and since_timeout >= WARN_AFTER:
-                _warn_once(key, WAIT + since_timeout)
+            has_lock = self._try(key)
         if not has_lock:
             return False
         _timed_out_at.pop(key, None)
         _needs_warning.pop(key, None)
         return True
 
-    def _wait(self, key: str, only_if: str, binds: dict[str, Any]) -> bool:
+    def can_wait(self, key: str) -> bool:
+        """Whether keys have locks in this database, and no wait for this key has timed out recently."""
+        return bool(self._sql[_LOCK].text) and _since_timeout(key) >= NO_WAIT_FOR
+
+    def take_in_statement(self, key: str, rest: str, *, only_if: str, **binds: Any) -> Sequence[Row]:
+        """If `can_wait`, run a statement that first locks a key, and return its rows. It can fail with a lock timeout.
+
+        `rest` continues a WITH clause whose query `locked` has a row if `only_if` is true. The statement reads the rows
+        as they were before its wait, so it must not decide whether a call may start.
+        """
+        return self._wait(key, f"WITH locked AS MATERIALIZED ({_LOCK} WHERE {only_if}), {rest}", binds)
+
+    def _wait(self, key: str, text: str, binds: dict[str, Any]) -> Sequence[Row]:
         try:
-            return bool(self._returning(f"{_LOCK} WHERE {only_if}", key=key, timeout=lock_timeout(WAIT), **binds))
+            return self._returning(text, key=key, timeout=lock_timeout(WAIT), **binds)
         except Exception as error:
             if is_lock_timeout(error):
                 _timed_out_at[key] = time.monotonic()
                 _needs_warning[key] = True
             raise
+
+    def _try(self, key: str) -> bool:
+        since_timeout = _since_timeout(key)
+        has_lock = bool(self._returning(_TRY_LOCK, key=key)[0][0])
+        if not has_lock and since_timeout >= WARN_AFTER:
+            _warn_once(key, WAIT + since_timeout)
+        return has_lock
+
+
+def _since_timeout(key: str) -> float:
+    return time.monotonic() - _timed_out_at.get(key, -math.inf)
 
 
 def _warn_once(key: str, locked_for: float) -> None:

@@ -12,10 +12,11 @@ count it as a start.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import cache
 from typing import Any, NamedTuple
 
 from qstore.calls.limit_keys import lock_order
-from qstore.calls.parking import HAS_DEPENDENCIES, IS_ASLEEP
+from qstore.calls.parking import HAS_DEPENDENCIES, IS_ASLEEP, RESUMING, WAITS_FOR_LIMIT, Parked, any_waits
 from qstore.calls.steps.undos import UNDOS
 from qstore.calls.stored import CallId
 from qstore.calls.stores import OF_CALL, OF_CALLS, Table
@@ -28,55 +29,31 @@ MOST = 1_000_000
 TOKEN_LENGTH = 32
 """The characters of `starts.token` that identify a delivery. The JSON of the limit's `Rule` follows, for views."""
 
-RESERVED_FOR = 30
-"""Seconds for which a woken call stays ahead of newer calls. Its queue can be paused, or have no worker."""
-
-RESUMING = "+"
-"""The prefix of `parked.key` for a call that resumes, so that an index finds it behind any number of new calls."""
-
 _KEY = "key = CAST(:key AS text)"
-
-_ADD = """
-    INSERT INTO {starts} (key, token, queue, message_id, has_place, started_at, kept_until)
-    SELECT CAST(:key AS text), CAST(:token AS text), CAST(:queue AS text), CAST(:id AS bigint),
-           CAST(:has_place AS boolean), t.now, t.now + CAST(:period AS double precision)
-      FROM (SELECT CASE WHEN CAST(:resumes AS boolean) THEN 0 ELSE <now> END AS now) AS t"""
 
 _RECENT = f"SELECT count(*) FROM {{starts}} WHERE {_KEY} AND started_at > <now> - CAST(:period AS double precision)"
 
 _SLOT = "key, token, queue, message_id"
 _SLOTS = "FROM {starts} WHERE has_place = TRUE"
 
-# For EXISTS, PostgreSQL could read the whole backlog of another key. With the order, it reads one entry of the index.
-_ANY_WAITS = " OR ".join(
-    f"""coalesce((SELECT key FROM {{parked}} WHERE reason = 'limit' AND key >= {key} ORDER BY key LIMIT 1), '')
-        = {key}"""
-    for key in ("CAST(:key AS text)", "CAST(:resuming_key AS text)")
-)
-
-IS_NEW = f"""(SELECT 1 FROM {{parked}} WHERE {OF_CALL}) IS NULL
+DOES_NOT_RESUME = f"""(SELECT 1 FROM {{parked}}
+         WHERE {OF_CALL} AND CASE reason WHEN 'limit' THEN substr(key, 1, 1) = '{RESUMING}' ELSE 1 = 1 END) IS NULL
     AND (SELECT 1 FROM {{steps}} WHERE {OF_CALL} AND name = '{UNDOS.name}') IS NULL"""
-"""The SQL condition that a call was not parked, and has no undos. Such a call does not resume."""
+"""The SQL condition that a call has no undos, and was parked for no other reason than a limit on its start."""
 
-_ADD_IF_NONE_WAITS = f"{_ADD} WHERE {IS_NEW} AND NOT ({_ANY_WAITS})"
+MOST_AHEAD = 32
+"""With so many older calls of a key that wait to start, `add_if_free` leaves the decision to the full check."""
 
-_AND_BELOW_AT_ONCE = f"""
-    AND (SELECT count(*) < CAST(:at_once AS bigint) AND count(CASE WHEN {OF_CALL} THEN 1 END) = 0
-           {_SLOTS} AND {_KEY})"""
+_UNPARK_ADDED = f"""
+    DELETE FROM {{parked}} WHERE <row id> <in> (
+      SELECT <row id> FROM {{parked}} WHERE {OF_CALL} AND EXISTS (SELECT 1 FROM added) <skip locked>)"""
 
-_AND_BELOW_RATE = f"""
-    AND (SELECT count(*) FROM {{starts}} WHERE {_KEY} AND started_at > t.now - CAST(:period AS double precision))
-        < CAST(:rate AS bigint)"""
+# After a crash of the server, the slot is back, and is lost.
+_ROW_OF_SLOT = f"SELECT <row id> FROM {{starts}} WHERE {_KEY} AND token = CAST(:token AS text) AND <without sync>"
 
-_ROW_OF_SLOT = f"SELECT <row id> FROM {{starts}} WHERE {_KEY} AND token = CAST(:token AS text)"
+_DELETE_SLOT = f"DELETE FROM {{starts}} WHERE <row id> <in> ({_ROW_OF_SLOT} AND kept_until <= started_at <skip locked>)"
 
-_DELETE_SLOT = f"""
-    DELETE FROM {{starts}} WHERE <row id> <in> ({_ROW_OF_SLOT} AND kept_until <= started_at <skip locked>)
-    RETURNING {_ANY_WAITS}"""
-
-_KEEP_ONLY_START = f"""
-    UPDATE {{starts}} SET has_place = FALSE WHERE <row id> <in> ({_ROW_OF_SLOT} <skip locked>)
-    RETURNING {_ANY_WAITS}"""
+_KEEP_ONLY_START = f"UPDATE {{starts}} SET has_place = FALSE WHERE <row id> <in> ({_ROW_OF_SLOT} <skip locked>)"
 
 _RESUMING = f"""
     SELECT message_id FROM {{parked}} AS p WHERE {OF_CALLS} AND CASE
@@ -86,8 +63,6 @@ _RESUMING = f"""
     UNION ALL
     SELECT message_id FROM {{steps}}
      WHERE {OF_CALLS} AND name = '{UNDOS.name}' AND (kind = 'cancelling' OR result IS NOT NULL)"""
-
-_WAITS_FOR_LIMIT = f"reason = 'limit' AND until > <now> - {RESERVED_FOR}"
 
 _STARTS_OF_KEY = "FROM {starts} AS s WHERE s.key = w.key AND s.started_at > <now> - r.period"
 
@@ -100,7 +75,7 @@ _BACKLOGS = f"""
       FROM (SELECT key AS line, ltrim(key, '{RESUMING}') AS key, queue, kind,
                    sum(CASE WHEN {IS_ASLEEP} THEN 0 WHEN <has left> THEN 0 ELSE 1 END) AS woken,
                    max(CASE WHEN NOT {IS_ASLEEP} THEN until END) AS woken_at
-              FROM {{parked}} AS p WHERE {_WAITS_FOR_LIMIT} GROUP BY p.key, queue, kind HAVING max(until) > <now>) AS w
+              FROM {{parked}} AS p WHERE {WAITS_FOR_LIMIT} GROUP BY p.key, queue, kind HAVING max(until) > <now>) AS w
       LEFT JOIN rules AS r ON r.kind = w.kind AND substr(w.key, 1, length(r.prefix)) = r.prefix
      WHERE (r.at_once IS NULL OR {_RUNNING} < r.at_once)
        AND (r.rate IS NULL OR w.line <> w.key
@@ -139,14 +114,6 @@ class Slot(NamedTuple):
     id: int
 
 
-class Waiting(NamedTuple):
-    """A call that waits for a limit. If it is no longer asleep, it has been woken and has not started yet."""
-
-    call: CallId
-    resumes: bool
-    is_asleep: bool
-
-
 class Backlog(NamedTuple):
     """The calls of one task and queue that wait for one limit key. At least one of them has not been woken."""
 
@@ -181,32 +148,25 @@ class Starts(Table):
 
     name = "starts"
 
-    def add(self, slot: Slot, rule: Rule, *, resumes: bool) -> None:
-        """Record that a call runs. If the call resumes, `started_at` is 0, so that no rate limit counts the row."""
-        period = 0 if resumes or rule.rate is None else rule.period
-        self._change(_ADD, **slot._asdict(), has_place=rule.at_once is not None, period=period, resumes=resumes)
+    def add(self, slots: Mapping[Slot, Rule], *, resumes: bool) -> None:
+        """Record that a call runs. If the call resumes, `started_at` is 0, so that no rate limit counts its rows."""
+        self._change(_insert(len(slots)), **_slot_binds(slots, resumes=resumes))
 
-    def add_if_free(self, slot: Slot, rule: Rule) -> bool:
-        """Record the start of a new call, if the limit has room and no call waits for it. Lock the key first.
+    def add_if_free(self, call: CallId, slots: Mapping[Slot, Rule]) -> bool:
+        """Record the start of a call and delete its row in `parked`, if its limits have room. Lock the keys first.
 
-        This also returns False if lost slots fill the limit, or if the call has a slot from an earlier delivery.
+        The room must suffice for the older calls of its queue too. This also returns False if lost slots fill a limit,
+        if the call has a slot from an earlier delivery, or if the call or one that waits for a key may resume.
         """
-        text = _ADD_IF_NONE_WAITS
-        if rule.at_once is not None:
-            text += _AND_BELOW_AT_ONCE
-        if rule.rate is not None:
-            text += _AND_BELOW_RATE
-        added = self._change(
-            text,
-            **slot._asdict(),
-            resuming_key=RESUMING + slot.key,
-            at_once=rule.at_once,
-            rate=rule.rate,
-            has_place=rule.at_once is not None,
-            period=0 if rule.rate is None else rule.period,
-            resumes=False,
-        )
-        return added > 0
+        insert = _insert_if_free(tuple(slots.values()))
+        binds = _slot_binds(slots, resumes=False)
+        if self._sql.is_server:
+            text = f"WITH added AS ({insert} RETURNING 1), unparked AS ({_UNPARK_ADDED}) SELECT 1 FROM added"
+            return bool(self._returning(text, **binds))
+        added = self._returning(f"{insert} RETURNING EXISTS (SELECT 1 FROM {{parked}} WHERE {OF_CALL})", **binds)
+        if any(was_parked for (was_parked,) in added):
+            Parked(self._stores).delete(call.queue, [call.id])
+        return bool(added)
 
     def recent(self, key: str, period: float) -> int:
         """Return the number of starts of a key in the last `period` seconds."""
@@ -238,20 +198,14 @@ class Starts(Table):
         return [slot for slot in slots if slot not in still_lost]
 
     def free(self, slots: Sequence[Slot]) -> None:
-        """Free slots, in the order in which all transactions lock them."""
-        for slot in sorted(slots, key=lambda slot: lock_order(slot.key)):
-            self.free_slot(slot)
-
-    def free_slot(self, slot: Slot) -> bool:
-        """Free a slot, and return whether a call may wait for it. Its row stays while a rate limit counts it.
+        """Free slots, in the order in which all transactions lock them. A row stays while a rate limit counts it.
 
         This skips a slot that another transaction is freeing. After a rollback, `free_lost` finds that slot.
         """
-        for text in (_DELETE_SLOT, _KEEP_ONLY_START):
-            rows = self._returning(text, key=slot.key, resuming_key=RESUMING + slot.key, token=slot.token)
-            if rows:
-                return bool(rows[0][0])
-        return True
+        for slot in sorted(slots, key=lambda slot: lock_order(slot.key)):
+            deleted = self._change(_DELETE_SLOT, key=slot.key, token=slot.token)
+            if not deleted:
+                self._change(_KEEP_ONLY_START, key=slot.key, token=slot.token)
 
     def free_calls(self, queue: str, ids: Sequence[int]) -> None:
         """Free all slots that these calls occupy."""
@@ -261,31 +215,6 @@ class Starts(Table):
     def delete_old(self) -> None:
         """Delete the rows that no limit counts any more. The row of a running call stays, because views count it."""
         self._delete_where(f"has_place = FALSE AND kept_until <= <now> AND {self._is_lost(if_unknown=True)}")
-
-    def first_in_line(self, key: str, queues: Sequence[str], *, starting: int, resuming: int) -> list[Waiting]:
-        """Return the oldest calls that are parked for the limit with this key.
-
-        For each queue, these are at most `starting` calls that wait to start, and `resuming` calls that wait to resume.
-        The inner query sorts the parked calls whose messages still exist. The outer query locks the message of each
-        call that was not woken yet, and skips the call if another transaction has that lock.
-        """
-        parts = []
-        for queue in queues:
-            column, [messages] = self._stores.tables_of(queue, "messages")
-            for parked_key, max_calls in ((":key", ":starting"), (":resuming_key", ":resuming")):
-                parts.append(f"""SELECT * FROM (SELECT * FROM (
-                    SELECT queue, message_id, key, {IS_ASLEEP} AS is_asleep FROM {{parked}} AS p
-                     WHERE {_WAITS_FOR_LIMIT} AND key = CAST({parked_key} AS text) AND queue = '{queue}'
-                       AND (SELECT 1 FROM {messages} AS m WHERE m.{column} = p.message_id) IS NOT NULL
-                     ORDER BY message_id <lazily>) AS p
-                     WHERE CASE WHEN is_asleep THEN {self._gets_lock(queue, "p.message_id")} ELSE 1 = 1 END
-                     ORDER BY message_id LIMIT CAST({max_calls} AS bigint)) AS w""")
-        text = " UNION ALL ".join(parts)
-        rows = self._read(text, key=key, resuming_key=RESUMING + key, starting=starting, resuming=resuming)
-        return [
-            Waiting(CallId(queue, id), resumes=parked_key != key, is_asleep=bool(is_asleep))
-            for queue, id, parked_key, is_asleep in rows
-        ]
 
     def backlogs(self, rules: Mapping[tuple[str, str], Rule], soon: float) -> list[Backlog]:
         """Return the groups of waiting calls that may soon be able to run, with one statement.
@@ -321,6 +250,64 @@ class Starts(Table):
             is_leased = f"SELECT 1 FROM {messages} AS m WHERE m.{key} = {{starts}}.message_id AND {state} = 'in flight'"
             cases.append(f"WHEN '{name}' THEN ({is_leased}) IS NULL")
         return f"CASE {{starts}}.queue {' '.join(cases)} ELSE 1 = {if_unknown:d} END"
+
+
+@cache
+def _insert(count: int) -> str:
+    """Return the INSERT of the rows of one call under `count` limits. `_slot_binds` returns its parameters."""
+    rows = " UNION ALL ".join(
+        f"""SELECT CAST(:key{number} AS text) AS key, CAST(:token{number} AS text) AS token,
+                   CAST(:has_place{number} AS boolean) AS has_place,
+                   CAST(:period{number} AS double precision) AS period"""
+        for number in range(count)
+    )
+    return f"""
+    INSERT INTO {{starts}} (key, token, queue, message_id, has_place, started_at, kept_until)
+    SELECT r.key, r.token, CAST(:queue AS text), CAST(:id AS bigint), r.has_place, t.now, t.now + r.period
+      FROM (SELECT CASE WHEN CAST(:resumes AS boolean) THEN 0 ELSE <now> END AS now) AS t, ({rows}) AS r"""
+
+
+@cache
+def _insert_if_free(rules: tuple[Rule, ...]) -> str:
+    conditions = [_has_room(number, rule) for number, rule in enumerate(rules)]
+    return f"{_insert(len(rules))} WHERE {DOES_NOT_RESUME} AND {' AND '.join(conditions)}"
+
+
+def _has_room(number: int, rule: Rule) -> str:
+    """Return the condition that one limit of `_insert` lets the call start after the older calls of its queue."""
+    key = f"CAST(:key{number} AS text)"
+    # The order makes PostgreSQL read a few entries of the index, and not the whole backlog of another key.
+    older = f"""(SELECT count(*) FROM (
+        SELECT key, queue, message_id FROM {{parked}}
+         WHERE reason = 'limit' AND (key, queue) >= ({key}, CAST(:queue AS text))
+         ORDER BY key, queue, message_id LIMIT {MOST_AHEAD}) AS p
+         WHERE key = {key} AND queue = CAST(:queue AS text) AND message_id < CAST(:id AS bigint))"""
+    rooms = [str(MOST_AHEAD)]
+    if rule.at_once is not None:
+        rooms.append(f"""(SELECT CASE count(CASE WHEN {OF_CALL} THEN 1 END)
+                                   WHEN 0 THEN CAST(:at_once{number} AS bigint) - count(*) ELSE 0 END
+                            {_SLOTS} AND key = {key})""")
+    if rule.rate is not None:
+        rooms.append(f"""(SELECT CAST(:rate{number} AS bigint) - count(*) FROM {{starts}}
+                           WHERE key = {key} AND started_at > <now> - CAST(:period{number} AS double precision))""")
+    any_resumes = any_waits(f"('{RESUMING}' || {key})")
+    return f"NOT {any_resumes} AND {older} < <least>({', '.join(rooms)})"
+
+
+def _slot_binds(slots: Mapping[Slot, Rule], *, resumes: bool) -> dict[str, Any]:
+    binds: dict[str, Any] = {"resumes": resumes}
+    for number, (slot, rule) in enumerate(slots.items()):
+        binds |= {
+            "queue": slot.queue,
+            "id": slot.id,
+            f"key{number}": slot.key,
+            f"token{number}": slot.token,
+            f"has_place{number}": rule.at_once is not None,
+            f"period{number}": 0 if resumes or rule.rate is None else rule.period,
+            f"at_once{number}": rule.at_once,
+            f"rate{number}": rule.rate,
+        }
+    return binds
 
 
 def _as_values(rules: Mapping[tuple[str, str], Rule]) -> tuple[str, dict[str, Any]]:

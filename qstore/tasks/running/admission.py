@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 from qstore.calls.deadlines import until_deadline
 from qstore.calls.ending import forget_postponements
 from qstore.calls.limit_locks import despite_locked_limit
-from qstore.calls.limits import LimitQueue, admit
+from qstore.calls.limits import LimitQueue, admit, admit_if_free
 from qstore.calls.parking import Parked, ParkedCall
 from qstore.calls.readiness import readiness
-from qstore.calls.starts import Starts
+from qstore.calls.starts import Slot, Starts
 from qstore.calls.stored import CallId, StoredCall
 from qstore.calls.stores import CallStores, SyncQueue
 from qstore.queues.internals import internals
@@ -45,12 +45,15 @@ class _Refusal(NamedTuple):
 
 
 class Admission:
-    """Applies concurrency and rate limits for one worker. `on_woken` gets the queues in which calls became due."""
+    """Applies concurrency and rate limits for one worker.
 
-    def __init__(self, tasks: Catalog, stores: CallStores, on_woken: Callable[[set[str]], None]) -> None:
+    `hand_over` gets the calls that were woken, and returns the queues whose other workers must be notified.
+    """
+
+    def __init__(self, tasks: Catalog, stores: CallStores, hand_over: Callable[[Sequence[CallId]], set[str]]) -> None:
         self._tasks = tasks
         self._stores = stores
-        self._on_woken = on_woken
+        self._hand_over = hand_over
 
     def enter(
         self, task: Task[..., Any], call: StoredCall, time_left: float, write_with_lease: Callable[[Write], None]
@@ -68,12 +71,20 @@ class Admission:
         refusal = refusals[-1]  # the transaction can have been repeated
         if refusal is not None:
             reason = refusal.full.reason(call.task, resumes=refusal.resumes)
-            after_parking = partial(self._after_parking, call, limit_queues, refusal)
-            raise Park(self._stores, call, reason, until_deadline(PARKED_FOR, time_left), after_parking)
+            park_backlog = partial(self._park_backlog, first=call, limit_queue=refusal.full, resumes=refusal.resumes)
+            raise Park(self._stores, call, reason, until_deadline(PARKED_FOR, time_left), park_backlog)
         with_slots = [limit_queue for limit_queue in limit_queues if limit_queue.rule.at_once is not None]
         if not with_slots:
             return None
-        return partial(self._free_slots, CallId(call.queue, call.id), with_slots, token)
+        slots = [limit_queue.slot(token, CallId(call.queue, call.id)) for limit_queue in with_slots]
+        return partial(self._wake, with_slots, freed=slots)
+
+    def wake_after_parking(self, call: StoredCall) -> None:
+        """Wake the lines of a call that a limit has parked, after the commit.
+
+        A slot can have become free since the refusal, and the call no longer waits for its other limits.
+        """
+        self._wake(self._tasks.limit_queues_of(call))
 
     def park_after_shutdown(self, task: Task[..., Any], call: StoredCall, error: BaseException) -> None:
         """If a shutdown has interrupted a task with a rate limit, raise Park without a delay.
@@ -95,36 +106,28 @@ class Admission:
         """
         call_id = CallId(call.queue, call.id)
         stores.activity.require_calls()
-        if len(limit_queues) == 1:  # a fast path. If it does not admit the call, the full check below decides
-            is_admitted = limit_queues[0].admit_if_free(stores, call_id, token)
-            if is_admitted:
-                return None
+        is_admitted = admit_if_free(stores, limit_queues, call_id, token)
+        if is_admitted:
+            return None
         resumes = bool(self._resuming(stores, [call]))
         full_limit = admit(stores, limit_queues, call_id, token, resumes=resumes)
         if full_limit is None:
             return None
         return _Refusal(full_limit, resumes)
 
-    def _free_slots(self, call: CallId, limit_queues: list[LimitQueue], token: str) -> None:
-        """Free the slots of a run, and wake the calls that wait for them."""
+    def _wake(self, limit_queues: Sequence[LimitQueue], *, freed: Sequence[Slot] = ()) -> None:
+        """Free the slots `freed` of a run, and wake the calls that these limits now let run."""
 
-        def free(stores: CallStores) -> set[str]:
-            woken = set[str]()
+        def free_and_wake(stores: CallStores) -> list[CallId]:
+            Starts(stores).free(freed)
+            woken = []
             for limit_queue in limit_queues:
-                woken |= limit_queue.wake(stores, freed=limit_queue.slot(token, call))
+                woken += despite_locked_limit(limit_queue.wake, stores)
             return woken
 
-        woken_queues = despite_locked_limit(self._stores.transaction, free)
-        self._on_woken(woken_queues)
-
-    def _after_parking(
-        self, call: StoredCall, limit_queues: list[LimitQueue], refusal: _Refusal, stores: CallStores
-    ) -> None:
-        """Runs in the transaction that parks a refused call."""
-        self._park_backlog(stores, call, refusal.full, resumes=refusal.resumes)
-        # A slot can have become free since, and the call no longer waits for its other limits.
-        for limit_queue in limit_queues:
-            limit_queue.wake(stores)
+        woken = self._stores.without_holding_locks(free_and_wake)
+        for queue in self._hand_over(woken):
+            internals(self._stores.queue(queue)).notify_workers()
 
     def _resuming(self, stores: CallStores, calls: Sequence[StoredCall]) -> set[int]:
         """Return the ids of the calls that resume an earlier run. Only tasks with a rate limit are checked."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -22,7 +22,7 @@ from qstore.tasks.running.renamed import OrderAcrossNames
 from qstore.tasks.running.unique_keys import UniqueKeys
 from qstore.tasks.running.waking import Waker
 from qstore.tasks.schedules.in_code import Schedules
-from qstore.worker.handler import Capabilities, Handler, PeriodicFunction
+from qstore.worker.handler import Capabilities, Claims, Handler, PeriodicFunction
 from qstore.worker.message import Message
 from qstore.worker.policy import RetryPolicy
 
@@ -55,7 +55,7 @@ class TaskHandler(Handler):
         self.shared_periodic = periodic
         self._plans: dict[Task[..., Any] | None, TaskPlan] = {}
         self.prune = partial(_prune_keys, stores)
-        admission = Admission(self._tasks, stores, waker.notify)
+        admission = Admission(self._tasks, stores, waker.hand_over)
         order = OrderAcrossNames(stores, queue)
         keys = UniqueKeys(stores)
         self.early_waking = waker.early
@@ -75,9 +75,10 @@ class TaskHandler(Handler):
         )
 
     @override
-    def begin_run(self, end_wait: Callable[[], None], has_backlog: Callable[[], bool]) -> list[str]:
-        self.waker.on_woken[self._queue] = end_wait
-        self.waker.early.has_backlog[self._queue] = has_backlog
+    def begin_run(self, claims: Claims) -> list[str]:
+        self.waker.on_woken[self._queue] = claims.end_wait
+        self.waker.takes_next_call[self._queue] = claims.takes_next_message
+        self.waker.early.has_backlog[self._queue] = claims.has_backlog
         return [f"a task cannot be sent: {problem}" for problem in self._tasks.problems()]
 
     @override

@@ -235,6 +235,8 @@ class CallJob(Job):
             self._queue.early_polls.request(self._queue.name)
         elif isinstance(stored.error, Park) and stored.error.has_dependencies:  # they can have ended meanwhile
             self._queue.early_polls.request(self._queue.name, has_dependencies=True)
+        elif isinstance(stored.error, Park) and stored.error.is_for_limit:
+            self._wake_after_parking()
         call = self._call
         self._call = None
         context = None
@@ -252,6 +254,11 @@ class CallJob(Job):
             message = call.message
         report = partial(self._on_failure, runtime, message, stored.error, is_dead=stored.kind == "dead")
         runtime.run_in(context, report)
+
+    def _wake_after_parking(self) -> None:
+        if self._stored is not None:
+            with suppress(*STORE_ERRORS), used_for(Use.QSTORE):  # after an error, a poll wakes the calls
+                self._queue.admission.wake_after_parking(self._stored)
 
     def _changes(self, outcome: Outcome, duration: float) -> Iterator[Callable[[CallStores], None]]:
         """Yield the changes of the call's other rows, for an outcome other than a success."""

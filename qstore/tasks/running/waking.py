@@ -50,6 +50,8 @@ class Waker:
         self.early = EarlyPolls()
         self.on_woken: dict[str, Callable[[], None]] = {}
         """For each queue, a function that ends the wait of its claim, so that a woken call starts at once."""
+        self.takes_next_call: dict[str, Callable[[], bool]] = {}
+        """For each queue, a function that tells whether a free thread of this worker is waiting for a call."""
         self._stores: tuple[Engine, CallStores] | None = None
         self._ticks = DueTicks(tasks, self.on_woken)
         self._first_due_keys = first_due_keys(tasks.stores.naming)
@@ -117,6 +119,17 @@ class Waker:
         for queue in queues & self.on_woken.keys():
             self.on_woken[queue]()
 
+    def hand_over(self, woken: Sequence[CallId]) -> set[str]:
+        """Let this worker claim calls that it has woken. Returns the queues in which other workers may be needed."""
+        for_others = set()
+        ids_by_queue = by_queue(woken)
+        for queue, ids in ids_by_queue.items():
+            takes_next_call = self.takes_next_call.get(queue, lambda: False)
+            if len(ids) > 1 or not takes_next_call():
+                for_others.add(queue)
+        self.notify(set(ids_by_queue))
+        return for_others
+
     def sweep(self, stores: CallStores, *, has_rows: bool) -> set[str]:
         """Repair what a crash or another program has left, and delete old rows. Returns the queues of woken calls."""
         unblocked = set[str]()
@@ -155,7 +168,8 @@ class Waker:
                 self._poll_when_rate_frees(backlog, limit.rule.period)
         woken = set[str]()
         for key in sorted(due, key=lock_order):
-            woken |= despite_locked_limit(stores.transaction, due[key].wake)
+            calls = despite_locked_limit(stores.transaction, due[key].free_lost_and_wake)
+            woken |= {call.queue for call in calls}
         without_limit = [call for line in outdated for call in Parked(stores).asleep("limit", line)]
         woken |= _wake(stores, without_limit)
         return woken

@@ -59,7 +59,7 @@ class QueueState:
         self.processor: MessageProcessor = MessageProcessor(
             settings, runtime, self.consumer, write_lock, self.report, self.history, self.on_error
         )
-        self.warnings = settings.handler.begin_run(self.consumer.end_wait, self.consumer.has_backlog)
+        self.warnings = settings.handler.begin_run(self.consumer)
         """The handler's warnings, which the loop logs once at its start."""
         self.isolation: Isolation = Isolation(
             runtime, self.consumer, self.processor, earlier[0].isolation if earlier else None, is_draining=drain.is_on
