@@ -43,7 +43,7 @@ class Rows:
         assert abs(visible_at - 1000 * call.due) < 2, f"{call} is due at {visible_at / 1000}, expected {call.due}"
 
     def check_view_of_steps(self) -> None:
-        """The rows of `view.steps`, which SQL computes, are those of `tasks.steps`."""
+        """The rows of `view.steps`, which SQL computes, are those of `tasks.steps`, and the failed step."""
         calls = [call for call in self._model.having("queued", "running", "dead") if call.has_begun_steps]
         if not calls:
             return
@@ -52,7 +52,12 @@ class Rows:
             rows = steps.records([Reader(view.place(name), self._tasks.clock) for name in queues], None)
         for call in calls:
             found = [_comparable(row) for row in rows if row["ref"] == call.ref]
-            for row, step in zip(found, self._tasks.steps(self._engine, call.ref), strict=True):
+            stored = self._tasks.steps(self._engine, call.ref)
+            names = {step.name for step in stored}
+            failed = [row for row in found if row["name"] not in names]
+            assert len(failed) <= 1
+            assert all(row["error"] for row in failed)
+            for row, step in zip([row for row in found if row["name"] in names], stored, strict=True):
                 expected = {"task": call.task.name, "call_state": call.state} | _comparable(asdict(step))
                 expected |= {name: pytest.approx(expected[name], abs=1e-5) for name in _TIMES if expected[name]}
                 assert {name: row[name] for name in expected} == expected
