@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
 from qstore import Limit
-from qstore.worker.store.queue import Queue
+from qstore.tasks.running.admission import Admission
 from tests.conditions import wait_until
 from tests.tasks.application import BOTH_KINDS, message
 
@@ -72,18 +72,16 @@ def test_retry_on_judges_the_task_but_not_a_refused_connection(app):
     assert (state(app, failing), state(app, refused)) == ("dead", "queued")
 
 
-def test_a_limit_keeps_the_long_lease_of_a_repeated_task(on_server, monkeypatch):
-    app, leases, renew = on_server, [], Queue.renew
-
-    def noting(queue, delivery, seconds):
-        leases.append(seconds)
-        return renew(queue, delivery, seconds)
-
-    monkeypatch.setattr(Queue, "renew", noting)
+def test_a_limit_keeps_the_long_lease_of_a_repeated_task(on_server):
+    """With snapshot isolation, a lease is renewed once, until the timeout. A second admission must not shorten it."""
+    app = on_server
+    seconds_left = []
+    lease_end = text("SELECT visible_at / 1000 FROM qstore_default_localqueue_messages")
 
     @app.tasks.task(limit=Limit(at_once=1), timeout=600)
     def export(session: Session) -> None:
         app.calls.append(message().attempt)
+        seconds_left.append(session.scalar(lease_end) - app.clock())
         if len(app.calls) == 1:
             session.execute(CONFLICT)
 
@@ -91,7 +89,29 @@ def test_a_limit_keeps_the_long_lease_of_a_repeated_task(on_server, monkeypatch)
     app.tasks.worker(sessionmaker(app.engine.execution_options(isolation_level="REPEATABLE READ"))).drain()
 
     assert app.calls == [1, 1]
-    assert [each > 500 for each in leases] == [False, True, True]
+    assert [seconds > 500 for seconds in seconds_left] == [True, True]
+
+
+@pytest.mark.parametrize("queue", BOTH_KINDS)
+def test_a_call_that_has_lost_its_lease_takes_no_slot(on_server, monkeypatch, queue):
+    app = on_server
+    enter = Admission.enter
+    slots_after_admission = []
+
+    def enter_after_release(admission, task, call, *args):
+        monkeypatch.undo()
+        app.tasks.repository(app.engine, queue).release(call.id)
+        try:
+            return enter(admission, task, call, *args)
+        finally:
+            with app.engine.connect() as connection:
+                slots_after_admission.append(connection.scalar(text("SELECT count(*) FROM qstore_activity_starts")))
+
+    monkeypatch.setattr(Admission, "enter", enter_after_release)
+    app.recorder(queue=queue, limit=Limit(at_once=1)).send(app.engine)
+    app.drain()
+
+    assert slots_after_admission == [0]
 
 
 def test_results_delete_the_expired_ones(each_app):
