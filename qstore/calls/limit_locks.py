@@ -1,7 +1,8 @@
-"""The lock of a limit's key on PostgreSQL. A frozen worker can hold it, and must hold back only the calls of this key.
+"""Locks the key of a limit on PostgreSQL, so that only one transaction at a time counts the key's calls.
 
-Workers queue at the lock, so a transaction waits briefly. After a lock timeout, this process only tries the lock for a
-while, and does not wait for it.
+A transaction normally waits for the lock, for at most `WAIT` seconds. But a frozen worker can keep a lock for long, and
+must hold back only the calls of that key. So after a lock timeout, this process stops waiting for that key: it only
+tries the lock, until it gets the lock or `NO_WAIT_FOR` seconds have passed. On SQLite, the write lock is enough.
 """
 
 from __future__ import annotations
@@ -76,6 +77,7 @@ class LimitLocks(Table):
         return self._wait(key, f"WITH locked AS MATERIALIZED ({_LOCK} WHERE {only_if}), {rest}", binds)
 
     def _wait(self, key: str, text: str, binds: dict[str, Any]) -> Sequence[Row]:
+        """Run a statement that waits for the lock of a key, and remember if the wait times out."""
         try:
             return self._returning(text, key=key, timeout=lock_timeout(WAIT), **binds)
         except Exception as error:
@@ -85,6 +87,7 @@ class LimitLocks(Table):
             raise
 
     def _try(self, key: str) -> bool:
+        """Take the lock if it is free. Warn if it is still taken long after a lock timeout."""
         since_timeout = _since_timeout(key)
         has_lock = bool(self._returning(_TRY_LOCK, key=key)[0][0])
         if not has_lock and since_timeout >= WARN_AFTER:
@@ -93,6 +96,7 @@ class LimitLocks(Table):
 
 
 def _since_timeout(key: str) -> float:
+    """Return the seconds since a wait for this key has timed out. Infinity if the key was locked successfully since."""
     return time.monotonic() - _timed_out_at.get(key, -math.inf)
 
 

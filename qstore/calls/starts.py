@@ -48,7 +48,7 @@ _UNPARK_ADDED = f"""
     DELETE FROM {{parked}} WHERE <row id> <in> (
       SELECT <row id> FROM {{parked}} WHERE {OF_CALL} AND EXISTS (SELECT 1 FROM added) <skip locked>)"""
 
-# After a crash of the server, the slot is back, and is lost.
+# The commit does not wait for the disk. If a crash of the server undoes it, the slot counts as lost.
 _ROW_OF_SLOT = f"SELECT <row id> FROM {{starts}} WHERE {_KEY} AND token = CAST(:token AS text) AND <without sync>"
 
 _DELETE_SLOT = f"DELETE FROM {{starts}} WHERE <row id> <in> ({_ROW_OF_SLOT} AND kept_until <= started_at <skip locked>)"
@@ -160,7 +160,7 @@ class Starts(Table):
         """
         insert = _insert_if_free(tuple(slots.values()))
         binds = _slot_binds(slots, resumes=False)
-        if self._sql.is_server:
+        if self._stores.backend.can_write_in_with_clause:
             text = f"WITH added AS ({insert} RETURNING 1), unparked AS ({_UNPARK_ADDED}) SELECT 1 FROM added"
             return bool(self._returning(text, **binds))
         added = self._returning(f"{insert} RETURNING EXISTS (SELECT 1 FROM {{parked}} WHERE {OF_CALL})", **binds)
@@ -173,7 +173,7 @@ class Starts(Table):
         return int(self._read(_RECENT, key=key, period=period)[0][0])
 
     def resuming(self, queue: str, ids: Sequence[int]) -> set[int]:
-        """Return the `ids` whose calls run undos, or resume according to a row in `parked`, which `admit` deletes."""
+        """Return the `ids` of the calls that resume or run undos. Ask before `admit` deletes their rows in `parked`."""
         return {id for (id,) in self._read(_RESUMING, queue=queue, ids=ids)}
 
     def keys_with_lost_slots(self) -> list[str]:
@@ -269,12 +269,16 @@ def _insert(count: int) -> str:
 
 @cache
 def _insert_if_free(rules: tuple[Rule, ...]) -> str:
+    """Return an `_insert` that adds no row unless the call is a new start, and each of these limits has room."""
     conditions = [_has_room(number, rule) for number, rule in enumerate(rules)]
     return f"{_insert(len(rules))} WHERE {DOES_NOT_RESUME} AND {' AND '.join(conditions)}"
 
 
 def _has_room(number: int, rule: Rule) -> str:
-    """Return the condition that one limit of `_insert` lets the call start after the older calls of its queue."""
+    """Return the SQL condition that a limit has room for the call, and for the older calls of its queue that wait.
+
+    `number` is the limit's position among the call's limits, with which the names of its parameters end.
+    """
     key = f"CAST(:key{number} AS text)"
     # The order makes PostgreSQL read a few entries of the index, and not the whole backlog of another key.
     older = f"""(SELECT count(*) FROM (
@@ -284,6 +288,7 @@ def _has_room(number: int, rule: Rule) -> str:
          WHERE key = {key} AND queue = CAST(:queue AS text) AND message_id < CAST(:id AS bigint))"""
     rooms = [str(MOST_AHEAD)]
     if rule.at_once is not None:
+        # If the call still has a slot from an earlier delivery, the room is 0, so that the full check frees that slot.
         rooms.append(f"""(SELECT CASE count(CASE WHEN {OF_CALL} THEN 1 END)
                                    WHEN 0 THEN CAST(:at_once{number} AS bigint) - count(*) ELSE 0 END
                             {_SLOTS} AND key = {key})""")
@@ -295,6 +300,7 @@ def _has_room(number: int, rule: Rule) -> str:
 
 
 def _slot_binds(slots: Mapping[Slot, Rule], *, resumes: bool) -> dict[str, Any]:
+    """Return the parameters of `_insert` and `_has_room` for the slots of one call."""
     binds: dict[str, Any] = {"resumes": resumes}
     for number, (slot, rule) in enumerate(slots.items()):
         binds |= {

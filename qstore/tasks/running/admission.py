@@ -1,4 +1,8 @@
-"""Enforces the limits of a task before a call starts: the call gets its slots, or is parked until it can."""
+"""Enforces the limits of a task before a call starts: the call gets its slots, or is parked until it can.
+
+A running call occupies one *slot* of each of its concurrency limits. To *park* a call is to delay its message, and to
+store what it waits for. To *wake* it is to end that delay. A `LimitQueue` stands for one key of one limit.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ class _Refusal(NamedTuple):
 class Admission:
     """Applies concurrency and rate limits for one worker.
 
-    `hand_over` gets the calls that were woken, and returns the queues whose other workers must be notified.
+    `hand_over` lets this worker claim the calls that it has woken. It returns the queues that need other workers too.
     """
 
     def __init__(self, tasks: Catalog, stores: CallStores, hand_over: Callable[[Sequence[CallId]], set[str]]) -> None:
@@ -58,7 +62,11 @@ class Admission:
     def enter(
         self, task: Task[..., Any], call: StoredCall, time_left: float, write_with_lease: Callable[[Write], None]
     ) -> Callable[[], None] | None:
-        """Let a call start, or raise Park. Returns a function that frees its concurrency slots, if it has any."""
+        """Let a call start, or raise Park. Returns a function that frees its concurrency slots, if it has any.
+
+        `time_left`: the seconds until the call's deadline. `write_with_lease` runs a write in a transaction that also
+        renews the call's lease, so that a worker that has lost the lease takes no slot.
+        """
         limit_queues = [limit.queue_of(call) for limit in task.task_limits]
         token = token_hex(16)  # identifies the slots of this run
         refusals: list[_Refusal | None] = []
@@ -80,9 +88,10 @@ class Admission:
         return partial(self._wake, with_slots, freed=slots)
 
     def wake_after_parking(self, call: StoredCall) -> None:
-        """Wake the lines of a call that a limit has parked, after the commit.
+        """After the parking of a call has committed, wake the calls that its limits let run.
 
-        A slot can have become free since the refusal, and the call no longer waits for its other limits.
+        A slot can have become free since the refusal. And if the call was the oldest waiter of another of its limits,
+        the next waiter of that limit now has its turn.
         """
         self._wake(self._tasks.limit_queues_of(call))
 
@@ -175,7 +184,7 @@ class Admission:
             queue.give_back(received)
 
     def _can_park(self, call: StoredCall, message: Message, limit_queue: LimitQueue) -> bool:
-        """Whether a call is under this limit. After a crash, a call needs the full check of a delivery."""
+        """Whether a call is under this limit, and its last lease has not expired. A delivery must count a crash."""
         return not message.previous_lease_expired and limit_queue in self._tasks.limit_queues_of(call)
 
 

@@ -1,4 +1,9 @@
-"""Decides when the end of a call brings the poll for parked calls forward, so that its dependents start at once."""
+"""Decides when the end of a call brings the poll for parked calls forward, so that its dependents start at once.
+
+A *dependent* waits for other calls, its *dependencies*, as with `after=`. `Waker` polls for the dependents that can go
+on. An *early* poll is one before the regular time. It is *speculative* if the worker knows of no dependent. A queue has
+a *backlog* while more of its messages are ready: the worker is busy then, and an early poll would gain nothing.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +30,19 @@ class EarlyPolls:
 
     def __init__(self) -> None:
         self.has_backlog: dict[str, Callable[[], bool]] = {}
+        """For each queue, a function that tells whether it has a backlog."""
         self.on_request: Callable[[], None] = lambda: None
+        """Tells the worker that `due_at` may have become earlier."""
         self._queues: set[str] = set()
         """The queues that have asked since the last poll began."""
         self._has_dependencies = False
+        """Whether a call is known to wait for other calls."""
         self._paused_until = -math.inf
+        """The earliest time for the next early poll while such a call waits."""
         self._speculated_at = -math.inf
         """The time of the last early poll while no call was known to wait."""
         self._durations: deque[float] = deque(maxlen=3)
+        """The seconds that the latest polls took."""
 
     def request(self, queue: str, *, has_dependencies: bool = False) -> None:
         """Ask for a poll, because a call has ended or, with `has_dependencies`, has begun to wait for other calls."""

@@ -1,4 +1,9 @@
-"""Wakes the parked calls that need not wait any longer, and cleans up after crashes. Each worker of tasks does both."""
+"""Wakes the parked calls that need not wait any longer, and cleans up after crashes. Each worker of tasks does both.
+
+A *parked* call is a delayed message that waits for a limit, a signal or other calls. To *wake* it is to end its delay.
+A *poll* looks for such calls, and also for due *ticks*: the times at which a schedule sends a call. A *sweep* is the
+less frequent clean-up.
+"""
 
 from __future__ import annotations
 
@@ -39,25 +44,39 @@ SHORTEST_PAUSE = 0.01
 """The fewest seconds between two polls."""
 
 SWEEP_INTERVAL = 20.0
+"""Seconds between two sweeps."""
+
 FORGET_INTERVAL = 3600.0
+"""Seconds between two checks for stored schedules that the code no longer defines."""
 
 
 class Waker:
-    """A periodic function that polls for parked calls and due ticks, with a constant number of statements."""
+    """A periodic function that polls for parked calls and due ticks, with a constant number of statements.
+
+    All queues of a worker share one `Waker`. When the worker starts, the handler of each queue registers its functions
+    in `on_woken` and `takes_next_call`.
+    """
 
     def __init__(self, tasks: Catalog) -> None:
         self._tasks = tasks
         self.early = EarlyPolls()
+        """The requests to poll before `_next_poll_at`, because a call has ended."""
         self.on_woken: dict[str, Callable[[], None]] = {}
         """For each queue, a function that ends the wait of its claim, so that a woken call starts at once."""
         self.takes_next_call: dict[str, Callable[[], bool]] = {}
         """For each queue, a function that tells whether a free thread of this worker is waiting for a call."""
-        self._stores: tuple[Engine, CallStores] | None = None
+        self._stores_by_engine: dict[Engine, CallStores] = {}
+        """The stores on the engine of the latest poll, so that a poll need not create repositories."""
         self._ticks = DueTicks(tasks, self.on_woken)
-        self._first_due_keys = first_due_keys(tasks.stores.naming)
+        """Sends the calls of the schedules that a poll has found due."""
+        self._due_ticks_query = first_due_keys(tasks.stores.naming)
+        """The part of a poll's statement that finds these schedules."""
+        self._next_poll_at = -math.inf
+        """The monotonic time of the next regular poll."""
         self._swept_at = -math.inf
-        self._forgotten_at = -math.inf
-        self._due_at = -math.inf
+        """The monotonic time of the last sweep."""
+        self._forgot_schedules_at = -math.inf
+        """When the schedules that the code no longer defines were last deleted, on the clock of `tasks`."""
 
     def __repr__(self) -> str:
         return "the waking of parked calls"
@@ -75,28 +94,26 @@ class Waker:
             next_batch_at = self._ticks.send(engine)
             clock = self._tasks.clock or time.monotonic
             now = clock()
-            if abs(now - self._forgotten_at) >= FORGET_INTERVAL:  # the clock of a test can go back
+            if abs(now - self._forgot_schedules_at) >= FORGET_INTERVAL:  # the clock of a test can go back
                 forget_removed(self._tasks, engine, self.on_woken.keys())
-                self._forgotten_at = now
+                self._forgot_schedules_at = now
         except StoreBusy:
             return PAUSE
-        return min(self._due_at, next_batch_at) - time.monotonic()
+        return min(self._next_poll_at, next_batch_at) - time.monotonic()
 
     def poll(self, engine: Engine) -> bool:
         """Wake the parked calls that can go on. Returns whether any was woken, or more are left to check."""
-        if self._stores is None or self._stores[0] is not engine:
-            self._stores = engine, self._tasks.call_stores(engine)
-        stores = self._stores[1]
+        stores = self._stores_on(engine)
         now = time.monotonic()
-        self._due_at = now + IDLE_PAUSE
+        self._next_poll_at = now + IDLE_PAUSE
         self.early.begin_poll()
         if not stores.activity.has_calls():
             return False
-        found = Parked(stores).poll(self._first_due_keys)
+        found = Parked(stores).poll(self._due_ticks_query)
         self._ticks.note(found.keys, found.now)
         has_more = len(found.dependency_ended) >= BATCH
         if found.has_rows:
-            self._due_at = now + (SHORTEST_PAUSE if has_more else PAUSE)
+            self._next_poll_at = now + (SHORTEST_PAUSE if has_more else PAUSE)
         woken = set[str]()
         timeouts = list[StoreBusy]()
         with _collecting_lock_timeout(timeouts):
@@ -120,7 +137,10 @@ class Waker:
             self.on_woken[queue]()
 
     def hand_over(self, woken: Sequence[CallId]) -> set[str]:
-        """Let this worker claim calls that it has woken. Returns the queues in which other workers may be needed."""
+        """Let this worker claim calls that it has woken. Returns the queues whose other workers must be notified.
+
+        This worker needs no help with a queue if only one call was woken there, and a free thread is waiting for it.
+        """
         for_others = set()
         ids_by_queue = by_queue(woken)
         for queue, ids in ids_by_queue.items():
@@ -143,6 +163,11 @@ class Waker:
         woken = wake_lost(stores) | unblocked
         self.notify(woken)
         return woken
+
+    def _stores_on(self, engine: Engine) -> CallStores:
+        if engine not in self._stores_by_engine:
+            self._stores_by_engine = {engine: self._tasks.call_stores(engine)}
+        return self._stores_by_engine[engine]
 
     def _wake_limits(self, stores: CallStores) -> set[str]:
         """Wake the calls whose limits allow another start, or no longer exist. Returns their queues."""
@@ -170,7 +195,7 @@ class Waker:
         for key in sorted(due, key=lock_order):
             calls = despite_locked_limit(stores.transaction, due[key].free_lost_and_wake)
             woken |= {call.queue for call in calls}
-        without_limit = [call for line in outdated for call in Parked(stores).asleep("limit", line)]
+        without_limit = [call for key in outdated for call in Parked(stores).asleep("limit", key)]
         woken |= _wake(stores, without_limit)
         return woken
 
@@ -182,7 +207,7 @@ class Waker:
         seconds = backlog.rate_frees_in
         if seconds is None:
             seconds = max(period, backlog.woken_ago or 0)
-        self._due_at = min(self._due_at, time.monotonic() + max(seconds, SHORTEST_PAUSE))
+        self._next_poll_at = min(self._next_poll_at, time.monotonic() + max(seconds, SHORTEST_PAUSE))
 
 
 def wake_due(stores: CallStores, found: PollResult) -> set[str]:
@@ -196,6 +221,8 @@ def wake_due(stores: CallStores, found: PollResult) -> set[str]:
 
 
 def _wake(stores: CallStores, calls: Sequence[CallId]) -> set[str]:
+    """Wake parked calls, with one transaction for each batch. Returns their queues."""
+
     def wake(stores: CallStores, batch: Sequence[CallId]) -> set[str]:
         return Parked(stores).wake(batch)
 
@@ -223,6 +250,7 @@ def _delete_leftovers(stores: CallStores) -> None:
 
 
 def _free_lost(stores: CallStores, key: str) -> None:
+    """Free the slots of a limit's key whose calls have lost their leases, unless the key stays locked."""
     has_lock = LimitLocks(stores).take(key)
     if has_lock:
         Starts(stores).free_lost(key)
@@ -230,7 +258,7 @@ def _free_lost(stores: CallStores, key: str) -> None:
 
 @contextmanager
 def _collecting_lock_timeout(timeouts: list[StoreBusy]) -> Iterator[None]:
-    """Go on after a block that has waited in vain for a lock, because the work that follows needs other locks."""
+    """Append a lock timeout of the block to `timeouts`, and go on: the work that follows needs other locks."""
     try:
         yield
     except StoreBusy as error:

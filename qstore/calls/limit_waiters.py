@@ -1,8 +1,13 @@
-"""Finds and wakes the oldest calls that are parked for the key of a limit. Each queue has its own line for a key.
+"""Finds and wakes the *waiters* of a limit's key: the calls that are parked because the limit was reached.
 
-Waking only gives a call its turn: `limits.py` decides again when a worker has claimed the call. Whoever frees a slot or
-parks a call wakes the line afterwards, in a statement that begins after the commit. So of two such changes at the same
-time, at least one wake-up sees both.
+Each queue has its own waiters, which are ordered by their ids. A waiter either waits to start, or waits to resume after
+a sleep. `starts.py` explains the terms *slot* and *resume*.
+
+To wake a waiter is to end the delay of its message. This reserves no slot: `limits.py` checks the limit again when a
+worker has claimed the message. A woken call remains a waiter until it starts, so that newer calls do not overtake it.
+
+A worker runs the wake-up after it has committed the freeing of a slot or the parking of a call. So if one worker frees
+a slot while another parks a call, the later of their two wake-ups sees both changes.
 """
 
 from __future__ import annotations
@@ -14,8 +19,7 @@ from qstore.calls.parking import IS_ASLEEP, RESUMING, WAITS_FOR_LIMIT, any_waits
 from qstore.calls.starts import MOST, Rule
 from qstore.calls.stored import CallId
 from qstore.calls.stores import Table, by_queue
-from qstore.localqueue import postgresql_statements as localqueue_statements
-from qstore.transport import postgresql_statements as transport_statements
+from qstore.queues.internals import internals
 
 _KEY = "CAST(:key AS text)"
 _RESUMING_KEY = f"('{RESUMING}' || {_KEY})"
@@ -30,56 +34,62 @@ _FREE_SLOTS = "(SELECT slots FROM room)"
 _FREE_STARTS = "(SELECT <least>(slots, starts) FROM room)"
 
 
-class Waiting(NamedTuple):
+class Waiter(NamedTuple):
     """A call that waits for a limit. It can have been woken already."""
 
     id: int
     resumes: bool
 
 
-class LimitLines(Table):
+class LimitWaiters(Table):
     """Reads and wakes the rows of `parked` whose calls wait for a limit."""
 
-    def first(self, key: str, queue: str, *, starting: int, resuming: int) -> list[Waiting]:
-        """Return the oldest calls of a line: at most `starting` that wait to start, and `resuming` that resume."""
-        text = self._first(queue, "CAST(:starting AS bigint)", "CAST(:resuming AS bigint)")
+    def oldest(self, key: str, queue: str, *, starting: int, resuming: int) -> list[Waiter]:
+        """Return the oldest waiters in a queue: at most `starting` that wait to start, and `resuming` that resume."""
+        text = self._select_oldest(queue, "CAST(:starting AS bigint)", "CAST(:resuming AS bigint)")
         rows = self._read(text, key=key, starting=starting, resuming=resuming)
-        return [Waiting(id, resumes=parked_key != key) for _, id, parked_key, _ in rows]
+        return [Waiter(id, resumes=parked_key != key) for _, id, parked_key, _ in rows]
 
     def wake(self, key: str, rule: Rule) -> list[CallId]:
         """In a transaction that has locked the key, wake the oldest calls of each queue, as many as can run."""
-        text = f"WITH room AS (SELECT {_room(rule)} WHERE {_ANY_WAITS}) {self._wake_first()}"
+        text = f"WITH room AS (SELECT {_room(rule)} WHERE {_ANY_WAITS}) {self._mark_woken()}"
         woken = [CallId(*row) for row in self._returning(text, key=key, **rule._asdict())]
         for queue, ids in by_queue(woken).items():
             self._stores.queue(queue).make_due(ids)
         return woken
 
     def lock_and_wake(self, key: str, rule: Rule) -> list[CallId]:
-        """As `wake`, with one statement that also locks the key, if `LimitLocks.can_wait`. It notifies no process."""
+        """Lock the key and wake its oldest waiters, with one statement. Call this only if `LimitLocks.can_wait`.
+
+        The statement sends no notification to other processes. If the key has no waiters, it does not take the lock.
+        """
         make_due = [self._make_woken_due(queue, f"due{number}") for number, queue in enumerate(self._stores.names)]
         # After a crash of the server, a poll wakes the calls again.
         rest = f"""
             room AS MATERIALIZED (SELECT {_room(rule)} FROM locked WHERE <without sync>),
-            woken AS ({self._wake_first()}), {", ".join(make_due)}
+            woken AS ({self._mark_woken()}), {", ".join(make_due)}
             SELECT queue, message_id FROM woken"""
         rows = LimitLocks(self._stores).take_in_statement(key, rest, only_if=_ANY_WAITS, **rule._asdict())
         return [CallId(*row) for row in rows]
 
-    def _wake_first(self) -> str:
-        """Return the UPDATE that wakes as many calls as the query `room` allows, less those woken earlier."""
-        lines = " UNION ALL ".join(
+    def _mark_woken(self) -> str:
+        """Return the UPDATE of `parked` that marks the oldest waiters of each queue as woken.
+
+        The query `room` of the surrounding WITH clause gives their number. Waiters that were woken earlier count too.
+        """
+        to_wake = " UNION ALL ".join(
             f"""SELECT row_id FROM (
-                  SELECT * FROM ({self._first(queue, _FREE_STARTS, _FREE_SLOTS)}) AS f
+                  SELECT * FROM ({self._select_oldest(queue, _FREE_STARTS, _FREE_SLOTS)}) AS f
                    ORDER BY message_id LIMIT {_at_most(_FREE_SLOTS)}) AS f WHERE is_asleep"""
             for queue in self._stores.names
         )
         return f"""
             UPDATE {{parked}} SET until = <now> - 0.001 WHERE <row id> <in> (
-              SELECT <row id> FROM {{parked}} WHERE <row id> <one of>{lines}</one of> AND {IS_ASLEEP} <skip locked>)
+              SELECT <row id> FROM {{parked}} WHERE <row id> <one of>{to_wake}</one of> AND {IS_ASLEEP} <skip locked>)
             RETURNING queue, message_id"""
 
-    def _first(self, queue: str, starting: str, resuming: str) -> str:
-        """Return the query for the oldest calls of a line. `starting` and `resuming` are SQL for their numbers.
+    def _select_oldest(self, queue: str, starting: str, resuming: str) -> str:
+        """Return the query for the oldest waiters in a queue. `starting` and `resuming` are SQL for their numbers.
 
         The inner query sorts the parked calls whose messages still exist. The outer query locks the message of each
         call that was not woken yet, and skips the call if another transaction has that lock.
@@ -99,10 +109,9 @@ class LimitLines(Table):
 
     def _make_woken_due(self, queue: str, name: str) -> str:
         """Return the part of a WITH clause that ends the delay of a queue's messages in the query `woken`."""
-        column, [messages, groups] = self._stores.tables_of(queue, "messages", "groups")
-        statements = localqueue_statements if column == "id" else transport_statements
+        _, [messages, groups] = self._stores.tables_of(queue, "messages", "groups")
         ids = f"ARRAY(SELECT message_id FROM woken WHERE queue = '{queue}')"
-        text: str = statements.make_due_in_with(name, lambda column: f"{column} = ANY ({ids})")
+        text = internals(self._stores.queue(queue)).make_due_in_with(name, ids)
         return text.replace("{messages}", messages).replace("{groups}", groups)
 
 
