@@ -1,4 +1,8 @@
-"""One run of a call, from its arguments to its success, in a worker or `tasks.drain`."""
+"""One run of a call, from its arguments to its success, in a worker or `tasks.drain`.
+
+A *run* is one execution of the task's function. A call with steps can have several, each of which replays the finished
+steps. An *undo* is a function that reverses a finished step of a cancelled or dead call.
+"""
 
 from __future__ import annotations
 
@@ -99,7 +103,11 @@ class RunningCall:
         is_async: bool,
         has_around: bool,
     ) -> RunningCall:
-        """Decode a call. InvalidInput if this process cannot run it, but a later version perhaps can."""
+        """Decode a call. InvalidInput if this process cannot run it, but a later version perhaps can.
+
+        `is_async`: whether the worker is async. `has_around`: whether it has the option `around`, whose value a task
+        can take as its context.
+        """
         if task is None:
             raise InvalidInput("kind", f"this process knows no task {short_repr(call.task)}. Import its module")
         if task.is_async != is_async:
@@ -129,7 +137,10 @@ class RunningCall:
             token.var.reset(token)
 
     def run(self, session_or_context: object) -> Any:
-        """Call the function, with its session or its context if it takes one. An async task returns a coroutine."""
+        """Call the function, with its session or its context if it takes one. An async task returns a coroutine.
+
+        If the task uses steps, `StepLog.finish` follows it, which prepares a retry or runs the undos.
+        """
         args, kwargs = self.task.parameters.for_call(session_or_context, self.arguments)
         can_have_steps = self.has_session and not self.is_atomic
         if self.has_undos and not can_have_steps:
@@ -152,6 +163,7 @@ class RunningCall:
                 self.step_log.finish()
 
     async def _run_async(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        """Await an async task, and finish its steps. The code of steps is sync, so it runs in a greenlet."""
         if self.has_undos:
             await greenlet_spawn(self._resume_undos)
         try:
@@ -170,7 +182,7 @@ class RunningCall:
 
     @contextmanager
     def middleware(self, *, is_async: bool) -> Iterator[None]:
-        """Enter `around_run` of each middleware."""
+        """Enter `around_run` of each middleware. In a worker, keep the context variables for `on_failure`."""
         with ExitStack() as stack:
             for middleware in self.task.tasks.middleware:
                 stack.enter_context(entered("around_run", middleware.around_run(self.message), is_async=is_async))
@@ -179,7 +191,11 @@ class RunningCall:
             yield
 
     def _origin(self, target: TaskQueues) -> tuple[Origin, CallStores] | None:
-        """Return this call as the sender of a message to `target`, together with the stores of this call."""
+        """Return this call as the sender of a message to `target`, together with the stores of this call.
+
+        The origin has the name of the running step. That is empty between steps, and None if the task cannot have
+        steps.
+        """
         if target.stores.naming != self.task.tasks.stores.naming:  # there, the ref would name another call
             return None
         step = None

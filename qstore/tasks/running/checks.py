@@ -41,7 +41,11 @@ def check_latest(stores: CallStores, call: StoredCall) -> None:
 
 
 def check_ready(stores: CallStores, call: StoredCall, *, ignores_delay: bool = False) -> float:
-    """Raise Dropped, Reject, Park or Retry unless a call may start now. Returns the seconds until its deadline."""
+    """Raise Dropped, Reject, Park or Retry unless a call may start now. Returns the seconds until its deadline.
+
+    Dropped: the call has expired, a dependency has failed, or a newer call replaces it. Reject: its list of
+    dependencies is lost. Park: a dependency has not ended. Retry: its delay has not passed.
+    """
     found = readiness(stores, call)
     if found.state == "expired":
         raise Dropped("expired", "its deadline has passed")

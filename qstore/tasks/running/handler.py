@@ -76,6 +76,7 @@ class TaskHandler(Handler):
 
     @override
     def begin_run(self, claims: Claims) -> list[str]:
+        """At the worker's start, let the waker reach the claims of this queue. Returns warnings about the tasks."""
         self.waker.on_woken[self._queue] = claims.end_wait
         self.waker.takes_next_call[self._queue] = claims.takes_next_message
         self.waker.early.has_backlog[self._queue] = claims.has_backlog
@@ -83,28 +84,31 @@ class TaskHandler(Handler):
 
     @override
     def wake_for_drain(self, engine: Engine) -> bool:
+        """Before a draining worker stops, make the waiting calls due that can run now. Returns whether any were."""
         has_woken_renamed = self._shared.order.wake()
         has_woken_parked = self.waker.poll(engine)
         return has_woken_renamed or has_woken_parked
 
     @override
     def can_be_atomic(self, *, by_default: bool) -> bool:
+        """Whether any task is atomic. `by_default` applies to the tasks that do not set `atomic`."""
         return any(task.message_options.get("atomic", by_default) for task in self._tasks.registered.copy().values())
 
     @override
     def job_for(self, message: Message, policy: RetryPolicy) -> CallJob:
+        """Return the job for a claimed message. The calls of one task share a cached `TaskPlan`."""
         columns = {"group": message.group, "attempts": message.attempt, "enqueued_at": message.enqueued_at}
         stored = StoredCall.of(self._queue, message.id, message.payload, **columns)
         task = None if stored is None else self._tasks.lookup(stored.task)
         plan = self._plans.get(task)
-        if plan is None or plan.worker_rules is not policy:  # with `options_for`, each message can have other rules
+        if plan is None or plan.worker_policy is not policy:  # with `options_for`, each message can have another policy
             plan = TaskPlan(task, policy, is_async=self._shared.is_async)
             self._plans[task] = plan
         return CallJob(self._shared, plan, message, stored)
 
 
 def _prune_keys(stores: CallStores, join: Join) -> int:
-    """Delete some expired keys, and some keys of forgotten calls. Returns their number."""
+    """Delete a batch of expired keys, and of the keys of calls that are no longer stored. Returns their number."""
     stores = stores.joined(join)
     deleted = sweep(stores.localkv, BATCH)
     if stores.activity.has_calls():

@@ -18,7 +18,10 @@ from qstore.worker.stacks import current_runner
 
 
 def _run_on(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Run a coroutine on the loop of another thread. If this thread runs a loop of its own, leave it to the caller."""
+    """Run a coroutine on the worker's loop from a task's thread, and return its result.
+
+    If this thread runs a loop of its own, waiting would block that loop. So the caller gets the coroutine to await.
+    """
     with suppress(RuntimeError):
         asyncio.get_running_loop()
         return coroutine

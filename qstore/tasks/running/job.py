@@ -1,4 +1,9 @@
-"""`CallJob`: the stages of one delivery of a call, in the order in which `worker/stages.py` runs them."""
+"""`CallJob`: the stages of one delivery of a call, in the order in which `worker/stages.py` runs them.
+
+A *run* is one execution of the task's function. A call that has to wait, as for a limit or a signal, is *parked*: its
+message is delayed until a poll or another call wakes it. An *undo* reverses a finished step of a cancelled or dead
+call.
+"""
 
 from __future__ import annotations
 
@@ -69,12 +74,12 @@ class WorkerQueue(NamedTuple):
 
 
 class TaskPlan:
-    """A worker's shared state for the calls of a task. `task` is None for the calls of unknown tasks."""
+    """The retry policy and properties of a task, computed once for all its calls. `task` is None if it is unknown."""
 
-    def __init__(self, task: Task[..., Any] | None, worker_rules: RetryPolicy, *, is_async: bool) -> None:
+    def __init__(self, task: Task[..., Any] | None, worker_policy: RetryPolicy, *, is_async: bool) -> None:
         self.task = task
-        self.worker_rules = worker_rules
-        self.policy = worker_rules.replaced(UNKNOWN_TASK if task is None else task.message_options)
+        self.worker_policy = worker_policy
+        self.policy = worker_policy.replaced(UNKNOWN_TASK if task is None else task.message_options)
         self.has_limits = task is not None and bool(task.limits)
         self.keeps_result = task is not None and task.keep_result is not None
         is_sync_task = task is not None and not task.is_async
@@ -107,7 +112,7 @@ class CallJob(Job):
 
     @override
     def uncounted_attempts(self) -> int:
-        """Return the number of attempts before the latest step."""
+        """Return how many attempts do not count for `max_attempts`, because a later attempt has finished a step."""
         call = self._stored
         if call is None or self.policy.atomic:
             return 0
@@ -118,7 +123,11 @@ class CallJob(Job):
 
     @override
     def check(self, attempt: AttemptState) -> RunningCall:
-        """Check the call's conditions, and decode its arguments."""
+        """Check that the call may start, and return it with its decoded arguments.
+
+        This raises an exception that drops or postpones the call if it has expired, has to wait for other calls, or
+        cannot be run by this worker. It also tells the worker whether the stages `admit` and `middleware` are needed.
+        """
         stored = self._stored
         if stored is None:
             raise Reject(NO_KIND)
@@ -132,7 +141,7 @@ class CallJob(Job):
         if self._plan.task is None:
             task = queue.tasks.lookup(stored.task)
             if task is not None:  # its module was imported since the claim
-                self._plan = TaskPlan(task, self._plan.worker_rules, is_async=queue.is_async)
+                self._plan = TaskPlan(task, self._plan.worker_policy, is_async=queue.is_async)
         try:
             call = RunningCall.read(
                 self._plan.task, stored, self._stores, attempt, is_async=queue.is_async, has_around=queue.has_around
@@ -192,6 +201,10 @@ class CallJob(Job):
 
     @override
     def abort(self, error: BaseException) -> None:
+        """After the task's error, find how long its deadline lets a retry be delayed, and forget its postponements.
+
+        If a shutdown has interrupted a task with a rate limit, this raises Park, so that the next run is no new start.
+        """
         stored = self._stored
         task = self._plan.task
         if stored is None or task is None:
@@ -203,6 +216,7 @@ class CallJob(Job):
 
     @override
     def release(self) -> None:
+        """Free the slots that `admit` has taken under the task's limits, at most once."""
         free_slots = self._free_slots
         if free_slots is not None:
             self._free_slots = None
@@ -211,13 +225,17 @@ class CallJob(Job):
 
     @override
     def outcome(self, attempt: AttemptState, error: BaseException | None) -> Outcome:
+        """Return what becomes of the message, with the writes to the call's other rows for the same transaction.
+
+        `error` is None after a success. Otherwise, the task's steps have a say in whether it is retried.
+        """
         call = self._call
         if error is None:
             if call is None:
                 return SUCCEEDED
             if not call.has_steps and not self._plan.keeps_result:  # the ack is all that has to be written
                 return SUCCEEDED
-            return Outcome("succeeded", writes=(self._write(call.succeed),))
+            return Outcome("succeeded", writes=(self._as_write(call.succeed),))
         if self._stored is None and self.message.payload == PLACEHOLDER:  # its expired lease is no crash of a call
             return Outcome("dropped")
         verdict = Verdict()
@@ -225,12 +243,16 @@ class CallJob(Job):
             verdict = call.step_log.ending.verdict
         outcome = verdict.outcome(attempt, error)
         delay = min(outcome.delay, self._longest_delay)
-        writes = [self._write(change) for change in self._changes(outcome, attempt.duration)]
+        writes = [self._as_write(change) for change in self._changes(outcome, attempt.duration)]
         return outcome._replace(delay=delay, writes=(*outcome.writes, *writes))
 
     @override
     def end(self, stored: Outcome | None, runtime: Runtime) -> None:
-        """Ask for an early poll, call `on_failure` of the middleware, and free the run, which refers to this job."""
+        """Wake the calls that may now run, free the run, which refers to this job, and call `on_failure` if needed.
+
+        `stored` is the outcome that the worker has stored, if any. An early poll looks for parked calls to wake, ahead
+        of the regular poll.
+        """
         if stored is None or stored.kind in ("succeeded", "dead", "dropped"):
             self._queue.early_polls.request(self._queue.name)
         elif isinstance(stored.error, Park) and stored.error.has_dependencies:  # they can have ended meanwhile
@@ -256,12 +278,17 @@ class CallJob(Job):
         runtime.run_in(context, report)
 
     def _wake_after_parking(self) -> None:
+        """After this call was parked for a limit, wake the calls of its limits: a slot can have become free since."""
         if self._stored is not None:
             with suppress(*STORE_ERRORS), used_for(Use.QSTORE):  # after an error, a poll wakes the calls
                 self._queue.admission.wake_after_parking(self._stored)
 
     def _changes(self, outcome: Outcome, duration: float) -> Iterator[Callable[[CallStores], None]]:
-        """Yield the changes of the call's other rows, for an outcome other than a success."""
+        """Yield the changes of the call's other rows, for an outcome other than a success.
+
+        A dropped call is ended. Otherwise, a call with steps stores its run time and its failed step, and a dead call
+        is ended. Last, a call that was cancelled during this attempt is made due for its undos.
+        """
         stored = self._stored
         if stored is None:
             return
@@ -278,16 +305,18 @@ class CallJob(Job):
         if outcome.kind == "dead":
             yield partial(end_calls, calls=[stored], ending="dead")
         if self._call is not None and self._call.step_log is not None:
-            yield partial(_wake_if, self._call.step_log.undos.is_newly_cancelled, stored)
+            yield partial(_wake_if_cancelled, self._call.step_log.undos.is_newly_cancelled, stored)
         elif self._call is None and stored.started_at is not None:
             has_crashed = outcome.kind == "dead" and outcome.reason == UNFINISHED
             if has_crashed or isinstance(outcome.error, Park):
-                yield partial(_wake_if, partial(_has_unnoticed_cancellation, stored), stored)
+                yield partial(_wake_if_cancelled, partial(_has_unnoticed_cancellation, stored), stored)
 
-    def _write(self, change: Callable[[CallStores], None]) -> Write:
+    def _as_write(self, change: Callable[[CallStores], None]) -> Write:
+        """Turn a change of the stores into a write that joins the transaction of the ack or nack."""
         return lambda join: change(self._stores.joined(join))
 
     def _on_failure(self, runtime: Runtime, message: CurrentMessage, error: BaseException, *, is_dead: bool) -> None:
+        """Call `on_failure` of each middleware. Their errors are only logged."""
         session_of_attempt.set(None)  # the session has ended, or belongs to a task that hangs
         for middleware in self._queue.tasks.middleware:
             try:
@@ -302,7 +331,7 @@ class CallJob(Job):
         stored = self._stored
         if stored is None:
             return CurrentMessage(message.id, queue.name, "", message.group, message.attempt, True, None, {})
-        if isinstance(error, Crashed):
+        if isinstance(error, Crashed):  # the previous attempt has failed, and this one has only noticed it
             stored = replace(stored, attempts=stored.attempts - 1)
         attempt = DetachedAttempt(self.policy, stored.attempts)
         task = self._plan.task
@@ -325,13 +354,14 @@ class CallJob(Job):
             call.has_steps = True  # also if this run ends before its first step
 
 
-def _wake_if(is_cancelled: Callable[[CallStores], bool], call: StoredCall, stores: CallStores) -> None:
+def _wake_if_cancelled(is_cancelled: Callable[[CallStores], bool], call: StoredCall, stores: CallStores) -> None:
     """Make a call due for its undos. `cancel` could not do that while a worker had the message."""
     if is_cancelled(stores):
         wake_for_undos(stores, call.queue, [call.id])
 
 
 def _has_unnoticed_cancellation(call: StoredCall, stores: CallStores) -> bool:
+    """Whether a call with undos was cancelled, and no run has begun its undos yet."""
     marker = marker_of(stores, call)
     if marker is None:
         return False

@@ -19,19 +19,19 @@ class OrderAcrossNames:
     def __init__(self, stores: CallStores, queue: str) -> None:
         self._stores = stores
         self._queue = queue
-        self._behind: dict[str | None, tuple[int, list[str]]] = {}
-        """For each group, the call that was postponed, and the other names."""
+        self._postponed: dict[str | None, tuple[int, list[str]]] = {}
+        """For each group, the id of the postponed call, and its groups under the task's other names."""
 
     def check(self, call: StoredCall, others: list[str]) -> None:
-        """Raise Retry if one of the other groups has an earlier call."""
-        self._behind.pop(call.group, None)
+        """Raise Retry if an earlier call waits in `others`, the call's groups under the other names of its task."""
+        self._postponed.pop(call.group, None)
         if self._has_earlier_call(call.id, others):
-            self._behind[call.group] = call.id, others
+            self._postponed[call.group] = call.id, others
             raise Retry(ORDER_PAUSE, count=False)
 
     def wake(self) -> bool:
         """Make the postponed calls due whose earlier calls have ended. Returns whether there were any."""
-        free = [id for id, others in self._behind.copy().values() if not self._has_earlier_call(id, others)]
+        free = [id for id, others in self._postponed.copy().values() if not self._has_earlier_call(id, others)]
         if not free:
             return False
         made_due = self._stores.queue(self._queue).make_due(free)

@@ -31,8 +31,11 @@ class UniqueKeys:
         self._last_due_at = -math.inf
 
     def check(self, call: StoredCall) -> None:
-        """Raise Retry if the key of a call with limits is locked. The next parked call then gets its turn."""
-        delay = self._try(call, delete=False)
+        """Before a call takes its slots under limits, raise Retry if a sender has locked its key.
+
+        The call then leaves the parked calls of its limit, so that the next one gets its turn.
+        """
+        delay = self._delay_if_locked(call, delete=False)
         if delay is not None:
             if self._stores.activity.has_calls():
                 Parked(self._stores).delete_except_dependencies(call.queue, [call.id])
@@ -40,12 +43,16 @@ class UniqueKeys:
 
     def free(self, call: StoredCall) -> None:
         """Delete the key of a call. Raises Retry if the key is locked."""
-        delay = self._try(call, delete=True)
+        delay = self._delay_if_locked(call, delete=True)
         if delay is not None:
             raise Retry(delay, count=False)
 
-    def _try(self, call: StoredCall, *, delete: bool) -> float | None:
-        """Return the seconds by which to postpone a call, or None if its key was not locked."""
+    def _delay_if_locked(self, call: StoredCall, *, delete: bool) -> float | None:
+        """Try to lock the call's key, and to `delete` it. Returns None, or the call's delay if the key was locked.
+
+        The delays are staggered, so that many postponed calls do not return at once: see `SPACING`. A try that has
+        waited for the lock needs no further gap.
+        """
         if not call.unique_key:
             return None
         began = time.monotonic()

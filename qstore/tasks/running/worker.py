@@ -26,16 +26,20 @@ NO_ENGINE = (
 
 
 def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency: Any, options: dict[str, Any]) -> Any:
-    """Check the arguments of `Tasks.worker`, and return the worker."""
+    """Check the arguments of `Tasks.worker`, and return the worker.
+
+    Each queue gets a `Worker` with a `TaskHandler`. They share the stores, the worker's id and the `Waker` of parked
+    calls, and are combined into one worker.
+    """
     tasks = schedules.tasks
     is_session_factory = hasattr(sessions, "class_") or hasattr(sessions, "session_factory")
     if not callable(sessions) or not is_session_factory:
         raise InvalidType.of("sessions", sessions, "a sessionmaker, an async_sessionmaker or a scoped session")
     if "session" in options:
         raise InvalidType("session", "a worker of tasks has no such argument. It uses its first argument, `sessions`")
-    awaited = is_async(sessions)
+    is_async_worker = is_async(sessions)
     has_around = options.get("around") is not None
-    check_callbacks(options, awaited=awaited)
+    check_callbacks(options, awaited=is_async_worker)
     names = _check_queues(tasks, queues)
     given_total = options.pop("total_concurrency", None)
     given_priorities = options.pop("priorities", None)
@@ -44,18 +48,18 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
     for task in tasks.registered.values():
         if task.queue not in names:
             continue
-        mismatch = task.session_mismatch(is_async=awaited)
+        mismatch = task.session_mismatch(is_async=is_async_worker)
         if mismatch:
             raise InvalidInput("sessions", f"{mismatch}, or leave its queue {task.queue!r} to another worker (queues=)")
         if task.parameters.takes_context and not has_around:
             raise task.missing_around()
-    shared = {"history": HISTORY, **options}
-    if shared.get("worker_id") is None:
-        shared["worker_id"] = new_worker_id()
+    shared_options = {"history": HISTORY, **options}
+    if shared_options.get("worker_id") is None:
+        shared_options["worker_id"] = new_worker_id()
     waker = Waker(tasks)
-    periodic = check_periodic(shared.pop("periodic", ()))
+    periodic = check_periodic(shared_options.pop("periodic", ()))
     factory = getattr(sessions, "session_factory", sessions)
-    worker_class: Any = AsyncWorker if awaited else Worker
+    worker_class: Any = AsyncWorker if is_async_worker else Worker
     try:
         repositories = {name: tasks.repository(factory, name) for name in tasks.all_queues}
         localkv = tasks.localkv(factory)
@@ -63,13 +67,21 @@ def create_worker(schedules: Schedules, sessions: Any, queues: Any, concurrency:
         raise InvalidInput("sessions", NO_ENGINE) from error
     stores = CallStores(tasks.all_queues, repositories.__getitem__, lambda: localkv)
     workers = []
-    history = None if shared["history"] is None else seconds("history", shared["history"])
+    history = None if shared_options["history"] is None else seconds("history", shared_options["history"])
     for name in names:
-        of_queue = {"concurrency": concurrency[name], "periodic": schedules.periodic(name)}
+        queue_options = {"concurrency": concurrency[name], "periodic": schedules.periodic(name)}
         handler = TaskHandler(
-            schedules, name, stores, localkv, waker, periodic, history=history, is_async=awaited, has_around=has_around
+            schedules,
+            name,
+            stores,
+            localkv,
+            waker,
+            periodic,
+            history=history,
+            is_async=is_async_worker,
+            has_around=has_around,
         )
-        worker = worker_class(repositories[name], handler, session=sessions, **shared | of_queue)
+        worker = worker_class(repositories[name], handler, session=sessions, **shared_options | queue_options)
         worker.settings.total = total
         worker.settings.priority = priorities.get(name, 0)
         workers.append(worker)
@@ -98,7 +110,7 @@ def _check_concurrency(tasks: Catalog, concurrency: Any, queues: list[str], *, h
 
 
 def _check_sharing(tasks: Catalog, total: Any, priorities: Any) -> tuple[TotalConcurrency | None, dict[str, int]]:
-    """Check `total_concurrency` and `priorities`."""
+    """Check and return `total_concurrency` and `priorities`, with which queues share their threads."""
     if total is not None:
         total = TotalConcurrency(check_int("total_concurrency", total, at_least=1, at_most=HIGHEST_CONCURRENCY))
     if priorities is None:

@@ -1,4 +1,10 @@
-"""Ends a run with steps, after the task has returned or raised: prepares a retry, or undoes the finished steps."""
+"""Ends a run with steps, after the task has returned or raised: prepares a retry, or undoes the finished steps.
+
+A *run* is one execution of the task's function. An *undo* is a function that reverses a finished step. The undos run
+when the call is cancelled or has failed for good. A run knows an undo only after it has reached its step:
+`undos.missed` names the finished steps that it has not reached. An *interruption* is an exception that ends the run
+even if the task catches it, such as `Park`.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +32,7 @@ UNDO_OPTIONS = MessageOptions(retry_on=BaseException)
 
 
 class Ending:
-    """The end of one run. As in `StepLog`, the task's error is in an attribute, and not in an argument."""
+    """The end of one run. The task's error is in an attribute, so that no frame forms a reference cycle with it."""
 
     def __init__(
         self, state: RunState, checkpoints: Checkpoints, errors: CaughtErrors, undos: Undos, runner: StepRunner
@@ -45,13 +51,19 @@ class Ending:
         self._failed_steps: list[str] = []
 
     def finish(self) -> None:
-        """Undo the steps or prepare a retry. Raises the exception that ends the run, unless the task has raised it."""
-        is_replaced = self._state.interruption is not None and self._state.interruption is not self.task_error
+        """Undo the steps or prepare a retry. Raises the exception that ends the run, unless the task has raised it.
+
+        If the task has caught an interruption, that interruption replaces the task's result or error. `RetryStep`
+        becomes a `Retry` that uses up none of the task's attempts.
+        """
+        has_hidden_interruption = (
+            self._state.interruption is not None and self._state.interruption is not self.task_error
+        )
         try:
-            if is_replaced:
+            if has_hidden_interruption:
                 self.task_error = self._state.interruption
-            self._settle()
-            must_raise = is_replaced or isinstance(self.task_error, RetryStep)
+            self._undo_or_prepare_retry()
+            must_raise = has_hidden_interruption or isinstance(self.task_error, RetryStep)
             if must_raise and self.task_error is not None:
                 raise self.task_error
         except RetryStep as retry:
@@ -64,7 +76,7 @@ class Ending:
 
     @property
     def verdict(self) -> Verdict:
-        """The steps' details on the error of this run. It is complete after `finish`."""
+        """How the steps change the task's retries, and the warnings to log. It is complete after `finish`."""
         cleanup = self._errors.cleanup
         warning_if_dead = None
         if self._failed_steps:
@@ -74,8 +86,12 @@ class Ending:
             warning_otherwise = compensations.warning_for_log(cleanup)
         return Verdict(self._is_final, self._retries_step, cleanup is not None, warning_if_dead, warning_otherwise)
 
-    def _settle(self) -> None:
-        """Run the undos of a call that is cancelled or is being undone. Otherwise, handle the task's error, if any."""
+    def _undo_or_prepare_retry(self) -> None:
+        """Run the undos of a call that is cancelled or is being undone. Otherwise, handle the task's error, if any.
+
+        Only a call that has begun a step with an undo has `undos.marker`. If such a task has returned, this first
+        checks whether the call was cancelled meanwhile.
+        """
         checkpoints = self._checkpoints
         undos = self._undos
         if undos.marker is not None:
@@ -90,12 +106,12 @@ class Ending:
             self._continue_undoing()
         elif self.task_error is not None:
             if self._state.interruption is None:
-                self._after_error(self._errors.carried_by(self.task_error))
+                self._after_error(self._errors.failed_steps_behind(self.task_error))
             elif self._asks_for_retry():
                 self._after_error([])
 
     def _continue_undoing(self) -> None:
-        """Run the undos of a call whose undoing has begun, and then end the call."""
+        """Run the remaining undos of a call whose undoing has begun, and then end the call with its original error."""
         undos = self._undos
         if undos.missed and self._is_interrupted():  # the next run finds the other undos
             return
@@ -114,16 +130,20 @@ class Ending:
         call = self._checkpoints.call
         log(logging.WARNING, text, call.task, call.ref, first)
 
-    def _after_error(self, carried: list[Checkpoint]) -> None:
-        """Undo the steps, or prepare a retry. `carried`: the errors of steps that have caused the task's error.
+    def _after_error(self, causes: list[Checkpoint]) -> None:
+        """After the task's error, run the undos if the call has failed for good. Otherwise, prepare its retry.
 
-        These errors are forgotten, also after `Retry`, with which the task would otherwise get the same error for ever.
+        `causes`: the checkpoints of the failed steps that have caused the error. The retry calls these steps again.
+        That holds also after `Retry`, with which the task would otherwise get the same error for ever.
+
+        If this run has missed an undo, a replay looks for it. That is useless unless a step has caused the error,
+        because the task would fail at the same place again. So this then raises StepMisuse.
         """
         undos = self._undos
         seen = self._state.seen
-        self._is_final = any(step.field("is_final") for step in carried) and not self._asks_for_retry()
+        self._is_final = any(step.field("is_final") for step in causes) and not self._asks_for_retry()
         reason = self._reason_to_undo()
-        can_undo = bool(carried) or not undos.missed
+        can_undo = bool(causes) or not undos.missed
         if reason is not None and can_undo:
             self._is_final = False  # an undo that is interrupted has the task's attempts
             undos.begin(reason, seen)
@@ -132,14 +152,15 @@ class Ending:
             self._undo()
             self._is_final = True
             return
-        self._runner.retries.renew()
+        self._runner.retries.reset_attempts()
         if seen:
-            self._errors.forget(carried, seen)
+            self._errors.forget(causes, seen)
             self._failed_steps = [step.name for step in failed_steps(self._checkpoints.stored.values())]
         if reason is not None:
-            raise self._not_reached(undos.missed[0])
+            raise self._unreached_undo_error(undos.missed[0])
 
     def _is_interrupted(self) -> bool:
+        """Whether the run was cut short, as by a wait or a shutdown, and has not failed by an error of the task."""
         if self._state.interruption is not None:
             return True
         return self.task_error is not None and self._errors.interrupts(self.task_error)
@@ -170,18 +191,19 @@ class Ending:
         self._checkpoints.roll_back()
         for name in undos.pending:
             if name in missed:
-                raise self._not_reached(name)
+                raise self._unreached_undo_error(name)
             step = undo_name(name)
             self._state.current = step
             outcome = self._runner.run(step, results.type_of(Undos.call), partial(undos.call, name), UNDO_OPTIONS)
             if outcome.kind != "step":
-                self._runner.retries.renew()
+                self._runner.retries.reset_attempts()
                 raise Reject(f"{short_repr(step)} has failed: {describe(errors.latest)}") from errors.latest
         undos.notice_cancellation(self._state.seen)
         if undos.is_cancelled:
             raise Dropped("cancelled", "its steps were undone")
 
-    def _not_reached(self, name: str) -> StepMisuse:
+    def _unreached_undo_error(self, name: str) -> StepMisuse:
+        """Return the error for a finished step whose undo is unknown, because the replay has not reached the step."""
         found = f"the step {short_repr(name)} cannot be undone, because the task has not reached it with its undo"
         reason = describe(self.task_error) if isinstance(self.task_error, Exception) else self._undos.reason
         if reason:

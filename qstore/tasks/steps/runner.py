@@ -64,9 +64,10 @@ class StepRunner:
         return outcome
 
     def failure(self, outcome: Outcome) -> StepFailure | None:
-        """Return the step that has failed last, unless it has a checkpoint.
+        """Return the step that has failed last in this run, for the call's status. None if it has a checkpoint.
 
-        A run that only undoes steps returns the failure of the earlier run.
+        If the attempt has failed in the middle of a step, as at a timeout, that step gets the error of `outcome`. A run
+        that only undoes steps returns the failure of the earlier run.
         """
         unfinished = self._unfinished  # after a timeout, the thread of the task can still change the attribute
         last = self._last_error
@@ -88,11 +89,15 @@ class StepRunner:
         return StepFailure(name, storable(error[:LONGEST_ERROR]), float(started_at), float(max(started_at, ended_at)))
 
     def _run_once(self, name: str, result: Parameters, call: Callable[[], Any], *, is_undoable: bool) -> Checkpoint:
-        """Run a step, and store its result or return its error. Errors of its flush and its commit count as its own."""
+        """Run a step, and store its result or return its error. Errors of its flush and its commit count as its own.
+
+        Returns the checkpoint of the result or the error. An exception that interrupts the run, such as a shutdown, is
+        raised instead.
+        """
         checkpoints = self._checkpoints
         checkpoints.message.raise_if_stopped()
         if checkpoints.call.deadline is not None and not checkpoints.stored:
-            checkpoints.store(BEGUN)
+            checkpoints.store(BEGUN)  # marks the call as started, so that it no longer expires
         started_at = checkpoints.next_start()
         has_returned = False
         self._set_running(name)
@@ -125,6 +130,7 @@ class StepRunner:
         return outcome
 
     def _refuse_lost_changes(self) -> None:
+        """Raise StepMisuse if the task has dropped uncommitted changes in a scoped session. Undos run regardless."""
         if not self._undos.have_begun and has_lost_changes(self._checkpoints.session):
             raise StepMisuse(LOST_CHANGES)
 

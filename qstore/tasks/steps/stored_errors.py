@@ -50,6 +50,11 @@ def load(stored: str, refuse: Refuse) -> BaseException:
 
 
 def _dump_error(error: BaseException, depth: int) -> Stored:
+    """Return the stored form of an error: its classes, text, arguments, attributes and cause.
+
+    An exception group and pydantic's ValidationError cannot be rebuilt from `args`, so each has a form of its own.
+    `depth` is the number of errors around this one.
+    """
     classes = type(error).__mro__[:-1]
     attributes = dict(vars(error))
     text = "<exception str() failed>"
@@ -79,6 +84,7 @@ def _dump_error(error: BaseException, depth: int) -> Stored:
 
 
 def _dump_attribute(name: str, value: Any, depth: int) -> Stored:
+    """Return the stored form of an error's attribute. Of an HTTP `response`, this keeps the status and some text."""
     response: Stored = {}
     with suppress(Exception):  # the text of a stream can be unreadable
         if name == "response" and isinstance(value.status_code, int):
@@ -138,7 +144,11 @@ class _Loader:
         self.refuse: Refuse = _missing
 
     def error(self, stored: Stored) -> Any:
-        """Build an error of the first stored class that exists. If its text would differ, use a subclass."""
+        """Build an error of the first stored class that exists in this process.
+
+        If its `str` would differ from the stored text, or several classes have the name, this uses a subclass from
+        `_stand_in`.
+        """
         attributes = {name: self._value(name, value) for name, value in stored["attributes"].items()}
         for name in stored["classes"]:
             classes = tuple(dict.fromkeys(_subclasses(BaseException, name)))
@@ -156,6 +166,7 @@ class _Loader:
         return Exception(stored["text"])
 
     def _build(self, cls: Any, stored: Stored, attributes: dict[str, Any]) -> Any:
+        """Create an error of the class `cls` from its stored form, without the class's own `__new__` or `__init__`."""
         error: Any
         if "group" in stored and issubclass(cls, BaseExceptionGroup):
             message, members = stored["group"]
@@ -180,6 +191,7 @@ class _Loader:
         return error
 
     def _value(self, name: str, stored: Stored) -> Any:
+        """Rebuild the attribute or argument `name` from its stored form. Without one, return a placeholder."""
         match stored:
             case {"value": encoded}:
                 return _UNTYPED.decode_result(encoded.encode())

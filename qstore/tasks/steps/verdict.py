@@ -24,7 +24,10 @@ class Verdict(NamedTuple):
     """The warnings for the log, each as the rest of a sentence about the call."""
 
     def outcome(self, attempt: AttemptState, error: BaseException) -> Outcome:
-        """Return the outcome of an attempt that has ended with an error."""
+        """Return the outcome of an attempt that has ended with an error.
+
+        A failure of the store is retried whatever `retry_on` says, unless the verdict is final.
+        """
         policy = attempt.policy
         if self.is_final:
             may_retry = False
