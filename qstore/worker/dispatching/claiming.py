@@ -1,4 +1,8 @@
-"""Claims the messages of one queue: when the queue may claim, how many messages, and which ones a thread prefetches."""
+"""Claims the messages of one queue: when the queue may claim, how many messages, and which ones a thread prefetches.
+
+To *prefetch* is to claim more messages than there are free threads. A *poison message* has probably crashed earlier
+workers, so `Isolation` runs it alone.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +97,7 @@ class Claiming:
 
     @property
     def is_open(self) -> bool:
-        """Whether the queue may use another thread, handles no message alone, and is not backing off."""
+        """Whether the queue may use another thread, is not running a poison message, and is not backing off."""
         can_start_handler = self.spare_threads > 0 and self._isolation.poison is None
         return can_start_handler and not self.is_backing_off
 
@@ -125,7 +129,10 @@ class Claiming:
         self.due_at = time.monotonic() + IDLE_WAIT
 
     def note_other_queue_claimed(self) -> None:
-        """Let `has_claimed` be true, unless a claim of this queue has failed. A low priority can get its turn late."""
+        """Take another queue's successful claim as proof of a right setup, unless this queue's last claim has failed.
+
+        A queue with a low priority can make its first claim late, even during a failover.
+        """
         if self.failed_at == -math.inf:
             self.has_claimed = True
 
@@ -146,7 +153,10 @@ class Claiming:
         return [accepted[start : start + size] for start in range(0, len(accepted), size)]
 
     def note_failure(self, error: Exception) -> bool:
-        """Back off after a failed claim. Returns whether trying again is enough, and then logs a warning."""
+        """Back off after a failed claim. Returns whether trying again is enough, and then logs a warning.
+
+        While the worker drains, only a busy store is tried again. Otherwise, each transient error is.
+        """
         now = time.monotonic()
         self._failing_since = min(self.failing_since, now)
         self.failed_at = now
@@ -159,7 +169,11 @@ class Claiming:
         return True
 
     def _receive(self, count_free: Callable[[], int], wait: float) -> list[Message]:
-        """Claim messages. If sessions are using SQLite's write lock, first take a turn among them, without a wait."""
+        """Claim messages, and wait up to `wait` seconds if there are none.
+
+        If handlers' sessions are competing for SQLite's write lock, the claim first queues with them for that lock. It
+        does not wait for messages while it has the lock.
+        """
         consumer = self._consumer
         write_lock = self._processor.write_lock
         if write_lock.contenders:  # in SQLite's own wait, the claim would sleep until the sessions have no more work
@@ -190,7 +204,11 @@ class Claiming:
         return self._settings.quota.limit(max(threads, count))
 
     def _accept(self, messages: list[Message], threads: int) -> list[Delivery]:
-        """Return the deliveries for the free threads. Isolate a poison message, and give back the excess prefetch."""
+        """Return the deliveries for the free threads. Isolate a poison message, and give back the excess prefetch.
+
+        If a message is at its last attempt, nothing is prefetched, because a crash would make it a dead letter without
+        a run. After a stop, all messages go back.
+        """
         new_lock = self._runtime.new_lock
         visibility = self._settings.visibility
         claimed = [Delivery(self._job_for(message), new_lock(), visibility, self._shown_name) for message in messages]
@@ -228,6 +246,7 @@ class Claiming:
             self._consumer.give_back_many(self._consumer.queue, decided)
 
     def _job_for(self, message: Message) -> Job:
+        """Return the job for a message, with the worker's retry policy as `options_for` changes it."""
         policy = self._policy
         options_for = self._settings.options_for
         if options_for is not None:

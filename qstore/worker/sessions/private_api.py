@@ -34,7 +34,11 @@ def own_transaction(transaction: SessionTransaction, connection: Connection) -> 
 
 
 def join(transaction: SessionTransaction, connection: Connection, inner: Any, *, commits: bool) -> None:
-    """Let a session use a connection without closing it. A rollback ends `inner`. With `commits`, so does a commit."""
+    """Let a session's transaction use a connection without closing it.
+
+    `inner` stands for the database transaction. The session's rollback calls `inner.rollback()`. Its commit calls
+    `inner.commit()` only with `commits`.
+    """
     entry = (connection, inner, commits, False)
     transaction._connections[connection] = entry
     transaction._connections[connection.engine] = entry
@@ -88,7 +92,7 @@ def _trial() -> list[str]:
         calls.append("engine.connect")
         return connection
 
-    def go_on(inner: object, _engine: object) -> None:
+    def rejoin(inner: object, _engine: object) -> None:
         join(session.get_transaction(), connection, inner, commits=True)
 
     ends = "commit", "rollback", "close"
@@ -110,13 +114,15 @@ def _trial() -> list[str]:
 
     # The later transactions must use the same connection, and end only their inner transactions.
     for inner, end in ((first, session.commit), (second, session.rollback)):
-        join_at_first_use(session.begin(), partial(go_on, inner))
+        join_at_first_use(session.begin(), partial(rejoin, inner))
         session.connection()
         end()
     return calls
 
 
 class _NoListeners(tuple[Any, ...]):
+    """Stands for an event of the mock session: it is empty, and calling it does nothing."""
+
     __slots__ = ()
 
     def __call__(self, *_: object) -> None:
