@@ -128,16 +128,11 @@ def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> b
     parked = Parked(stores).get(old.queue, old.id) if stores.activity.has_calls() else None
     limit_queues = message.tasks.limit_queues_of(StoredCall(old.queue, old.id, old.task, dict(fields)))
     new_group = message.group if options.is_ordered else None
-    is_moved = old.group != new_group
+    has_new_group = old.group != new_group
     # Under the same limit, the call stays parked. After a wake-up, a worker would claim it, which frees its key.
     must_wake = parked is not None and all(limit_queue.key != parked.key for limit_queue in limit_queues)
-    if options.expires is not None or message.debounces:
-        if parked:  # noqa: SIM108  `_debounce` writes
-            due_at = stores.now()  # a parked call has been due, so it is not debounced
-        else:
-            due_at = _debounce(stores, old, message)
-    if options.expires is not None:
-        deadline = options.deadline(due_at)
+    deadline = _reschedule(stores, old, message, is_parked=parked is not None)
+    if deadline is not None:
         fields["expires_at"] = deadline
         if parked is not None:
             # A parked call is due at its old deadline. A worker parks it again until the new one.
@@ -149,16 +144,30 @@ def _replace(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> b
     end_calls(
         stores,
         [old],
-        "cancelled" if is_moved else "replaced",
-        has_rows=must_wake or is_moved,
+        "cancelled" if has_new_group else "replaced",
+        has_rows=must_wake or has_new_group,
         cause=Cause("newer call"),
     )
-    if is_moved:
+    if has_new_group:
         queue.delete(old.id)  # in its old group, it could run beside the calls of its new group
         return False
     if must_wake:
         queue.make_due([old.id])
     return True
+
+
+def _reschedule(stores: CallStores, old: StoredCall, message: OutgoingMessage, *, is_parked: bool) -> float | None:
+    """Debounce a call that a message replaces. Returns its new deadline, or None if the message has no `expires`."""
+    options = message.options
+    if options.expires is None and not message.debounces:
+        return None
+    if is_parked:  # noqa: SIM108  `_debounce` writes
+        due_at = stores.now()  # a parked call has been due, so it is not debounced
+    else:
+        due_at = _debounce(stores, old, message)
+    if options.expires is None:
+        return None
+    return options.deadline(due_at)
 
 
 def _debounce(stores: CallStores, old: StoredCall, message: OutgoingMessage) -> float:

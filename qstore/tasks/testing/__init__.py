@@ -94,12 +94,13 @@ def drain(tasks: Catalog, session: Session, task_session: object, around: Around
     parked, and holds back its group. When nothing else can run, the parked calls are woken, and with `time_out` their
     waits for signals time out once.
     """
-    count = 0
-    last_ids = dict[str, int]()
+    successes = 0
+    last_ids = dict[str, int]()  # for each queue, the last message that has been added to `pending`
     stores = tasks.call_stores(session)
     session.flush()
-    loaded = {}
-    if task_session is not session:
+    is_async = task_session is not session
+    loaded = {}  # the attributes that `_reload` has to load again
+    if is_async:
         loaded = {state: set(state.dict) for state in session.identity_map.all_states()}
     pending = deque(_Entry(queue, message, depth=1) for queue, message in _waiting(tasks, session, last_ids))
     parked: dict[tuple[str, object], list[_Entry]] = {}  # a parked call, and the later calls of its group
@@ -115,18 +116,16 @@ def drain(tasks: Catalog, session: Session, task_session: object, around: Around
                 continue
             entry = pending.popleft()
             _refuse_endless_chain(entry)
-            group = entry.queue, entry.message.group_id or entry.message.id
+            group = entry.queue, entry.message.group_id or entry.message.id  # without a group, it is alone
             if group in parked:
                 parked[group].append(entry)
                 continue
             session.expire_all()
             try:
-                count += _run(tasks, stores, session, task_session, around, entry)
+                successes += _run(tasks, stores, session, task_session, around, entry)
             except Dropped as dropped:
-                ended = stores.calls(entry.queue, [entry.message.id])
-                stores.queue(entry.queue).delete(entry.message.id)
-                end_dropped(stores, ended, dropped)
-            except Replay:
+                _drop(stores, entry, dropped)
+            except Replay:  # the task has to run again at once
                 pending.appendleft(entry)
             except Park as park:
                 park.write(awaiting)
@@ -136,9 +135,16 @@ def drain(tasks: Catalog, session: Session, task_session: object, around: Around
     finally:
         expect_no_commit(session)
         session.expire_all()
-        if task_session is not session and session.is_active:
+        if is_async and session.is_active:
             _reload(session, loaded)
-    return count
+    return successes
+
+
+def _drop(stores: CallStores, entry: _Entry, dropped: Dropped) -> None:
+    """Delete the message of a cancelled or expired call, and record the end of the call."""
+    ended = stores.calls(entry.queue, [entry.message.id])
+    stores.queue(entry.queue).delete(entry.message.id)
+    end_dropped(stores, ended, dropped)
 
 
 def _refuse_endless_chain(entry: _Entry) -> None:
