@@ -23,7 +23,7 @@ class Identity(NamedTuple):
 
 
 def identity_of(connection: Connection) -> Identity:
-    """Read the present role and `search_path` of a connection."""
+    """Read the current role and `search_path` of a connection."""
     return Identity(*connection.exec_driver_sql(READ).one())
 
 
@@ -37,10 +37,10 @@ def default_identity(engine: Engine) -> Identity:
 def acting_as(
     connection: Connection, wanted: Identity, *, keeps_path: bool = False, found: Identity | None = None
 ) -> Iterator[bool]:
-    """Switch to the role and `search_path` of `wanted` for a block. Yields whether they differ from the present ones.
+    """Switch to the role and `search_path` of `wanted` for a block. Yields whether they differ from the current ones.
 
     Afterwards the earlier settings are restored, so that deferred triggers see them. After an error, the caller has to
-    roll back. `keeps_path`: append the wanted `search_path` to the present one. `found`: the present settings.
+    roll back. `keeps_path`: append the wanted `search_path` to the current one. `found`: the current settings.
     """
     if (found := found or identity_of(connection)) == wanted:
         yield False

@@ -53,7 +53,7 @@ def current_transaction(manager: Any) -> Any:
 
 
 def follow_transaction(manager: Any, session: Session) -> None:
-    """Let a manager commit the session's present transaction, and not an earlier one that a task has rolled back.
+    """Let a manager commit the session's current transaction, and not an earlier one that a task has rolled back.
 
     zope.sqlalchemy joins a session once for each of the manager's transactions, and has no public way to do so again.
     """

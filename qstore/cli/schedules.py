@@ -67,7 +67,7 @@ def schedules(
     last_tick, last_sent, next_tick and is_paused. last_sent is earlier than last_tick if that tick was skipped. The
     others have store, task, key, cron, every, timezone, arguments, is_paused, next_tick, last_tick and last_call.
 
-    --run sends one call with the arguments of the schedule, and prints its ref. Its scheduled_for is the present time.
+    --run sends one call with the arguments of the schedule, and prints its ref. Its scheduled_for is the current time.
     It neither moves a tick nor holds one back.
     """
     given = {"run": run, "pause": pause, "resume": resume, "remove": remove}

@@ -32,7 +32,7 @@ class Words(NamedTuple):
 
 @dataclass(frozen=True)
 class RequestContext:
-    """What a page function knows about its request."""
+    """The details of a request that a page function needs."""
 
     view: View
     args: Mapping[str, str]

@@ -41,7 +41,7 @@ def upgrade_stores(
 
 
 def prepare_downgrade(connection: Connection, naming: Naming, goal: Revision) -> None:
-    """Make sure that the version table has the store's present revision, so that Alembic can undo it.
+    """Make sure that the version table has the store's current revision, so that Alembic can undo it.
 
     A store in a later format may have no recorded revision, and then gets one. For other stores without a recorded
     revision, raise InvalidInput.

@@ -96,7 +96,7 @@ def sequence_behind(connection: Connection, naming: Naming, store: str) -> IdSeq
 
 
 def readable_tables_of_calls(connection: Connection, mount: Naming) -> list[str]:
-    """Return the tables of the activity store that have ids of messages, and that the present role may read."""
+    """Return the tables of the activity store that have ids of messages, and that the current role may read."""
     existing = inspect(connection).get_table_names(schema=mount.schema)
     tables = [table for table in _TABLES_WITH_IDS if mount.name(ACTIVITY.store, table) in existing]
     return [table for table in tables if may_read(connection, mount.of(ACTIVITY.store)[table])]

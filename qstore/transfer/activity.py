@@ -163,7 +163,7 @@ class ActivityWriter:
         self._parts = {name: part for name, part in parts.items() if contents[name].activity}
         """The queues that get rows, by name."""
         self._stores = {name: (part.store.engine, part.store.naming) for name, part in self._parts.items()}
-        """What identifies the activity store of each queue. Several queues can share one."""
+        """The engine and naming of each queue's activity store. Several queues can share one store."""
         self._last_ids: dict[object, int] = {}
         """The highest id of an attempt in each activity store."""
         for name, part in self._parts.items():

@@ -63,7 +63,7 @@ class Stages:
     def _run_and_commit(self, delivery: Delivery, session: AttemptSession | None, context: object) -> None:
         """Call the handler, and commit its session, if it has one. `context`: the value of `around`.
 
-        A pause, as in `steps.sleep`, becomes a Reject if it would lose changes in a scoped session that nobody commits.
+        A pause, as in `steps.sleep`, becomes a Reject if it would lose uncommitted changes in a scoped session.
         """
         if session is None:
             self._runtime.run_handler(delivery.job.call, None, context)
