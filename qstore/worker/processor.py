@@ -140,11 +140,12 @@ class MessageProcessor:
         self._end_batch(deliveries, batch_began)
 
     def _end_batch(self, deliveries: list[Delivery], began: float) -> None:
-        """Update `usual_duration`, and then send and report the acks that the handlers have left."""
+        """After a thread's batch of messages, update the timings, send the pending acks, and renew placeholders."""
         self.serial_writes.end(deliveries)
         started = [delivery for delivery in deliveries if delivery.started is not None]
         if started:
             mean = (time.monotonic() - began) / len(started)
+            # The estimate rises at once after slow handlers, and falls only gradually after quick ones.
             excess = max(0, self.usual_duration - mean)
             self.usual_duration = mean + excess * DECAY ** len(started)
         if State.FINISHED in [delivery.state for delivery in deliveries]:

@@ -201,16 +201,18 @@ class CallJob(Job):
 
     @override
     def abort(self, error: BaseException) -> None:
-        """After the task's error, find how long its deadline lets a retry be delayed, and forget its postponements.
+        """Prepare the outcome of an attempt whose task has raised an error. `outcome` is called next.
 
-        If a shutdown has interrupted a task with a rate limit, this raises Park, so that the next run is no new start.
+        If a shutdown has interrupted a task with a rate limit, this raises Park. The call then continues later, and the
+        rate limit does not count it a second time.
         """
         stored = self._stored
         task = self._plan.task
         if stored is None or task is None:
             return
         with suppress(*STORE_ERRORS), used_for(Use.QSTORE):
-            self._longest_delay = longest_delay(self._stores, stored)
+            self._longest_delay = longest_delay(self._stores, stored)  # a retry must come before the call's deadline
+            # Workers that cannot read a call postpone it for an hour. This worker could read it, so that hour restarts.
             forget_postponements(self._stores, [stored])
         self._queue.admission.park_after_shutdown(task, stored, error)
 
