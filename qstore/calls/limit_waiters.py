@@ -12,6 +12,7 @@ a slot while another parks a call, the later of their two wake-ups sees both cha
 
 from __future__ import annotations
 
+from functools import partial
 from typing import NamedTuple
 
 from qstore.calls.limit_locks import LimitLocks
@@ -52,7 +53,7 @@ class LimitWaiters(Table):
 
     def wake(self, key: str, rule: Rule) -> list[CallId]:
         """In a transaction that has locked the key, wake the oldest calls of each queue, as many as can run."""
-        text = f"WITH room AS (SELECT {_room(rule)} WHERE {_ANY_WAITS}) {self._mark_woken()}"
+        text = self._stores.cached_sql(partial(self._wake_sql, rule), "wake", rule)
         woken = [CallId(*row) for row in self._returning(text, key=key, **rule._asdict())]
         for queue, ids in by_queue(woken).items():
             self._stores.queue(queue).make_due(ids)
@@ -63,14 +64,22 @@ class LimitWaiters(Table):
 
         The statement sends no notification to other processes. If the key has no waiters, it does not take the lock.
         """
+        rest = self._stores.cached_sql(partial(self._wake_after_lock_sql, rule), "wake after lock", rule)
+        rows = LimitLocks(self._stores).take_in_statement(key, rest, only_if=_ANY_WAITS, **rule._asdict())
+        return [CallId(*row) for row in rows]
+
+    def _wake_sql(self, rule: Rule) -> str:
+        """Return the statement of `wake`. It changes only the table `parked`."""
+        return f"WITH room AS (SELECT {_room(rule)} WHERE {_ANY_WAITS}) {self._mark_woken()}"
+
+    def _wake_after_lock_sql(self, rule: Rule) -> str:
+        """Return the statement of `lock_and_wake`, after the query `locked` with which its WITH clause begins."""
         make_due = [self._make_woken_due(queue, f"due{number}") for number, queue in enumerate(self._stores.names)]
-        # After a crash of the server, a poll wakes the calls again.
-        rest = f"""
+        # The commit does not wait for the disk. If a crash of the server undoes it, a poll wakes the calls again.
+        return f"""
             room AS MATERIALIZED (SELECT {_room(rule)} FROM locked WHERE <without sync>),
             woken AS ({self._mark_woken()}), {", ".join(make_due)}
             SELECT queue, message_id FROM woken"""
-        rows = LimitLocks(self._stores).take_in_statement(key, rest, only_if=_ANY_WAITS, **rule._asdict())
-        return [CallId(*row) for row in rows]
 
     def _mark_woken(self) -> str:
         """Return the UPDATE of `parked` that marks the oldest waiters of each queue as woken.
