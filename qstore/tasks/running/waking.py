@@ -193,11 +193,20 @@ class Waker:
                 self._poll_when_rate_frees(backlog, limit.rule.period)
         woken = set[str]()
         for key in sorted(due, key=lock_order):
-            calls = despite_locked_limit(stores.transaction, due[key].free_lost_and_wake)
+            calls = self._wake_key(stores, due[key])
             woken |= {call.queue for call in calls}
         without_limit = [call for key in outdated for call in Parked(stores).asleep("limit", key)]
         woken |= _wake(stores, without_limit)
         return woken
+
+    def _wake_key(self, stores: CallStores, limit_queue: LimitQueue) -> list[CallId]:
+        """Wake the calls that one key of a limit lets run. First free the slots of calls that have lost their lease."""
+        if limit_queue.rule.at_once is not None:
+            return despite_locked_limit(stores.transaction, limit_queue.free_lost_and_wake)
+        calls = despite_locked_limit(limit_queue.wake, stores)  # a rate has no slots, and so needs no transaction
+        for queue in self.hand_over(calls):
+            internals(stores.queue(queue)).notify_workers()
+        return calls
 
     def _poll_when_rate_frees(self, backlog: Backlog, period: float) -> None:
         """Schedule the next poll for the time at which a rate limit allows another start.
