@@ -22,12 +22,21 @@ from tests.benchmarks.tasks import SYNC
 __all__ = ["lines"]
 
 
+CONCURRENCY = 4
+"""For each process. With the usual 16, three processes can exceed the server's 100 connections."""
+
+
+class LimitedQstore(Qstore):
+    concurrency = CONCURRENCY
+
+
 class LimitedPgQueuer(PgQueuer):
+    concurrency = CONCURRENCY
     has_limit = True
 
 
 PEER = "pgqueuer"
-CONTENDERS: racing.Contenders = {"PostgreSQL": {SYNC: Qstore, PEER: LimitedPgQueuer}}
+CONTENDERS: racing.Contenders = {"PostgreSQL": {SYNC: LimitedQstore, PEER: LimitedPgQueuer}}
 
 PROCESSES = {1: "one process", 3: "three processes"}
 UNITS = {f"{figure}, {name}": (1000, " ms") for name in PROCESSES.values() for figure in ("CPU", "elapsed")}

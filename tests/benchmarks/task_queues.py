@@ -35,6 +35,8 @@ TIME = struct.Struct("d")
 class Application:
     """A sync application. The sender and the worker each create one, with the same arguments."""
 
+    concurrency = CONCURRENCY
+
     def __init__(self, url: URL, directory: Path) -> None:
         self.url, self.directory = url, directory
         self.engine = create_engine(url, pool_size=POOL)
@@ -135,7 +137,7 @@ class Qstore(Application):
         _send(self._by_name[task], session, calls)
 
     def work(self) -> None:
-        self._tasks.worker(self.sessions, concurrency=CONCURRENCY).run()
+        self._tasks.worker(self.sessions, concurrency=self.concurrency).run()
 
 
 class AsyncQstore(AsyncApplication):
@@ -196,7 +198,8 @@ class PgQueuer(AsyncApplication):
             worker.entrypoint("row")(row)
             if self.has_limit:
                 worker.entrypoint("limited", concurrency_limit=AT_ONCE)(row)
-            await worker.run(batch_size=CONCURRENCY // 2, max_concurrent_tasks=CONCURRENCY)  # its largest batch
+            largest_batch = self.concurrency // 2
+            await worker.run(batch_size=largest_batch, max_concurrent_tasks=self.concurrency)
 
         import_module("uvloop").run(work())
 
