@@ -1,7 +1,7 @@
 """The code that runs in a child process of `qstore work --processes`, and talks to the parent.
 
-The child shares a pair of sockets with the parent, and sends a line for each `Report`. The parent sends the number of a
-signal. If the parent dies, the child reads the end of the stream.
+The child shares a channel with the parent, and sends a line for each `Report`. The parent sends the number of a signal.
+If the parent dies, the child reads the end of the stream.
 """
 
 from __future__ import annotations
@@ -9,18 +9,17 @@ from __future__ import annotations
 import _thread
 import os
 import signal
-import socket
-import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from enum import StrEnum, auto
 
 from typing_extensions import override
 
+from qstore.cli.systems import ParentChannel, signal_main_thread, tie_programs_to_this_process
 from qstore.worker import AsyncWorker, Worker
-from qstore.worker.process import SIGNALS, Process, Quota, Reason, ignore_further_signals, stop_on_signals
+from qstore.worker.process import Process, Quota, Reason, ignore_further_signals, stop_on_signals
 
 STOP_TIME = 20
 """Seconds beyond `grace` after which a child that should stop is ended by force."""
@@ -29,8 +28,6 @@ BLOCKED_TIME = 5
 """Seconds beyond the timeouts of its handlers after which a child whose worker is blocked is killed."""
 
 HEARTBEAT_INTERVAL = 1
-
-WATCHDOG = "import os, signal; os.read(0, 1); os.killpg({group}, signal.SIGKILL)"
 
 
 class Report(StrEnum):
@@ -55,13 +52,12 @@ class Link(Process):
 
     def __init__(self, option: str) -> None:
         self._number, _, descriptor = option.partition(":")
-        self._socket = socket.socket(fileno=int(descriptor))
-        self._socket.set_inheritable(False)
+        self._channel = ParentChannel(int(descriptor))
         self._worker: Worker | AsyncWorker | None = None
         self._lock = threading.Lock()
         self._timeout = self._beat_at = 0.0
         self._reason: Reason | None = None
-        _start_watchdog()
+        tie_programs_to_this_process()
         # Not `threading`: if it knew a second thread, gevent's `patch_all()` would break the import of the application.
         _thread.start_new_thread(self._watch, ())
 
@@ -113,37 +109,17 @@ class Link(Process):
             self._send(Report.RETIRING, self._reason)
 
     def _send(self, report: Report, value: object = "") -> None:
-        with suppress(OSError):  # the parent is suspended, or has died, which `_watch` notices
-            self._socket.send(f"{report} {value}\n".encode(), socket.MSG_DONTWAIT)
+        self._channel.write(f"{report} {value}\n".encode())
 
     def _watch(self) -> None:
-        received = b""
-        with suppress(ConnectionError):
-            received = self._socket.recv(1)
+        received = self._channel.wait_for_byte()
         with self._lock:
             if self._worker is None:  # the application is still loading, so the process has no message
                 os._exit(0)
-        os.kill(os.getpid(), received[0] if received else signal.SIGTERM)
+        signal_main_thread(received[0] if received else signal.SIGTERM)
         self._worker.stop()  # the application may have replaced the signal handler
         time.sleep(_grace(self._worker) + STOP_TIME)
         os._exit(1)
-
-
-def _start_watchdog() -> None:
-    """Start a small program that kills this process group when this process has ended, even if the parent is dead."""
-    read, write = os.pipe()
-    command = [sys.executable, "-I", "-S", "-c", WATCHDOG.format(group=os.getpid())]
-    os.posix_spawn(
-        sys.executable, command, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, read, 0)], setsigmask=SIGNALS
-    )
-    os.close(read)
-    unclosed = [write]
-
-    def close_in_fork() -> None:  # otherwise, the watchdog would wait for the fork too
-        if unclosed:
-            os.close(unclosed.pop())
-
-    os.register_at_fork(after_in_child=close_in_fork)
 
 
 def _grace(worker: Worker | AsyncWorker) -> float:

@@ -1,25 +1,18 @@
-"""The supervisor of `qstore work --processes` and `--reload`: a parent process that keeps its children running.
-
-Each child is a new Python in a session of its own. So the programs that it starts are in its process group, and end
-with it. A process group without a session would be in the background of the terminal, where a debugger cannot read
-input.
-"""
+"""The supervisor of `qstore work --processes` and `--reload`: a parent process that keeps its children running."""
 
 from __future__ import annotations
 
 import logging
 import os
 import signal
-import socket
-import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 
 from typing_extensions import override
 
 from qstore.cli.child import STOP_TIME, Report
+from qstore.cli.systems import ChildProcess
 from qstore.errors import QstoreError
 from qstore.worker.process import SIGNALS
 
@@ -46,11 +39,8 @@ class Child:
 
     def __init__(self, arguments: list[str], number: int) -> None:
         self.number = number
-        self._socket, other = socket.socketpair()
-        with other:
-            command = [*_program(), *arguments, f"--child={number}:{other.fileno()}"]
-            self.process = subprocess.Popen(command, pass_fds=[other.fileno()], start_new_session=True)  # noqa: S603  this program itself
-        self._socket.setblocking(False)
+        self._child = ChildProcess(lambda channel: [*_program(), *arguments, f"--child={number}:{channel}"])
+        self.process = self._child.process
         self._unread = b""
         self._reports: dict[str, str] = {}
         self._is_closed = False
@@ -60,11 +50,10 @@ class Child:
         """Read the child's reports, and kill it if its heartbeat is overdue. Return its exit code if it has ended."""
         code = self.process.poll()
         now = time.monotonic()
-        with suppress(OSError):  # the child has sent nothing more
-            while received := self._socket.recv(4096):
-                *lines, self._unread = (self._unread + received).split(b"\n")
-                self._reports.update(line.decode().partition(" ")[::2] for line in lines)
-                self._heard_at = now
+        while received := self._child.read():
+            *lines, self._unread = (self._unread + received).split(b"\n")
+            self._reports.update(line.decode().partition(" ")[::2] for line in lines)
+            self._heard_at = now
         if code is None and now > self._heard_at + float(self._reports.get(Report.HEARTBEAT, "inf")):
             logger.error("process %d is blocked beyond the timeout of a handler, and is killed", self.process.pid)
             self._reports.setdefault(Report.RETIRING, "timeout")
@@ -95,21 +84,14 @@ class Child:
 
     def stop(self, number: int) -> None:
         """Ask the child to stop, as if it had received the signal with this number."""
-        with suppress(OSError):  # it has ended
-            self._socket.send(bytes([number]))
+        self._child.write(bytes([number]))
 
     def close(self) -> None:
         """Kill the process, if it still runs, and the programs that it has started."""
         if self._is_closed:
             return
         self._is_closed = True
-        with suppress(ProcessLookupError, PermissionError):  # all have ended. macOS raises the latter for zombies
-            os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait()
-        with suppress(ChildProcessError):  # the first process of a container inherits the programs
-            while True:
-                os.waitpid(-self.process.pid, 0)
-        self._socket.close()
+        self._child.kill()
 
 
 class Slot:

@@ -6,6 +6,7 @@ import asyncio
 import math
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -57,7 +58,11 @@ class Quota:
         return int(max(1, min(count, self.left)))
 
 
-SIGNALS = (signal.SIGTERM, signal.SIGINT)
+SIGNALS: tuple[int, ...] = (signal.SIGTERM, signal.SIGINT)
+"""The signals that ask a program to stop in an orderly way."""
+
+if sys.platform == "win32":
+    SIGNALS += (signal.SIGBREAK,)  # Ctrl-Break, with which a parent process stops a child
 
 
 @dataclass(eq=False)
@@ -148,7 +153,7 @@ def _restore_handlers(process: _SignalState) -> None:
 
 
 def _handle(number: int, frame: FrameType | None) -> None:
-    """The handler of SIGTERM and SIGINT: stop each worker of the process, and let a second signal end the process.
+    """The handler of `SIGNALS`: stop each worker of the process, and let a second signal end the process.
 
     If no worker runs in this process, the signal has the effect that it would have without qstore.
     """
