@@ -4,6 +4,7 @@ Exit codes: 0 success; 1 the answer is no (for example, no message was found, or
 with the reason in one line on stderr.
 """
 
+import io
 import os
 import re
 import sys
@@ -38,6 +39,8 @@ def load_program() -> typer.Typer:
 def run(program: typer.Typer | None = None) -> None:
     """Run the program. After an error, print the reason in one line and exit with code 2."""
     program = program or load_program()
+    if sys.platform == "win32" and not os.environ.get("PYTHONIOENCODING"):
+        _write_utf8()
     try:
         program()
     except (QstoreError, OSError, UnicodeEncodeError, MemoryError, *ERRORS) as error:
@@ -45,6 +48,13 @@ def run(program: typer.Typer | None = None) -> None:
         _flush_or_drop_output()
         typer.echo(escape(f"qstore {' '.join(command)}: {hide_passwords(_reason(error))}"), err=True)
         sys.exit(2)
+
+
+def _write_utf8() -> None:
+    """Write UTF-8 to files and pipes. On Windows, Python would use a code page that lacks most characters."""
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(encoding="utf-8", errors=stream.errors)
 
 
 def _reason(error: BaseException) -> str:
