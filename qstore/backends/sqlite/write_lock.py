@@ -5,7 +5,7 @@ all the time would starve the others. Here the waiting processes form a queue: e
 `-waiting` file, and moves up when the byte before it becomes free. The process at byte 0 takes SQLite's lock.
 
 The queue only makes the waiting fair. SQLite's lock alone keeps writers apart, so a program that bypasses the queue
-still writes safely. The kernel releases the bytes of a process that is killed.
+still writes safely. The operating system releases the bytes of a process that is killed.
 
 The threads of one process wait for each other in `group_commit.py`.
 """
@@ -19,12 +19,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from qstore.backends.database.errors import is_busy
-
-try:
-    import fcntl
-except ImportError:  # Windows: processes wait as SQLite does
-    fcntl = None  # type: ignore[assignment]  # a module has no other type
-
+from qstore.backends.sqlite import byte_locks
 
 TIME_SLICE = 0.008
 """Seconds for which a process may keep writing while other processes wait."""
@@ -44,7 +39,7 @@ class WriteLock:
     def __init__(self, path: str, *, fair: bool = True) -> None:
         self._store = path
         self._path = f"{os.path.realpath(path)}-waiting"
-        self._fair = fair and fcntl is not None
+        self._fair = fair
         self._files: dict[str, int] = {}
         self._slice_ends = 0.0
 
@@ -95,23 +90,17 @@ class WriteLock:
 
     def _lock_byte(self, number: int) -> bool:
         with suppress(OSError):
-            fcntl.lockf(self._files.get(self._path) or self._open(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, number)
+            byte_locks.lock(self._files.get(self._path) or self._open(), number)
             return True
         return False
 
     def _unlock_byte(self, number: int) -> None:
         if file := self._files.get(self._path):
             with suppress(OSError):
-                fcntl.lockf(file, fcntl.LOCK_UN, 1, number)
+                byte_locks.unlock(file, number)
 
     def _open(self) -> int:
-        # Every process that may write to the database may wait for it, whatever the umask is.
-        store = os.stat(self._store)
-        mode = store.st_mode & 0o666
-        opened = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, mode)
-        with suppress(OSError):  # the file belongs to another user
-            os.fchmod(opened, mode)
-            os.fchown(opened, store.st_uid, store.st_gid)  # as SQLite does with its own files, if root opens the store
+        opened = byte_locks.open_beside(self._path, self._store)
         file = self._files.setdefault(self._path, opened)
         if file != opened:  # another thread has just opened it
             os.close(opened)
