@@ -16,7 +16,7 @@ from qstore.backends.sqlite import engine as sqlite
 from qstore.backends.sqlite.file import Durability, shared_file
 from qstore.backends.sqlite.probe import check_version, on_turso
 from qstore.backends.turso import engine as turso
-from qstore.backends.urls import Target, of_file
+from qstore.backends.urls import Target, of_file, with_async_driver
 from qstore.errors import BackendUnsupported, InvalidType
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ def open_async_engine(
     """
     with asynchronous_extra():
         from qstore.backends.sqlite import async_engine  # noqa: PLC0415  needs the extra
-    url = of_file(target)
+    url = of_file(with_async_driver(target))
     if url.get_backend_name() == "postgresql":
         return postgresql.create_async(url, read_only=read_only)
     if on_turso(url):

@@ -8,7 +8,7 @@ from typing import Self
 from qstore.backends.aio.binds import AsyncBind
 from qstore.backends.aio.database import open_database
 from qstore.backends.sqlite.file import Durability
-from qstore.backends.urls import FileBackend, Target, of_store
+from qstore.backends.urls import FileBackend, Target, of_store, with_async_driver
 from qstore.common.clock import Clock
 from qstore.deprecated import old_keywords
 from qstore.formats.naming import Naming
@@ -48,7 +48,7 @@ class AsyncLocalKvRepository(AsyncRepository):
         format: str = "localkv.v1",
     ) -> Opening[Self]:
         """As `LocalKvRepository.open`. Await the result, or use it in `async with`."""
-        url = of_store(target, "localkv", backend, pooled=pooled)
+        url = of_store(with_async_driver(target), "localkv", backend, pooled=pooled)
         return Opening(
             open_async(
                 "localkv",

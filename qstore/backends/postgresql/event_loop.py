@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 from typing import TYPE_CHECKING
 from weakref import ReferenceType, WeakKeyDictionary, ref
 
@@ -47,6 +48,16 @@ def use_running_loop(engine: Engine) -> None:
             )
         engine.dispose(close=False)  # the old connections cannot be closed without their event loop
     _loops[engine] = os.getpid(), ref(running)
+
+
+def is_refused_by_psycopg() -> bool:
+    """Whether the running event loop is the default one of Windows, in which psycopg does not connect."""
+    if sys.platform != "win32":
+        return False
+    try:
+        return isinstance(asyncio.get_running_loop(), asyncio.ProactorEventLoop)
+    except RuntimeError:  # no event loop runs
+        return False
 
 
 async def dispose(engine: AsyncEngine) -> None:
