@@ -15,6 +15,8 @@ from tempfile import TemporaryDirectory
 import pytest
 from sqlalchemy import URL, NullPool, create_engine, text
 
+from tests.systems import IS_WINDOWS
+
 SERVER_SESSIONS = 2
 """The number of server sessions that all clients of a database share."""
 
@@ -34,6 +36,8 @@ default_pool_size = {sessions}
 @contextmanager
 def pgbouncer(url: URL) -> Iterator[URL]:
     """Start PgBouncer and return the URL that leads through it. Skips the test if PgBouncer is not installed."""
+    if IS_WINDOWS:
+        pytest.skip("Windows has no Unix sockets, on which this PgBouncer listens")
     program = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
     if program is None:
         pytest.skip("PgBouncer is not installed (Debian package pgbouncer)")

@@ -1,13 +1,15 @@
 """Run Python programs in tests, such as `python -m qstore stats data`.
 
 Each program is forked from a process that has already imported the libraries, which saves most of a second of
-processor time. Tests of imports, or of how a program exits, start a new Python instead.
+processor time. Tests of imports, or of how a program exits, start a new Python instead, and so do all
+tests on Windows, which cannot fork.
 """
 
 from __future__ import annotations
 
 import os
 import runpy
+import subprocess
 import sys
 import traceback
 import warnings
@@ -19,6 +21,7 @@ from types import ModuleType
 from typing import Any, Literal
 
 from tests.concurrency.processes import CONTEXT
+from tests.systems import IS_WINDOWS
 
 __all__ = ["run"]
 
@@ -37,10 +40,22 @@ def run(
     with warnings. Other libraries can cause some.
     """
     command = [str(argument) for argument in arguments]
+    variables = {**os.environ, **(environment or {})}
+    if IS_WINDOWS:
+        return subprocess.run(
+            [sys.executable, "-W", warnings_as, *command],
+            cwd=cwd,
+            env=variables,
+            input=given,
+            capture_output=True,
+            encoding="utf-8",
+            timeout=timeout,
+            check=False,
+        )
     with TemporaryDirectory() as directory:
         files = [Path(directory, name) for name in ("stdin", "stdout", "stderr")]
         files[0].write_text(given)
-        call = command, os.fspath(cwd or Path.cwd()), {**os.environ, **(environment or {})}, files, warnings_as
+        call = command, os.fspath(cwd or Path.cwd()), variables, files, warnings_as
         process = CONTEXT.Process(target=_run, args=call)
         process.start()
         process.join(timeout)

@@ -36,8 +36,20 @@ STORES = ("concurrency/", "contract/", "dashboard/", "explore/", "integration/",
 TASKS = ("calls/", "life_cycle/", "tasks/", "worker/")
 """Folders in which a test has its turn in every second rotation. CI runs each on PostgreSQL, if it has such a case."""
 
-PLAIN_RUNS = 3
+PLAIN_RUNS = 2
 """How often `.ci/run` runs a plain `pytest`, each time with the next rotation."""
+
+ON_WINDOWS = (
+    "contract/test_localkv_put.py",
+    "contract/test_localqueue_receive.py",
+    "contract/test_transport_claims.py",
+    "docs/test_code_blocks.py",
+    "integration/sqlite/test_paths.py",
+    "integration/test_systems.py",
+    "tasks/test_workers.py",
+    "worker/test_signals.py",
+)
+"""The files whose quick cases `.ci/run` runs under Wine. It adds a few slow cases of `worker/test_processes.py`."""
 
 WHOLE = re.compile(
     r"(applications|benchmarks|fuzz|plans|unit)/|docs/test_(?!types)"

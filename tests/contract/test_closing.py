@@ -19,6 +19,7 @@ from qstore.backends.sqlite.database import SQLiteDatabase
 from qstore.backends.sqlite.host_engine import HostEngineDatabase
 from tests.backends import Backend, ServerBackend, backend_of, parameters
 from tests.contract.waiting import Queue, waits
+from tests.systems import only_linux
 
 DESCRIPTORS = Path("/proc/self/fd")
 OPENED = ("opened", "async", "turso", "async turso", "opened on a server", "asyncpg opened on a server")
@@ -26,7 +27,7 @@ OPENED = ("opened", "async", "turso", "async turso", "opened on a server", "asyn
 AWAITED = {("async", "write"), ("async", "take"), ("asyncpg opened on a server", "take")}
 """Calls that cannot end after `close`, because it waits for them."""
 
-pytestmark = pytest.mark.skipif(not DESCRIPTORS.exists(), reason="the kernel lists the open files in /proc")
+pytestmark = only_linux
 
 
 @pytest.fixture(params=parameters(OPENED))

@@ -24,6 +24,7 @@ from tests import postgres
 from tests.backends import MOUNTED, Backend, HostBackend, backend_of, parameters
 from tests.conditions import wait_until
 from tests.contract.waiting import LONG, Queue, each_queue, waits
+from tests.systems import only_unix
 
 EVENT = Event(kind="placed")
 
@@ -87,6 +88,7 @@ class Interrupted(Exception):
 
 
 @pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs signals")
+@only_unix("SIGALRM")
 def test_signal_handler_ends_a_waiting_call_and_the_next_message_is_not_lost(tmp_path: Path) -> None:
     def interrupt(*_: object) -> None:
         raise Interrupted
@@ -107,6 +109,7 @@ def test_signal_handler_ends_a_waiting_call_and_the_next_message_is_not_lost(tmp
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@only_unix("fork")
 def test_child_that_is_forked_while_a_thread_waits_can_send_the_message(
     tmp_path: Path, threads: ThreadPoolExecutor
 ) -> None:
@@ -125,6 +128,7 @@ def test_child_that_is_forked_while_a_thread_waits_can_send_the_message(
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@only_unix("fork")
 def test_calls_are_woken_again_after_no_thread_could_be_started_during_a_fork(
     tmp_path: Path, threads: ThreadPoolExecutor
 ) -> None:
@@ -158,6 +162,7 @@ def test_store_that_is_dropped_after_waiting_is_collected(
     assert engine() is None
 
 
+@only_unix("way to move or delete an open file")
 def test_waiting_call_raises_the_error_if_the_file_is_replaced(tmp_path: Path, threads: ThreadPoolExecutor) -> None:
     path = tmp_path / "transport.sqlite"
     transport = TransportRepository.open(path)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import subprocess
 import sys
@@ -11,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.pages import ROOT, RUNNABLE, blocks_of, blocks_to_run
+from tests.systems import lock_on_unix
 
 WITH_PYTHON = [page for page in RUNNABLE if any(block.language == "python" for block in blocks_of(page))]
 
@@ -28,7 +28,7 @@ def test_code_blocks_pass_mypy_strict(page: Path, tmp_path: Path) -> None:
         file.write_text(code, encoding="utf-8")
     # From the root of the project, mypy uses its cache. The pages take turns, because their modules share names.
     with (ROOT / "pyproject.toml").open() as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        lock_on_unix(lock)
         done = subprocess.run(
             [sys.executable, "-m", "mypy", "--strict", "--explicit-package-bases", *files],
             cwd=ROOT,

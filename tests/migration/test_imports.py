@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.migration.opening import REPOSITORIES, open_store
+from tests.systems import IS_WINE
 
 FORBIDDEN = {
     *("alembic", "mako", "asyncio", "aiosqlite", "psycopg", "psycopg2", "asyncpg", "turso", "pyturso"),
@@ -93,6 +94,7 @@ def test_mount_loads_no_tasks_and_a_send_loads_no_worker(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("options", [[], ["--processes=1"]], ids=["alone", "supervised"])
+@pytest.mark.skipif(IS_WINE, reason="under Wine, Python cannot start with a file as stderr")
 def test_qstore_work_loads_no_other_command(options: list[str], tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SHOP)
     command = [sys.executable, "-X", "importtime", "-m", "qstore", "work", "shop:worker", *options]

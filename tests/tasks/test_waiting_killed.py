@@ -19,13 +19,14 @@ from qstore import Limit, Tasks, steps
 from qstore.tasks.running import waking
 from tests.concurrency.processes import Child
 from tests.databases import empty_database
+from tests.systems import FREEZE, KILL, only_unix
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, only_unix("SIGSTOP")]
 
 SEEDS = [int(each) for each in os.environ.get("QSTORE_TEST_SEEDS", "1").split(",")]
 LEASE = 1.0
 AT_ONCE, RATE, PERIOD = 2, 6, 0.5
-DISTURBANCES = (signal.SIGKILL, signal.SIGSTOP, signal.SIGTERM) * 2
+DISTURBANCES = (KILL, FREEZE, signal.SIGTERM) * 2
 CALLS_IN_A_ROUND = 10
 PARTS = ("first", "second", "third", "last")
 

@@ -75,7 +75,7 @@ def test_demo_finds_a_task_that_has_started_again_from_its_first_step():
 
 
 def test_worker_ends_abruptly_on_a_system_without_sigkill(monkeypatch):
-    monkeypatch.delattr("signal.SIGKILL")
+    monkeypatch.delattr("signal.SIGKILL", raising=False)
     monkeypatch.setattr("os._exit", sys.exit)
     with pytest.raises(SystemExit, match="1"):
         killing._kill_once(c_int())

@@ -22,6 +22,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 
 from qstore import AsyncWorker, Tasks, Worker, WorkerEvent
 from tests.concurrency.processes import Child, Ready
+from tests.systems import FREEZE, KILL
 from tests.worker.shop import STORES, Effect, Shop, async_engine, id_of
 
 __all__ = ["KILLERS", "KINDS", "ProcessManager", "check"]
@@ -29,7 +30,7 @@ __all__ = ["KILLERS", "KINDS", "ProcessManager", "check"]
 VISIBILITY = 1.0
 MAX_ATTEMPTS = 7
 
-SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGSTOP)
+SIGNALS = (KILL, signal.SIGTERM, signal.SIGINT, FREEZE)
 
 OWN_TRANSACTIONS = ("commit", "commit and fail", "roll back") * 2
 KINDS = (

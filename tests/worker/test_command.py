@@ -15,6 +15,7 @@ from qstore import LocalQueueRepository
 from tests.command import refused
 from tests.conditions import wait_until
 from tests.programs import run
+from tests.systems import NEW_GROUP, ask_to_stop, only_unix
 from tests.worker.test_leases import PATIENCE
 
 JOBS = """
@@ -124,17 +125,23 @@ def directory(tmp_path: Path, place: str) -> Path:
     return tmp_path
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_worker_runs_until_a_signal_and_exits_with_code_0(directory: Path, place: str, number: signal.Signals) -> None:
+def press_ctrl_c(process):
+    process.send_signal(signal.SIGINT)
+
+
+@pytest.mark.parametrize("stop", [ask_to_stop, pytest.param(press_ctrl_c, marks=only_unix("Ctrl-C for one process"))])
+def test_worker_runs_until_a_signal_and_exits_with_code_0(directory: Path, place: str, stop) -> None:
     command = [sys.executable, "-m", "qstore", "work", "jobs:worker", "--concurrency", "2"]
     with (
-        subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process,
+        subprocess.Popen(
+            command, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, **NEW_GROUP
+        ) as process,
         LocalQueueRepository.open(place) as queue,
     ):
         queue.send("one")
         assert process.stdout is not None
         assert process.stdout.readline() == "handled one\n"
-        process.send_signal(number)
+        stop(process)
         _, log = process.communicate(timeout=PATIENCE)
     assert process.returncode == 0, log
     assert "started worker" in log
@@ -240,7 +247,7 @@ def test_a_queue_of_tasks_without_tables_is_reported_without_a_traceback(tmp_pat
         ("jobs.py:worker", "Write jobs:worker"),
         (".jobs:worker", "Write jobs:worker"),
         ("shop/jobs.py:worker", "Write shop.jobs:worker"),
-        ("../jobs.py:worker", "Write jobs:worker, and run the command in /"),
+        ("../jobs.py:worker", "Write jobs:worker, and run the command in "),
     ],
 )
 def test_wrong_name_of_a_worker_is_explained(directory: Path, target: str, reason: str) -> None:

@@ -26,6 +26,7 @@ from qstore import (
     StoreBusy,
     WorkerEvent,
 )
+from tests.systems import only_unix
 from tests.worker.shop import Effect, Shop, id_of
 from tests.write_lock import is_free
 
@@ -268,6 +269,7 @@ def test_events_and_log_tell_what_happened(file_shop: Shop, caplog: pytest.LogCa
     assert all("\n" not in record.getMessage() and record.exc_info for record in records)
 
 
+@only_unix("fork")
 def test_child_that_an_async_handler_forks_does_not_run_the_other_handlers(tmp_path: Path, place: str) -> None:
     """It would write to the connections of its parent."""
     processes = tmp_path / "processes"

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from qstore import Event, StoreBusy
+from tests.systems import only_unix
 from tests.worker.killed_workers import (
     KILLERS,
     KINDS,
@@ -31,7 +32,7 @@ from tests.worker.killed_workers import (
 )
 from tests.worker.shop import Shop, shop_on
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, only_unix("SIGSTOP")]
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])

@@ -6,31 +6,37 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from qstore import LocalQueueRepository
+from tests.systems import IS_WINDOWS, KILL, KILLED, NEW_GROUP, ask_to_stop, only_unix, runs
 
 pytestmark = pytest.mark.slow
 
-PATIENCE = 60
+PATIENCE = 120 if IS_WINDOWS else 60
+WAS_KILLED = f"has exited with code {KILLED}" if IS_WINDOWS else "was ended by signal 9"
 without_server = pytest.mark.parametrize("place", ["sqlite"], indirect=True)
 """For commands that handle no message."""
 
 SHOP = """
-import asyncio, os, signal, subprocess, time
+import asyncio, itertools, os, signal, subprocess, sys, time
 from pathlib import Path
 from sqlalchemy import MetaData, create_engine
 from qstore import AsyncLocalQueueRepository, AsyncWorker, LocalQueueRepository, Worker, mount
 
+CONVERTER = "import os, time; os.makedirs(f'converters/0 {os.getpid()}'); time.sleep(100)"
+numbers = itertools.count()
+
 def note(kind, text=""):
-    with open(kind, "a") as file:
-        file.write(f"{os.getpid()} {text}\\n")
+    os.makedirs(kind, exist_ok=True)  # a file for each note, because Windows does not append atomically
+    Path(kind, f"{time.time_ns()} {os.getpid()} {next(numbers)}").write_text(text)
 
 def handle(message):
     note("began", message.payload)
@@ -39,7 +45,7 @@ def handle(message):
         note("has hung")
         time.sleep(3600)
     if message.payload == "convert":
-        subprocess.run(["sh", "-c", "echo $$ >> converters; exec sleep 100"])
+        subprocess.run([sys.executable, "-c", CONVERTER])
     while message.payload == "wait" and not Path("go").exists():
         time.sleep(0.01)
     note("done", message.payload)
@@ -48,8 +54,8 @@ async def handle_async(message):
     await asyncio.to_thread(handle, message)
 
 OPTIONS = dict(worker_id="shop", visibility=3, retry_delay=lambda attempt: 0)
-signal.signal(signal.SIGTERM, lambda *_: note("signals"))
-signal.signal(signal.SIGINT, lambda *_: note("signals"))
+for number in (signal.SIGTERM, signal.SIGINT, getattr(signal, "SIGBREAK", signal.SIGINT)):
+    signal.signal(number, lambda *_: note("signals"))
 note("imports")
 
 def worker(**options):
@@ -94,21 +100,11 @@ def broken():
     raise RuntimeError("no settings")
 
 def crashing():
-    os.kill(os.getpid(), signal.SIGKILL)
+    os.kill(os.getpid(), getattr(signal, "SIGKILL", signal.SIGTERM))
 
 def slow():
     time.sleep(3600)
 """
-
-
-def runs(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    with suppress(OSError):  # in a container, process 1 may not collect a zombie
-        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
-    return True
 
 
 class Command:
@@ -122,10 +118,16 @@ class Command:
     def start(self, name: str, processes: int | None, *options: str) -> None:
         command = [sys.executable, "-m", "qstore", "work", f"shop:{name}", *options]
         command += [] if processes is None else [f"--processes={processes}"]
-        with (self.directory / "log").open("w") as log:
-            self.process = subprocess.Popen(
-                command, cwd=self.directory, stdout=subprocess.PIPE, stderr=log, start_new_session=True
-            )
+        pipes: dict[str, Any] = dict.fromkeys(("stdin", "stdout"), subprocess.PIPE)
+        self.process = subprocess.Popen(command, cwd=self.directory, stderr=subprocess.STDOUT, **pipes, **NEW_GROUP)
+        self._lines: list[bytes] = []
+        self._reader = threading.Thread(target=self._read_log, daemon=True)
+        self._reader.start()
+
+    def _read_log(self):
+        assert self.process.stdout is not None
+        for line in self.process.stdout:
+            self._lines.append(line)
 
     def occupy(self, name: str, processes: int) -> None:
         """Start the command, and wait until each process is in a handler."""
@@ -139,17 +141,19 @@ class Command:
 
     def end(self) -> int:
         """Return the exit code when all processes have ended. Each of them keeps the pipe of stdout open."""
-        self.process.communicate(timeout=PATIENCE)
+        self._reader.join(PATIENCE)
+        assert not self._reader.is_alive(), self.log
+        with self.process:  # closes the pipes
+            pass
         return self.process.returncode
 
     def pids(self, kind: str) -> list[int]:
         """Return the processes that have noted something."""
-        path = self.directory / kind
-        return [int(line.split()[0]) for line in path.read_text().splitlines()] if path.exists() else []
+        return [int(path.name.split()[1]) for path in sorted((self.directory / kind).glob("*"))]
 
     @property
     def log(self) -> str:
-        return (self.directory / "log").read_text()
+        return b"".join(self._lines).decode()
 
     def until(self, holds: Callable[[], object]) -> None:
         ends = time.monotonic() + PATIENCE
@@ -167,10 +171,10 @@ def command(tmp_path: Path, place: str) -> Iterator[Command]:
     with LocalQueueRepository.open(place) as queue:
         command = Command(tmp_path, place, queue)
         yield command
-        if command.process.returncode is None:
-            with suppress(ProcessLookupError):
-                os.killpg(command.process.pid, signal.SIGKILL)
-            command.end()
+        command.release()
+        if command.process.poll() is None:
+            ask_to_stop(command.process)
+        command.end()
 
 
 def test_killed_child_is_replaced_and_sigterm_stops_all(command: Command) -> None:
@@ -178,17 +182,18 @@ def test_killed_child_is_replaced_and_sigterm_stops_all(command: Command) -> Non
     for number in range(1, 5):
         assert f"started worker shop-{number}:" in command.log
     killed = command.pids("began")[0]
-    os.kill(killed, signal.SIGKILL)
+    os.kill(killed, KILL)
     command.until(lambda: len(set(command.pids("began"))) == 5)  # only the new process is free for the message
-    command.process.terminate()
+    ask_to_stop(command.process)
     command.release()
     assert command.end() == 0
     command.assert_is_done(4)
-    assert f"process {killed} was ended by signal 9" in command.log
+    assert f"process {killed} {WAS_KILLED}" in command.log
     assert sorted(command.pids("signals")) == sorted(set(command.pids("imports")) - {killed})
 
 
 @pytest.mark.parametrize(("name", "number"), [("worker", signal.SIGINT), ("async_worker", signal.SIGTERM)])
+@only_unix("SIGTERM from another process")
 def test_signal_to_all_processes_counts_once(command: Command, name: str, number: int) -> None:
     """systemd does this when it stops a service."""
     command.occupy(name, 2)
@@ -201,6 +206,7 @@ def test_signal_to_all_processes_counts_once(command: Command, name: str, number
     assert sorted(command.pids("signals")) == sorted(command.pids("imports"))
 
 
+@only_unix("SIGTERM from another process")
 def test_second_signal_ends_all_at_once(command: Command) -> None:
     command.occupy("worker", 2)
     command.process.send_signal(signal.SIGINT)
@@ -225,7 +231,7 @@ def test_child_that_is_still_loading_ends_with_its_parent(command: Command) -> N
     command.start("slow", 4)
     command.until(lambda: command.pids("imports"))
     command.process.kill()
-    assert command.end() == -signal.SIGKILL
+    assert command.end() != 0
 
 
 @pytest.mark.parametrize(("processes", "concurrency"), [(4, 1), (1, 2)])
@@ -235,7 +241,7 @@ def test_process_whose_handler_never_returns_is_replaced(command: Command, proce
     command.start("impatient", processes, f"--concurrency={concurrency}")
     command.until(lambda: len(command.pids("imports")) > processes and len(command.pids("done")) == 3)
     command.until(lambda: not runs(command.pids("has hung")[0]))
-    command.process.terminate()
+    ask_to_stop(command.process)
     assert command.end() == 0
     command.assert_is_done(3)
 
@@ -247,7 +253,7 @@ def test_process_whose_handler_never_returns_is_replaced(command: Command, proce
         ("wroker", 2, "shop has no worker 'wroker'"),
         ("broken", 1, "RuntimeError: no settings"),
         ("without_lifespan", 1, "RuntimeError: no settings"),
-        ("crashing", 1, "was ended by signal 9 before its worker had started"),
+        pytest.param("crashing", 1, f"{WAS_KILLED} before its worker had started", marks=only_unix("exit by a signal")),
     ],
 )
 def test_application_that_cannot_be_loaded_ends_the_command(
@@ -267,7 +273,7 @@ def test_timeout_starts_the_replacement_at_once_and_ends_threads_and_programs(co
     command.until(lambda: command.pids("done"))
     command.release()
     command.until(lambda: not runs(command.pids("began")[0]) and not runs(command.pids("converters")[0]))
-    command.process.terminate()
+    ask_to_stop(command.process)
     assert command.end() == 0
     command.assert_is_done(2)
     assert len(command.pids("attempt 1")) == len(command.pids("began")) == 3
@@ -287,7 +293,7 @@ def test_programs_end_if_parent_and_child_are_killed(command: Command) -> None:
     command.until(lambda: command.pids("converters"))
     command.process.kill()
     command.process.wait()
-    os.kill(command.pids("began")[0], signal.SIGKILL)
+    os.kill(command.pids("began")[0], KILL)
     command.until(lambda: not runs(command.pids("converters")[0]))
     command.end()
 
@@ -302,7 +308,7 @@ def test_missing_tables_end_the_command(command: Command) -> None:
 def test_replacement_that_cannot_be_loaded_is_tried_three_times(command: Command) -> None:
     command.occupy("worker", 1)
     (command.directory / "shop.py").write_text("raise RuntimeError('half deployed')")
-    os.kill(command.pids("began")[0], signal.SIGKILL)
+    os.kill(command.pids("began")[0], KILL)
     assert command.end() == 1
     assert command.log.count("RuntimeError: half deployed") == 3
 
@@ -312,7 +318,7 @@ def test_max_messages_replaces_the_process_without_an_attempt_or_a_warning(comma
     command.queue.send_many(["quick"] * 7)
     command.start(name, None, "--max-messages=3")
     command.until(lambda: len(command.pids("done")) == 7)
-    command.process.terminate()
+    ask_to_stop(command.process)
     assert command.end() == 0
     command.assert_is_done(7)
     assert list(Counter(command.pids("attempt 1")).values()) == [3, 3, 1]
@@ -338,7 +344,7 @@ def test_max_messages_lets_handlers_finish_beyond_grace(command: Command, name: 
     command.until(lambda: command.log.count("has reached --max-messages") == 2)  # the replacement does not wait
     command.release()
     command.until(lambda: len(command.pids("done")) == 3)
-    command.process.terminate()
+    ask_to_stop(command.process)
     assert command.end() == 0
     command.assert_is_done(3)
     assert len(command.pids("attempt 1")) == 3
@@ -359,7 +365,7 @@ def test_reload_runs_the_new_code_and_waits_after_a_syntax_error(command: Comman
     source.write_text(command.code.replace('note("done"', 'note("new"'))
     command.queue.send("quick")
     command.until(lambda: command.pids("new"))
-    command.process.terminate()
+    ask_to_stop(command.process)
     assert command.end() == 0
     command.assert_is_done(1)
     assert len(command.pids("imports")) == 2  # the other files that have changed are no reason
@@ -369,7 +375,7 @@ def test_reload_runs_the_new_code_and_waits_after_a_syntax_error(command: Comman
 def test_reload_ends_at_a_signal_while_it_waits(command: Command) -> None:
     command.start("broken", 2, "--reload")
     command.until(lambda: "Waiting for a change" in command.log)
-    os.killpg(command.process.pid, signal.SIGINT)
+    ask_to_stop(command.process)
     assert command.end() == 0
     assert command.log.count("RuntimeError: no settings") == 1
 

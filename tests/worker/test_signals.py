@@ -13,14 +13,13 @@ import pytest
 
 from qstore import AsyncLocalQueueRepository, AsyncWorker, ReceivedMessage
 from qstore.worker.process import SIGNALS, stop_on_signals
+from tests.systems import only_unix
 
 
 @pytest.fixture(autouse=True)
 def default_handlers() -> Iterator[None]:
-    found = {
-        signal.SIGTERM: signal.signal(signal.SIGTERM, signal.SIG_DFL),
-        signal.SIGINT: signal.signal(signal.SIGINT, signal.default_int_handler),
-    }
+    found = {number: signal.signal(number, signal.SIG_DFL) for number in SIGNALS}
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     for number, handler in found.items():
         signal.signal(number, handler)
@@ -47,13 +46,14 @@ def test_signal_stops_all_workers_that_still_run(tmp_path: Path, place: str, sto
             for number in stopped_before:
                 workers[number].stop()
                 await runs[number]
-            os.kill(os.getpid(), signal.SIGTERM)
+            signal.raise_signal(signal.SIGTERM)
 
     before = signal.getsignal(signal.SIGTERM)
     asyncio.run(main())
     assert signal.getsignal(signal.SIGTERM) is before
 
 
+@only_unix("fork")
 def test_worker_in_a_child_process_of_a_handler_gets_its_own_signals() -> None:
     """For example if the handler uses multiprocessing, which may fork."""
     received: list[str] = []
@@ -131,6 +131,7 @@ def test_ctrl_c_reaches_neither_python_nor_asyncio() -> None:
 
 
 @pytest.mark.parametrize("repeat", [False, True])
+@only_unix("signal handlers in event loops")
 def test_callback_of_the_event_loop_is_called_once(repeat: bool) -> None:
     async def main() -> list[str]:
         events: list[str] = []

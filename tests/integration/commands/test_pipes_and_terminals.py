@@ -14,6 +14,7 @@ import pytest
 
 from qstore import LocalKvRepository, LocalQueueRepository
 from qstore.cli import run
+from tests.systems import IS_WINDOWS
 from tests.transfer.stores import run_on_file
 
 
@@ -77,7 +78,7 @@ def test_byte_order_mark_is_dropped_from_text_but_not_from_bytes(qstore: Command
         qstore("send data - --as-json", '["é"]\r\n'.encode(encoding))
         assert qstore("publish data g - --create", '{"kind": "k"}'.encode(encoding)).code == 0
     with LocalQueueRepository.open(tmp_path / "data") as queue:
-        assert [message.payload for message in queue.receive(9)] == ["é\r\n", ["é"]] * 2
+        assert [message.payload for message in queue.receive(9)] == ["é\n" if IS_WINDOWS else "é\r\n", ["é"]] * 2
     qstore("kv put data key - --create", b"\xef\xbb\xbfv")
     assert qstore("kv get data key").out == "\ufeffv"
 

@@ -28,6 +28,7 @@ from tests.backends import MOUNTED
 from tests.concurrency.cancelling import open_files, threads, wait_until
 from tests.contract.hosts import add_begin_recipe
 from tests.integration.situations import output_of, plain
+from tests.systems import only_unix
 
 
 @asynccontextmanager
@@ -253,6 +254,7 @@ print("parent")
 """
 
 
+@only_unix("fork")
 def test_parent_and_child_can_use_an_async_store_after_a_fork(tmp_path: Path) -> None:
     assert output_of(FORK, tmp_path) == "child\nparent\n"
     with plain(tmp_path / "transport.sqlite") as connection:

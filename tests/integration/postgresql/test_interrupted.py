@@ -21,6 +21,7 @@ from sqlalchemy.orm import Session
 from qstore import AsyncLocalKvRepository, AsyncTransportRepository, LocalKvRepository, TransportRepository
 from tests import postgres
 from tests.backends import LOCK_GROUP, MOUNTED
+from tests.systems import only_unix
 
 HELD = 60
 """Seconds for which the lock is held. A cancelled call must not wait for so long."""
@@ -89,6 +90,7 @@ sys.exit(status != 0)
 """
 
 
+@only_unix("fork")
 def test_parent_and_child_never_share_a_connection_after_a_fork(url: URL) -> None:
     """The child opens its own connection, or gets an error."""
     arguments = [sys.executable, "-W", "ignore", "-c", FORK, url.render_as_string(hide_password=False)]
@@ -116,6 +118,7 @@ messages.close()
 """
 
 
+@only_unix("fork")
 def test_a_child_that_closes_a_repository_does_not_close_its_parents_connection(url: URL) -> None:
     arguments = [sys.executable, "-W", "ignore", "-c", CLOSING, url.render_as_string(hide_password=False)]
     assert subprocess.run(arguments, timeout=100, check=False).returncode == 0
@@ -156,6 +159,7 @@ asyncio.run(main())
 @pytest.mark.parametrize(
     ("script", "driver"), [(ORPHANED, "psycopg"), (ORPHANED_ASYNC, "psycopg"), (ORPHANED_ASYNC, "asyncpg")]
 )
+@only_unix("fork")
 def test_the_locks_of_a_killed_parent_are_released_although_its_child_is_running(
     url: URL, script: str, driver: str
 ) -> None:
@@ -220,6 +224,7 @@ def test_calls_that_are_cancelled_at_any_time_leave_the_pool_unchanged(url: URL,
 
 
 @pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs signals")
+@only_unix("SIGALRM")
 def test_exception_of_a_signal_handler_reaches_the_caller_of_a_running_statement(url: URL) -> None:
     """Task queues limit the time of a task with such an exception."""
 

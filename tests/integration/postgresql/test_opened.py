@@ -22,6 +22,7 @@ from sqlalchemy.exc import DBAPIError
 from qstore import LocalKvRepository, StaleLease, StoreBusy, TransportRepository
 from tests import postgres
 from tests.backends import LOCK_GROUP
+from tests.systems import only_unix
 
 CLIENTS = """FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()
     AND backend_type = 'client backend' AND position('pg_stat_activity' IN query) = 0"""
@@ -181,6 +182,7 @@ def time_limit_while_waiting(url: URL) -> Iterator[None]:
             signal.signal(signal.SIGALRM, before)
 
 
+@only_unix("SIGALRM")
 def test_exception_of_a_signal_handler_in_a_statement_drops_the_connection(
     url: URL, messages: TransportRepository[str]
 ) -> None:
@@ -193,6 +195,7 @@ def test_exception_of_a_signal_handler_in_a_statement_drops_the_connection(
     assert lease.event == "1"
 
 
+@only_unix("SIGALRM")
 def test_exception_of_a_signal_handler_in_an_operation_of_several_statements_reaches_the_caller(
     url: URL, messages: TransportRepository[str]
 ) -> None:

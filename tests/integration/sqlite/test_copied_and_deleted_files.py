@@ -23,6 +23,7 @@ from tests.integration.situations import (
     new_store,
     plain,
 )
+from tests.systems import only_unix
 
 
 def test_the_trap_is_real_a_copy_without_the_wal_file_has_lost_rows(tmp_path: Path) -> None:
@@ -72,6 +73,7 @@ def test_an_in_memory_database_is_refused_with_a_clear_error(
 
 
 @pytest.mark.parametrize("gone", ["deleted", "replaced by a new file", "replaced by another store"])
+@only_unix("way to move or delete an open file")
 def test_a_deleted_or_replaced_file_is_not_written_to(gone: str, tmp_path: Path) -> None:
     """A second store that is opened at the path is intact, and has all writes that the first one has reported."""
     path = new_store(tmp_path, "transport")
@@ -107,6 +109,7 @@ def _read_for_a_while(kv: LocalKvRepository) -> None:
 
 
 @pytest.mark.parametrize("gone", ["deleted", "replaced"])
+@only_unix("way to move or delete an open file")
 def test_a_deleted_or_replaced_file_is_read_only_for_a_moment(gone: str, tmp_path: Path) -> None:
     """A process that only reads also gets the error."""
     path = new_store(tmp_path, "localkv")
@@ -121,6 +124,7 @@ def test_a_deleted_or_replaced_file_is_read_only_for_a_moment(gone: str, tmp_pat
             _read_for_a_while(kv)
 
 
+@only_unix("way to move or delete an open file")
 def test_a_store_whose_file_was_moved_stays_unusable_after_the_file_returns(tmp_path: Path) -> None:
     """A new file can get the inode number of the old one. Here, the old file itself returns."""
     path = new_store(tmp_path, "localkv")
@@ -135,6 +139,7 @@ def test_a_store_whose_file_was_moved_stays_unusable_after_the_file_returns(tmp_
             kv.put("a", b"2")
 
 
+@only_unix("way to move or delete an open file")
 def test_a_moved_file_is_noticed_if_its_directory_has_just_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -151,6 +156,7 @@ def test_a_moved_file_is_noticed_if_its_directory_has_just_changed(
             kv.put("a", b"2")
 
 
+@only_unix("way to move or delete an open file")
 def test_the_trap_is_real_a_write_to_a_deleted_file_commits(tmp_path: Path) -> None:
     path = new_store(tmp_path, "localkv")
     with disposed(host_engine(path)) as engine:
@@ -179,6 +185,7 @@ def test_a_file_that_is_deleted_after_opening_is_not_created_again(store: str, t
     assert os.listdir(tmp_path) == []
 
 
+@only_unix("way to move or delete an open file")
 def test_a_deleted_store_can_be_opened_again(tmp_path: Path) -> None:
     path = new_store(tmp_path, "localqueue")
     with LocalQueueRepository.open(tmp_path) as first:
@@ -192,6 +199,7 @@ def test_a_deleted_store_can_be_opened_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("code", [None, sqlite3.SQLITE_IOERR_FSYNC], ids=["of no code", "of a sync"])
+@only_unix("way to move or delete an open file")
 def test_an_unknown_error_is_raised_unchanged_if_the_file_was_deleted_meanwhile(
     code: int | None, tmp_path: Path
 ) -> None:

@@ -28,6 +28,7 @@ from qstore import (
 from qstore.backends.files import store_in_file
 from tests.contract.twins import store_connection
 from tests.integration.situations import ENGINES, STORES, disposed, host_engine, new_store, output_of, plain
+from tests.systems import only_linux
 
 LOCKS = Path("/proc/locks")
 DESCRIPTORS = Path("/proc/self/fd")
@@ -69,6 +70,7 @@ def _refused(path: Path) -> None:
         TransportRepository.open(path)
 
 
+@only_linux
 def test_the_trap_is_real_reading_the_header_of_a_file_drops_its_locks(tmp_path: Path) -> None:
     path = new_store(tmp_path, "localkv")
     with plain(path) as writer:
@@ -144,6 +146,7 @@ def _descriptors() -> int:
 
 
 @pytest.mark.parametrize("make_engine", ENGINES.values(), ids=ENGINES)
+@only_linux
 def test_failing_calls_in_many_threads_leak_no_thread_and_no_descriptor(
     make_engine: Callable[[Path], Engine], tmp_path: Path
 ) -> None:

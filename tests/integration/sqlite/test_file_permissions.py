@@ -19,6 +19,9 @@ from qstore import (
 )
 from qstore.transfer import copy
 from tests.integration.situations import STORES
+from tests.systems import only_unix
+
+pytestmark = only_unix("umask, named pipes in directories, or symbolic links for each user")
 
 
 @contextmanager

@@ -21,6 +21,7 @@ from tests.integration.situations import (
     output_of,
     plain,
 )
+from tests.systems import only_unix
 
 MORE_PAGES = 24
 LARGE = "x" * 3000
@@ -206,6 +207,7 @@ def _result_of_intact_store(directory: Path, said: str) -> dict[str, object]:
 
 
 @OPENED_WITH
+@only_unix("limit of the file size")
 def test_a_file_size_limit_raises_store_full_and_the_store_stays_intact(engine: str, tmp_path: Path) -> None:
     """Uses `ulimit -f`. No operation is partly done, and writes succeed again without the limit."""
     answer = _result_of_intact_store(tmp_path, output_of(FILLED, tmp_path, 300_000, engine))

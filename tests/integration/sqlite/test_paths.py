@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -13,6 +14,7 @@ from sqlalchemy import URL, Engine, create_engine, make_url
 
 from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository, migrate, open_engine
 from tests.integration.situations import ROOT, disposed, plain
+from tests.systems import IS_WINDOWS, only_unix
 
 NAMES = [
     "a b",
@@ -38,6 +40,11 @@ def _url(path: object) -> str:
 
 ALL_AT_ONCE = " a b?c#d%20e%f%(here)s&g=h ünï😀\\i'j\"k:l "
 """One name with all special characters. The names above show which of them is the cause if a test fails."""
+
+if IS_WINDOWS:  # its names cannot have these characters, or end with a space
+    FORBIDDEN = re.compile(r'[?\\":]| $')
+    NAMES = [name for name in NAMES if not FORBIDDEN.search(name)]
+    ALL_AT_ONCE = FORBIDDEN.sub("", ALL_AT_ONCE)
 
 IN_A_URL = [name for name in NAMES if make_url(_url(f"/{name}")).database == f"/{name}"]
 """SQLAlchemy 2.1 and newer escapes all of these names. Older versions cannot write every path as a URL string."""
@@ -176,6 +183,7 @@ def test_a_relative_path_does_not_change_with_the_working_directory(
         assert look.execute("SELECT key FROM kv").fetchall() == [("a",), ("b",)]
 
 
+@only_unix("path that begins with two slashes, except on a network")
 def test_a_path_can_begin_with_two_slashes(tmp_path: Path) -> None:
     """This happens if an absolute path is appended to `sqlite:////`."""
     LocalKvRepository.open(f"/{tmp_path}/a.db").close()

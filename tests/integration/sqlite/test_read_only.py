@@ -10,6 +10,9 @@ import pytest
 from tests.integration.situations import (
     output_of,
 )
+from tests.systems import only_unix
+
+pytestmark = only_unix("read-only directories")
 
 UNPRIVILEGED = """
 import os, sqlite3, sys, tempfile

@@ -11,6 +11,7 @@ import pytest
 
 from qstore import FormatError, LocalKvRepository, open_engine
 from tests.integration.situations import disposed, new_store
+from tests.systems import only_unix
 
 
 def _wait_for_the_next_tick(directory: Path) -> None:
@@ -39,6 +40,7 @@ def _replace_directory(data: Path) -> None:
 
 
 @pytest.mark.parametrize("replace", [_restore_backup, _replace_directory])
+@only_unix("way to move or delete an open file")
 def test_a_copy_with_the_same_times_is_not_taken_for_the_store(
     replace: Callable[[Path], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -65,6 +67,7 @@ def _replace_target(link: Path) -> None:
 
 @pytest.mark.parametrize("is_target_open", [False, True])
 @pytest.mark.parametrize("replace", [_link_to_another_store, _replace_target])
+@only_unix("way to move or delete an open file")
 def test_a_store_behind_a_symbolic_link_is_not_written_to_after_it_was_replaced(
     replace: Callable[[Path], None], is_target_open: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

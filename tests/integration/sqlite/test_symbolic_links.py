@@ -13,6 +13,9 @@ from tests.integration.situations import write_lock_held
 from tests.migration.file_state import unchanged
 from tests.migration.foreign_files import FOREIGN, in_state
 from tests.migration.opening import qstore_engine
+from tests.systems import only_unix
+
+pytestmark = only_unix("symbolic links for each user")
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ import qstore
 from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository, open_engine
 from tests.concurrency.processes import CONTEXT
 from tests.integration.situations import ENGINES, disposed, host_engine, new_store, output_of, plain, reader_open
+from tests.systems import only_unix
 
 PROCESSES = 12
 
@@ -103,6 +104,7 @@ except Exception as error:
 """
 
 
+@only_unix("file system `unix-dotfile` in SQLite")
 def test_a_file_without_support_for_wal_mode_is_refused(tmp_path: Path) -> None:
     """For example on a network drive, where SQLite has no shared memory.
 

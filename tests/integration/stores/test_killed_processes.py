@@ -15,10 +15,11 @@ from tests import write_lock
 from tests.backends import Backend, ManualClock
 from tests.integration.situations import ROOT, new_store, plain
 from tests.integration.stores.test_handles_and_order import SEED_CLAIM
+from tests.systems import KILL
 
 pytestmark = pytest.mark.slow
 
-SIGNALS = [signal.SIGKILL, signal.SIGTERM]
+SIGNALS = sorted({KILL, signal.SIGTERM})
 
 
 def _run_and_kill(store: str, path: Path, act: str, statement: str, by: signal.Signals, *, locked: bool) -> None:
@@ -98,7 +99,7 @@ def test_an_ack_that_is_killed_before_its_commit_removes_nothing(statement: str,
     path = new_store(tmp_path, "transport")
     with TransportRepository.open(path, clock=_clock_after_lease) as transport:
         seq = transport.publish("g", Event(kind="k"))
-        _run_and_kill("transport", path, "ack", statement, signal.SIGKILL, locked=True)
+        _run_and_kill("transport", path, "ack", statement, KILL, locked=True)
         with plain(path) as look:
             assert look.execute("SELECT seq, locked_by FROM messages").fetchall() == [(seq, "killed")]
             assert look.execute("SELECT group_id FROM groups").fetchall() == [("g",)]
@@ -131,7 +132,7 @@ def test_a_publish_that_is_killed_before_its_commit_leaves_nothing(
 
 def test_a_publish_that_is_killed_after_its_commit_is_delivered(tmp_path: Path) -> None:
     path = new_store(tmp_path, "transport")
-    _run_and_kill("transport", path, "publish", "(no statement)", signal.SIGKILL, locked=False)
+    _run_and_kill("transport", path, "publish", "(no statement)", KILL, locked=False)
     with TransportRepository.open(path) as transport:
         lease = transport.claim("w", 5)
         assert lease is not None
@@ -140,10 +141,10 @@ def test_a_publish_that_is_killed_after_its_commit_is_delivered(tmp_path: Path) 
 
 def test_a_killed_send_many_has_sent_all_messages_or_none(tmp_path: Path) -> None:
     path = new_store(tmp_path, "localqueue")
-    _run_and_kill("localqueue", path, "send_many", "COMMIT", signal.SIGKILL, locked=True)
+    _run_and_kill("localqueue", path, "send_many", "COMMIT", KILL, locked=True)
     with LocalQueueRepository.open(tmp_path) as queue:
         assert queue.receive(9) == []
-        _run_and_kill("localqueue", path, "send_many", "(no statement)", signal.SIGKILL, locked=False)
+        _run_and_kill("localqueue", path, "send_many", "(no statement)", KILL, locked=False)
         assert [each.payload for each in queue.receive(9)] == ["a", "b"]
 
 

@@ -20,6 +20,7 @@ from sqlalchemy.orm import Session
 import qstore
 from qstore import LocalKvRepository, LocalQueueRepository, QstoreError, StoreBusy, TransportRepository, migrate
 from tests.integration.situations import write_lock_held
+from tests.systems import only_linux, only_unix
 
 REPOSITORIES: list[Any] = [TransportRepository, LocalKvRepository, LocalQueueRepository]
 
@@ -51,6 +52,7 @@ def test_write_in_a_finalizer_during_a_write_of_the_same_thread_works_or_is_refu
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, SystemExit, TimeoutError])
+@only_unix("SIGUSR1")
 def test_exception_of_a_signal_handler_ends_a_call_that_waits_for_the_write_lock(
     error: type[BaseException], tmp_path: Path
 ) -> None:
@@ -73,7 +75,7 @@ def test_exception_of_a_signal_handler_ends_a_call_that_waits_for_the_write_lock
 
 
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")  # from sqlite3, since Python 3.13
-@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs Linux's list of open files")
+@only_linux
 @pytest.mark.parametrize("repository", REPOSITORIES)
 def test_store_without_a_reference_closes_its_files(repository: Any, tmp_path: Path) -> None:
     def open_files() -> list[str]:
