@@ -51,6 +51,7 @@ nav:
           - notebooks.md
           - postgresql.md
           - sqlite.md
+          - windows.md
       - Tasks:
           - tasks.md
           - slow-tasks.md
