@@ -1,5 +1,6 @@
 """Handlers whose sessions meet roles, tenants, an empty pool or a refused commit, and the advice that they get."""
 
+import time
 from contextlib import suppress
 from uuid import uuid4
 
@@ -148,7 +149,13 @@ def test_an_atomic_task_that_holds_the_write_lock_for_long_gets_advice(tmp_path,
     monkeypatch.setattr("qstore.worker.sessions.attempt.LONGEST_LOCK", limit)
     tasks, engine = qstore.Tasks(metadata := MetaData()), create_engine(f"sqlite:///{tmp_path}/app.sqlite")
     metadata.create_all(engine)
-    tasks.task(name="ship")(lambda session: session.execute(text("SELECT 1"))).send_many(engine, [{}, {}])
+
+    @tasks.task(name="ship")
+    def ship(session):
+        session.execute(text("SELECT 1"))
+        time.sleep(0.02)  # one step of the clock of Windows
+
+    ship.send_many(engine, [{}, {}])
     assert tasks.worker(sessionmaker(engine)).drain() == 2
     engine.dispose()
     assert [("the task ship" in it, "atomic=False" in it) for it in caplog.messages] == [(True, True)] * (not limit)
@@ -163,6 +170,7 @@ def test_a_task_with_real_commits_gets_this_advice_only_after_a_write(sqlite_sho
             add(session, 1)
         session.execute(text("SELECT 1"))
         session.flush()
+        time.sleep(0.02)  # one step of the clock of Windows
         session.rollback()
 
     drain(sqlite_shop, handle, atomic=False)
