@@ -55,4 +55,4 @@ def chosen(ids: Sequence[int] | None) -> dict[str, object]:
 
 def listed_in(sql: Dialect, ids: Sequence[int]) -> dict[str, object]:
     """Return the parameters of `<listed column>`."""
-    return chosen(ids) if sql.is_server else listed(ids)
+    return chosen(ids) if sql.has_arrays else listed(ids)
