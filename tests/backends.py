@@ -16,7 +16,7 @@ from typing import Any, cast
 
 import psycopg
 import pytest
-from sqlalchemy import URL, Engine, create_engine
+from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -31,8 +31,10 @@ from qstore import (
     open_async_engine,
     open_engine,
 )
+from qstore.backends.sql import MYSQL_MILLISECONDS, MYSQL_NOW
+from qstore.common.clock import milliseconds
 from qstore.formats import FORMATS
-from tests import postgres, turso
+from tests import mysql, postgres, turso
 from tests.awaiting import EventLoop
 from tests.made_files import HOSTS, made
 
@@ -473,6 +475,130 @@ class AsyncpgSessionBackend(ServerBackend, AsyncSessionBackend):
     driver = "asyncpg"
 
 
+class MySQLServerBackend(Backend):
+    """All stores mounted in one database of MySQL or MariaDB. A listener on each engine replaces the server's clock."""
+
+    naming = MOUNTED
+    one_writer = False
+    driver = "pymysql"
+
+    def __init__(self, directory: Path) -> None:
+        pytest.importorskip({"mysqldb": "MySQLdb"}.get(self.driver, self.driver))
+        super().__init__(directory)
+        self._url = mysql.with_driver(mysql.database(self.kv_format), self.driver)
+        self._schema_changed = False
+        self._clock: ManualClock | None = None
+        self._connection = mysql.connect(self._url)
+        self._closing.insert(0, self._release)
+
+    @property
+    def url(self) -> URL:
+        """Return the URL of the database. The test can change everything there, so no other test uses it later."""
+        self._schema_changed = True
+        return mysql.with_driver(self._url, "pymysql")
+
+    def _release(self) -> None:
+        self._connection.close()
+        if self._schema_changed:
+            mysql.drop(self._url)
+        else:
+            mysql.reuse(mysql.with_driver(self._url, "pymysql"), self.kv_format)
+
+    def make(self, store: str) -> None:
+        """Do nothing: the database exists already."""
+
+    def _repository(self, store: str, kind: Any, arguments: dict[str, Any]) -> Any:
+        return super()._repository(store, kind, self._with_server_clock(arguments))
+
+    def _with_server_clock(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        if isinstance(arguments.get("clock"), ManualClock):
+            self._clock = arguments["clock"]
+            return {name: value for name, value in arguments.items() if name != "clock"}
+        return arguments
+
+    def _set_clock(self, _connection: Any, _cursor: Any, statement: str, values: Any, *_: Any) -> tuple[str, Any]:
+        if self._clock is not None:
+            statement = statement.replace(MYSQL_NOW, f"({float(self._clock.now)!r}e0)")
+            statement = statement.replace(MYSQL_MILLISECONDS, str(milliseconds(self._clock.now)))
+        return statement, values
+
+    def _use_clock(self, engine: Engine) -> None:
+        event.listen(engine, "before_cursor_execute", self._set_clock, retval=True)
+
+    def sql(self, store: str, statement: str, *values: Any) -> list[tuple[Any, ...]]:
+        """As `ServerBackend.sql`. This quotes the words that MySQL reserves, and returns group ids as text."""
+        if statement.startswith("SELECT"):
+            statement = re.sub(r"FROM \{groups\}(?: AS (\w+))?", _groups_with_messages, statement)
+        for (of, table), columns in SEEDS_COLUMNS.items():
+            if of == store:
+                statement = statement.replace(f"SELECT * FROM {{{table}}}", f"SELECT {columns} FROM {{{table}}}")
+        if not re.match(r"\s*(SELECT|INSERT|UPDATE|DELETE|WITH)\b", statement) or "{meta}" in statement:
+            self._schema_changed = True
+        statement = re.sub(r"(?<![{'`])\b(key|groups)\b(?![}'`])", r"`\1`", statement)
+        rendered = self.naming.of(store).render(statement).replace("%", "%%").replace("?", "%s")
+        with self._connection.cursor() as cursor:
+            cursor.execute(rendered, values)
+            names = [column[0] for column in cursor.description or ()]
+            return [tuple(map(_decode_group_id, names, row)) for row in cursor.fetchall()]
+
+    def by_hand(self, store: str, statement: str, *values: Any) -> None:
+        self.sql(store, statement, *values)
+        for repair in FORMATS[store].schemas["mysql"].backfill:
+            self.sql(store, repair)
+
+    def refuse(self, store: str, when: str, resolution: str = "ABORT") -> None:
+        assert resolution == "ABORT"
+        event, _, condition = when.replace("DELETE ON {groups}", "DELETE ON {messages}").partition(" WHEN ")
+        body = f"IF {condition or 'true'} THEN SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'refused here'; END IF"
+        self.sql(store, f"CREATE TRIGGER refuse {event} FOR EACH ROW {body}")
+
+    def _create_engine(self, store: str) -> Engine:
+        engine = create_engine(self._url)
+        self._use_clock(engine)
+        return engine
+
+    def _create_async_engine(self, store: str) -> AsyncEngine:
+        engine = create_async_engine(self._url)
+        self._use_clock(engine.sync_engine)
+        return engine
+
+
+def _decode_group_id(column: str, value: Any) -> Any:
+    return value.decode() if column == "group_id" and isinstance(value, bytes) else value
+
+
+class MySQLBackend(MySQLServerBackend, HostBackend):
+    """Bound to an Engine of the application, with PyMySQL."""
+
+
+class OpenedMySQLBackend(MySQLServerBackend):
+    """Opened by a URL, with mysqlclient."""
+
+    driver = "mysqldb"
+
+    def _repository(self, store: str, kind: Any, arguments: dict[str, Any]) -> Any:
+        repository = kind.open(self._url, **self._with_server_clock(arguments))
+        self._use_clock(repository._engine)
+        self._closing.append(repository.close)
+        return repository
+
+
+class MySQLSessionBackend(MySQLServerBackend, SessionBackend):
+    """Bound to a Session of the application under REPEATABLE READ, with PyMySQL."""
+
+
+class AsyncMySQLBackend(MySQLServerBackend, AsyncHostBackend):
+    """Bound to an AsyncEngine of the application, with aiomysql."""
+
+    driver = "aiomysql"
+
+
+class AsyncMySQLSessionBackend(MySQLServerBackend, AsyncSessionBackend):
+    """Bound to an AsyncSession of the application, with asyncmy."""
+
+    driver = "asyncmy"
+
+
 class TursoBackend(Backend):
     """Native files opened with turso. Other processes also read them with turso."""
 
@@ -509,7 +635,15 @@ BACKENDS: dict[str, type[Backend]] = {
     "opened on a server": OpenedServerBackend,
     "asyncpg opened on a server": AsyncpgOpenedServerBackend,
 }
-DEFAULT = ("opened", "async", "postgres")
+if mysql.GIVEN_URL:
+    BACKENDS |= {
+        "mysql": MySQLBackend,
+        "mysql opened": OpenedMySQLBackend,
+        "mysql session": MySQLSessionBackend,
+        "aiomysql": AsyncMySQLBackend,
+        "asyncmy mysql session": AsyncMySQLSessionBackend,
+    }
+DEFAULT = ("opened", "async", "postgres", "mysql")
 """The back ends of a plain `pytest`. Tests on other back ends are marked as slow and need `pytest --all`."""
 
 CHOSEN = tuple(BACKENDS)
@@ -517,10 +651,11 @@ ON_FILES = tuple(kind for kind in CHOSEN if BACKENDS[kind].one_writer)
 """Back ends on SQLite files."""
 OF_ANY_BYTES = tuple(kind for kind in ON_FILES if not issubclass(BACKENDS[kind], TursoBackend))
 """Back ends whose text can have invalid UTF-8. turso cannot read such text."""
-ON_A_SERVER = tuple(kind for kind in CHOSEN if kind not in ON_FILES)
-CHECKING = tuple(kind for kind in CHOSEN if kind in (*ON_FILES, "postgres"))
+ON_A_SERVER = tuple(kind for kind in CHOSEN if issubclass(BACKENDS[kind], ServerBackend))
+"""Back ends on PostgreSQL."""
+CHECKING = tuple(kind for kind in CHOSEN if kind in (*ON_FILES, "postgres", "mysql"))
 """Back ends for tests of checks in Python, which run before or after a statement. One server back end is enough."""
-SETTLING = (*ON_FILES, *(kind for kind in ON_A_SERVER if not BACKENDS[kind].joins))
+SETTLING = (*ON_FILES, *(kind for kind in CHOSEN if kind not in ON_FILES and not BACKENDS[kind].joins))
 """Back ends whose calls look at all expired leases. In a caller's transaction on a server, they look at 1,000."""
 
 SHARED = tuple(kind for kind in CHOSEN if not BACKENDS[kind].joins)

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import URL, Engine, create_engine
 
+from qstore.backends import servers
 from qstore.backends.aio.extra import asynchronous_extra
 from qstore.backends.database.dialects import has_one_writer
 from qstore.backends.database.errors import display_name, is_read_only, opened_path, translating_errors
-from qstore.backends.postgresql import engine as postgresql
 from qstore.backends.sqlite import engine as sqlite
 from qstore.backends.sqlite.file import Durability, shared_file
 from qstore.backends.sqlite.probe import check_version, on_turso
@@ -37,6 +37,8 @@ def open_engine(
     On PostgreSQL, the engine uses psycopg. Unless you set a limit, connecting may take 30 seconds, or 5 for each of
     several hosts. Behind PgBouncer, add `?pgbouncer=true` to the URL.
 
+    On MySQL and MariaDB, the engine uses the driver of the URL if that is installed, and otherwise another one.
+
     A write waits up to 5 seconds for a lock (behind PgBouncer, only in qstore's own transactions). After a fork, both
     processes can use the engine, unless a connection to the SQLite file was in use during the fork.
 
@@ -54,8 +56,8 @@ def open_engine(
         FormatError: SQLite is older than 3.35. Connecting raises it if the file is not a database.
     """
     url = of_file(target)
-    if url.get_backend_name() == "postgresql":
-        return postgresql.create(url, read_only=read_only)
+    if servers.is_of_server(url):
+        return servers.create(url, read_only=read_only)
     return open_file(url, read_only=read_only, durability=durability, fair=fair)
 
 
@@ -93,8 +95,8 @@ def open_async_engine(
     with asynchronous_extra():
         from qstore.backends.sqlite import async_engine  # noqa: PLC0415  needs the extra
     url = of_file(with_async_driver(target))
-    if url.get_backend_name() == "postgresql":
-        return postgresql.create_async(url, read_only=read_only)
+    if servers.is_of_server(url):
+        return servers.create_async(url, read_only=read_only)
     if on_turso(url):
         return async_engine.create(
             turso.file(url.database or "", read_only=read_only, durability=durability, fair=fair)

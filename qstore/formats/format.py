@@ -18,7 +18,7 @@ DEAD_LETTERS = "dead_letters"
 FORMAT_TABLES = frozenset({"messages", "groups"})
 """The tables of the formats to which qstore adds columns on PostgreSQL."""
 
-_CREATE = re.compile(r"CREATE (TABLE|INDEX|TRIGGER) IF NOT EXISTS \{(\w+)\}(?:[\w\s]*\sON \{(\w+)\})?")
+_CREATE = re.compile(r"CREATE (TABLE|INDEX|TRIGGER) (?:IF NOT EXISTS )?\{(\w+)\}(?:[\w\s]*\sON \{(\w+)\})?")
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -1,6 +1,6 @@
 """`localkv.v1` and `localkv.v2`: the key-value store. The second one has a version for each key."""
 
-from qstore.formats import postgresql
+from qstore.formats import mysql, postgresql
 from qstore.formats.format import META_TABLE, Format, Schema
 from qstore.formats.revision import Revision
 
@@ -22,6 +22,7 @@ expires_at INTEGER -- unix epoch MILLISECONDS, NULL = no expiry
             )
         ),
         "postgresql": postgresql.LOCALKV,
+        **mysql.for_both(mysql.LOCALKV),
     },
 )
 
@@ -44,6 +45,7 @@ version TEXT NOT NULL
             )
         ),
         "postgresql": postgresql.LOCALKV_V2,
+        **mysql.for_both(mysql.LOCALKV_V2),
     },
 )
 

@@ -1,6 +1,6 @@
 """`localqueue.v1`: the queue with a visibility timeout."""
 
-from qstore.formats import postgresql, redeliveries, v1_1
+from qstore.formats import mysql, postgresql, redeliveries, v1_1
 from qstore.formats.format import DEAD_LETTERS, META_TABLE, Format, Schema
 from qstore.formats.revision import Revision
 
@@ -59,6 +59,7 @@ CREATE TABLE IF NOT EXISTS {dead_letters} (
             differences=redeliveries.DIFFERENCES,
         ),
         "postgresql": postgresql.LOCALQUEUE,
+        **mysql.for_both(mysql.LOCALQUEUE),
     },
     v1_1=v1_1.LOCALQUEUE,
 )

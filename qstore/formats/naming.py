@@ -11,6 +11,9 @@ from sqlalchemy import MetaData
 
 from qstore.errors import InvalidInput, InvalidType, short_repr
 
+MYSQL = ("mysql", "mariadb")
+"""The names of SQLAlchemy's dialects for MySQL and MariaDB. The first one connects to both servers."""
+
 TURSO_INTERNAL = "__turso_internal_"
 """Prefix of turso's internal tables. turso creates one for each AUTOINCREMENT."""
 
@@ -32,7 +35,8 @@ class Naming:
         prefix: Up to 30 ASCII letters, digits and underscores, and no digit first. The names are then
             `<prefix><store>_<name>`, and a database can contain all stores. With None (`qstore.NATIVE`), the names are
             those of the file formats (`messages`, `kv`, …), and a file can contain only one store.
-        schema: The schema on PostgreSQL: up to 63 such characters. By default, the `search_path` decides.
+        schema: The schema on PostgreSQL, or the database on MySQL: up to 63 such characters. By default, the
+            connection decides.
 
     Raises:
         InvalidInput: The prefix or the schema is not such a name.
@@ -124,9 +128,12 @@ class Naming:
         """Return the unquoted name of a table or index of a store."""
         return name if self.prefix is None else f"{self.prefix}{store}_{name}"
 
-    def of(self, store: str) -> Names:
-        """Return the quoted names of one store's tables and indexes, for its SQL statements."""
-        return Names(self, store)
+    def of(self, store: str, dialect: str = "") -> Names:
+        """Return the quoted names of one store's tables and indexes, for its SQL statements.
+
+        `dialect` is the name of SQLAlchemy's dialect. Only MySQL and MariaDB need it, because they have other quotes.
+        """
+        return Names(self, store, "`" if dialect in MYSQL else '"')
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +142,7 @@ class Names:
 
     naming: Naming
     store: str
+    quote: str = '"'
 
     def render(self, statement: str) -> str:
         """Replace each `{name}` in a statement with the quoted name of this table or index. Values are not rendered."""
@@ -142,17 +150,19 @@ class Names:
 
     def __getitem__(self, name: str) -> str:
         bare = self.naming.name(self.store, name)
-        quoted = bare if self.naming.native else f'"{bare}"'
+        quote = self.quote
+        is_bare = self.naming.native and quote == '"'  # on MySQL, `groups` is a reserved word
+        quoted = bare if is_bare else f"{quote}{bare}{quote}"
         if self.naming.schema is None or name.startswith("idx_"):
-            return quoted  # PostgreSQL allows no schema in the name of a new index
-        return f'"{self.naming.schema}".{quoted}'
+            return quoted  # a server allows no schema in the name of a new index
+        return f"{quote}{self.naming.schema}{quote}.{quoted}"
 
 
 NATIVE = Naming()
 """The names in a store's own SQLite file."""
 
 SERVER = Naming("qstore_")
-"""The names in a PostgreSQL database that was opened by URL. It can contain all stores and other tables."""
+"""The names in a server's database that was opened by URL. It can contain all stores and other tables."""
 
 
 def check_queue_name(field: str, name: str) -> str:

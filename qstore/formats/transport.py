@@ -1,6 +1,6 @@
 """`transport.v1`: the FIFO queue in which one message of a group is in flight at a time."""
 
-from qstore.formats import group_schedule, postgresql, v1_1
+from qstore.formats import group_schedule, mysql, postgresql, v1_1
 from qstore.formats.format import DEAD_LETTERS, Format, Schema
 from qstore.formats.revision import Revision
 
@@ -64,6 +64,7 @@ CREATE TABLE IF NOT EXISTS {dead_letters} (
             differences=group_schedule.DIFFERENCES,
         ),
         "postgresql": postgresql.TRANSPORT,
+        **mysql.for_both(mysql.TRANSPORT),
     },
     v1_1=v1_1.TRANSPORT,
 )

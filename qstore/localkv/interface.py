@@ -22,6 +22,8 @@ Entry = tuple[bytes, int | None, str | None]
 NUMBER = re.compile(rb"-?[0-9]{1,4000}")
 """The values that `increment` accepts."""
 
+NO_END = "\U0010ffff" * 129
+"""A text that is sorted after every key."""
 
 VERSION = """(SELECT nullif(CAST(coalesce(version, '') AS text), 'localkv.v1') FROM {kv} WHERE key = entry.name)"""
 """The version of a key, in SQL that runs on both formats. It needs a row `entry` with `name` and `version`.

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available, FirstDue
 from qstore.backends.postgresql.isolation import is_snapshot_isolated
-from qstore.backends.sql import AckInsert
+from qstore.backends.sql import LIMIT_LOCK_WAIT, SERVER_MILLISECONDS, AckInsert, Statement
 from qstore.localqueue import postgresql_statements as statements
 from qstore.localqueue.interface import Receipt, gone_error, not_held_error, stale_receipt_error
 from qstore.localqueue.records import ReceivedMessage, queued_message
@@ -26,6 +26,16 @@ MAX_RELEASES = 5
 """How often a receive runs RELEASE_EXPIRED before it takes messages. Later receives make the others ready."""
 
 FIRST_DUE = FirstDue(statements.FIRST_DUE, is_relative=True)
+
+# Each part of the UNION can use an index.
+COUNT_READY = Statement(f"""
+    SELECT count(*) FROM (
+      SELECT 1 FROM {{messages}} WHERE ready AND visible_at <= (SELECT {SERVER_MILLISECONDS})
+      UNION ALL SELECT 1 FROM {{messages}} WHERE NOT ready AND visible_at <= (SELECT {SERVER_MILLISECONDS})
+      LIMIT CAST(:at_most AS bigint)) AS m
+""")
+
+LOCK_MESSAGE = Statement(f"SELECT 1 FROM {{messages}} WHERE id = CAST(:id AS bigint) AND {LIMIT_LOCK_WAIT} FOR UPDATE")
 
 
 def send(tx: Transaction, payload_type: str, payload_data: str, delay: int) -> int:
@@ -277,3 +287,13 @@ def _exists(tx: Transaction, id: int) -> bool:
     if is_snapshot_isolated(tx) and tx.change(statements.LOCK, id=id):
         tx.change(statements.UNLOCK, id=id)
     return tx.row(statements.EXISTS, id=id) is not None
+
+
+def count_ready(tx: Transaction, at_most: int) -> int:
+    """Count the messages that are neither in flight nor delayed, up to `at_most`."""
+    return int(tx.rows(COUNT_READY, at_most=at_most)[0][0])
+
+
+def lock_message(tx: Transaction, id: int) -> None:
+    """Lock a message until the transaction ends."""
+    tx.rows(LOCK_MESSAGE, id=id)

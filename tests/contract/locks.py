@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from qstore import open_async_engine, open_engine
 from qstore.backends.sqlite.file import StoreFile
-from tests import postgres, turso, write_lock
+from tests import mysql, postgres, turso, write_lock
 from tests.backends import (
     CHOSEN,
     AsyncBackend,
@@ -25,6 +25,7 @@ from tests.backends import (
     Backend,
     ConnectionBackend,
     HostBackend,
+    MySQLServerBackend,
     ServerBackend,
     SessionBackend,
     TursoBackend,
@@ -39,6 +40,11 @@ PATIENCE = 0.1
 @contextmanager
 def write_locked(backend: Backend, store: str) -> Iterator[None]:
     """Hold a store's write lock. On a server, lock its tables against all writers."""
+    if isinstance(backend, MySQLServerBackend):
+        with mysql.connect(backend.url) as locking:
+            locking.query(_lock_on_mysql(backend, store))
+            yield
+        return
     if isinstance(backend, ServerBackend):
         with closing(postgres.connect(backend.url)) as server, server.transaction():
             for table in TABLES[store]:
@@ -55,8 +61,17 @@ def write_locked(backend: Backend, store: str) -> Iterator[None]:
         connection.execute("ROLLBACK")
 
 
+def _lock_on_mysql(backend: Backend, store: str) -> str:
+    return "LOCK TABLES " + ", ".join(f"{backend.table(store, table)} READ" for table in TABLES[store])
+
+
 def lock_is_free(backend: Backend, store: str) -> bool:
     """Return whether the write lock is free. On a server, whether no client holds a write lock on a table."""
+    if isinstance(backend, MySQLServerBackend):
+        with mysql.connect(backend.url) as locking:
+            locking.query("SET lock_wait_timeout = 1")
+            locking.query(_lock_on_mysql(backend, store))  # fails while a transaction has written
+        return True
     if isinstance(backend, ServerBackend):
         held = "SELECT count(*) FROM pg_locks AS l JOIN pg_stat_activity AS a USING (pid)"
         held += " WHERE a.datname = current_database() AND a.backend_type = 'client backend'"

@@ -14,10 +14,11 @@ from typing import Any
 import pytest
 from sqlalchemy.util import await_only
 
+from qstore.backends.mysql.database import MySQLDatabase
 from qstore.backends.postgresql.database import PostgreSQLDatabase
 from qstore.backends.sqlite.database import SQLiteDatabase
 from qstore.backends.sqlite.host_engine import HostEngineDatabase
-from tests.backends import Backend, ServerBackend, backend_of, parameters
+from tests.backends import Backend, MySQLServerBackend, ServerBackend, backend_of, parameters
 from tests.contract.waiting import Queue, waits
 from tests.systems import only_linux
 
@@ -68,7 +69,7 @@ class Gate:
 
             return run
 
-        for kind in (SQLiteDatabase, HostEngineDatabase, PostgreSQLDatabase):
+        for kind in (SQLiteDatabase, HostEngineDatabase, PostgreSQLDatabase, MySQLDatabase):
             monkeypatch.setattr(kind, method, stopping(getattr(kind, method)))
 
 
@@ -77,6 +78,9 @@ def connections(backend: Backend) -> list[Any]:
     if isinstance(backend, ServerBackend):
         others = "datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()"
         return backend.sql("localqueue", f"SELECT query FROM pg_stat_activity WHERE {others}")
+    if isinstance(backend, MySQLServerBackend):
+        others = "db = database() AND id <> connection_id()"
+        return backend.sql("localqueue", f"SELECT info FROM information_schema.processlist WHERE {others}")
     files = []
     for descriptor in DESCRIPTORS.iterdir():
         with suppress(FileNotFoundError):  # it was closed in the meantime

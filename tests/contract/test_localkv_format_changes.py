@@ -15,7 +15,7 @@ from sqlalchemy.orm import DeclarativeBase, Session
 
 from qstore import FormatError, LocalKvRepository, StoreBusy, migrate, mount, open_engine
 from qstore.models import KvEntryV2
-from tests.backends import MOUNTED, Backend, ServerBackend, TursoBackend
+from tests.backends import MOUNTED, Backend, MySQLServerBackend, ServerBackend, TursoBackend
 from tests.contract.formats import V1, V2
 from tests.databases import empty_database
 
@@ -34,7 +34,8 @@ WRITES: dict[str, Callable[[Any], object]] = {
 def change_format(backend: Backend, to: str) -> None:
     """Run the migration on another engine, as another process does."""
     path = backend.path("localkv")
-    if isinstance(backend, ServerBackend):
+    if not backend.one_writer:
+        assert isinstance(backend, (ServerBackend, MySQLServerBackend))
         engine = create_engine(backend.url, poolclass=NullPool)
     else:
         engine = open_engine(f"sqlite+turso:///{path}" if isinstance(backend, TursoBackend) else path)

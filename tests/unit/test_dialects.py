@@ -6,8 +6,10 @@ from pathlib import Path
 import qstore
 
 KNOWS_DIALECT = re.compile(
-    r"""["'](sqlite|postgres(ql)?|turso)["']|\b(is_(server|sqlite|postgres\w*)|has_one_writer|on_turso|DIALECTS)\b"""
-    r"|(dialect|engine)\.(name|driver) |^\s*(from|import) .*(sqlite|postgres|psycopg|asyncpg)|PRAGMA|\bpg_\w+\("
+    r"""["'](sqlite|postgres(ql)?|turso|mysql|mariadb)["']"""
+    r"""|\b(is_(server|sqlite|postgres\w*)|has_one_writer|on_turso|DIALECTS)\b"""
+    r"|(dialect|engine)\.(name|driver) |^\s*(from|import) .*(sqlite|postgres|psycopg|asyncpg|mysql|MYSQL)"
+    r"|PRAGMA|\bpg_\w+\("
 )
 
 

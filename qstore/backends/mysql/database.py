@@ -1,0 +1,167 @@
+"""Runs the operations of a store on an engine for MySQL or MariaDB. Each write is a READ COMMITTED transaction."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from typing import Any, ClassVar, Generic, TypeVar, TypeVarTuple
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.exc import DBAPIError
+from typing_extensions import override
+
+from qstore.backends.database.database import EngineDatabase, Undo
+from qstore.backends.database.engine_watcher import EngineWatcher
+from qstore.backends.database.errors import ERRORS, is_conflict_error
+from qstore.backends.database.retries import RETRY_DELAYS, sleep
+from qstore.backends.database.transaction import Cleanup, ConnectionTransaction, StoreContext, Transaction
+from qstore.backends.database.watcher import Watcher
+from qstore.backends.mysql.engine import connected, is_prepared
+from qstore.backends.mysql.transaction import MySQLTransaction, uses_autocommit
+from qstore.backends.sql import LOCK_TIMEOUT
+from qstore.errors import QstoreError
+
+Ts = TypeVarTuple("Ts")
+R = TypeVar("R")
+
+# The limits belong to the session, and not to a transaction. So they have to be restored.
+_LIMIT_WAITS = f"""SET @qstore_rows = @@innodb_lock_wait_timeout, @qstore_tables = @@lock_wait_timeout,
+    innodb_lock_wait_timeout = CAST(least(@@innodb_lock_wait_timeout, {LOCK_TIMEOUT:.0f}) AS UNSIGNED),
+    lock_wait_timeout = CAST(least(@@lock_wait_timeout, {LOCK_TIMEOUT:.0f}) AS UNSIGNED)"""
+
+_RESTORE_WAITS = "SET innodb_lock_wait_timeout = @qstore_rows, lock_wait_timeout = @qstore_tables"
+
+
+class PollingWatcher(EngineWatcher):
+    """Polls with one statement for all queues of an engine, because the server has no notifications."""
+
+    slow_poll = 0.05
+    linger = 1.0
+    transaction: ClassVar[type[ConnectionTransaction]] = MySQLTransaction
+
+
+@dataclass(slots=True)
+class _Try(Generic[R]):
+    """How far one try of an operation has come. After an error, this decides whether it can be repeated."""
+
+    result: R
+    cleanup: Cleanup | None = None
+    may_be_committed: bool = False
+    is_done: bool = False
+
+
+class MySQLDatabase(EngineDatabase):
+    """Runs the statements on connections of the engine's pool."""
+
+    dialect = "mysql"
+
+    def __init__(self, engine: Engine, context: StoreContext) -> None:
+        super().__init__(engine, context.quoted_for(engine.name))
+
+    @property
+    @override
+    def watcher(self) -> Watcher:
+        return PollingWatcher.of(self._engine)
+
+    @override
+    def read(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts) -> R:
+        return self._run(operation, args, None, is_write=False)
+
+    @override
+    def write(self, operation: Callable[[Transaction, *Ts], R], *args: *Ts, undo: Undo[R] | None = None) -> R:
+        result = self._run(operation, args, undo, is_write=True)
+        if self.watcher.has_calls:  # the calls that wait in this process need not wait for the next poll
+            self.watcher.wake()
+        return result
+
+    @override
+    def _connect(self) -> Connection:
+        return self._from_pool(connected, self._engine)
+
+    def _run(self, operation: Callable[..., R], args: tuple[Any, ...], undo: Undo[R] | None, *, is_write: bool) -> R:
+        """Run an operation, and repeat it after a conflict or on a connection that the server had closed."""
+        attempt: _Try[Any] = _Try(None)
+        try:
+            for delay in (*RETRY_DELAYS, None):
+                attempt = _Try(None)
+                try:
+                    self._try(attempt, operation, args, is_write=is_write)
+                    break
+                except ERRORS as error:
+                    if attempt.is_done:  # the connection was lost afterwards
+                        break
+                    if delay is None or not _is_repeatable(error, attempt):
+                        self.raise_translated(error)
+                sleep(self._engine.dialect, random.uniform(0, delay))  # noqa: S311  avoids a second conflict
+            if attempt.cleanup is not None:
+                cleanup, values = attempt.cleanup
+                with suppress(QstoreError, *ERRORS):
+                    self.write(cleanup, *values)
+        except BaseException:
+            if attempt.is_done:  # a signal handler has raised an exception
+                self.undo_interrupted(undo, attempt.result)
+            raise
+        finally:
+            if self._disposed:
+                self._close_idle()
+        result: R = attempt.result
+        return result
+
+    def _try(self, attempt: _Try[R], operation: Callable[..., R], args: tuple[Any, ...], *, is_write: bool) -> None:
+        with self._connect() as connection, _writing(connection) if is_write else nullcontext():
+            tx = MySQLTransaction(connection, self.context, is_own=True)
+            attempt.result = operation(tx, *args)
+            attempt.cleanup = tx.cleanup
+            if is_write:
+                attempt.may_be_committed = True
+                _end(connection, "COMMIT")
+            attempt.is_done = True
+
+
+def _is_repeatable(error: Exception, attempt: _Try[Any]) -> bool:
+    """Whether nothing was changed, and the same call can succeed."""
+    is_disconnected = isinstance(error, DBAPIError) and error.connection_invalidated
+    return is_conflict_error(error) or (is_disconnected and not attempt.may_be_committed)
+
+
+@contextmanager
+def limited_waits(connection: Connection) -> Iterator[None]:
+    """Limit the waits for locks. By default, a statement waits 50 seconds for a row, and a day or more for a table."""
+    connection.exec_driver_sql(_LIMIT_WAITS)
+    try:
+        yield
+    finally:
+        if not connection.invalidated:
+            connection.exec_driver_sql(_RESTORE_WAITS)
+
+
+@contextmanager
+def _writing(connection: Connection) -> Iterator[None]:
+    """Begin a READ COMMITTED transaction, which locks no gaps and has no snapshot. Roll it back after an error."""
+    needs_settings = not is_prepared(connection.engine)
+    with limited_waits(connection) if needs_settings else nullcontext():
+        if needs_settings:
+            connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        if uses_autocommit(connection):
+            connection.exec_driver_sql("START TRANSACTION")
+        try:
+            yield
+        except Exception:
+            if not connection.invalidated:
+                _end(connection, "ROLLBACK")
+            raise
+        except BaseException:  # a signal handler has interrupted a statement, which may still be running
+            connection.invalidate()
+            raise
+
+
+def _end(connection: Connection, statement: str) -> None:
+    """Commit or roll back. With AUTOCOMMIT, SQLAlchemy can be told to skip the driver's methods."""
+    if uses_autocommit(connection):
+        connection.exec_driver_sql(statement)
+    elif statement == "COMMIT":
+        connection.commit()
+    else:
+        connection.rollback()

@@ -1,0 +1,105 @@
+"""Creates engines for MySQL and MariaDB, and connects with them."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import URL, Connection, Engine, create_engine, event
+from sqlalchemy.exc import DBAPIError
+
+from qstore.backends.database.errors import display_name, in_one_line, is_disconnect
+from qstore.backends.database.event_loop import renew_in_other_loops, use_running_loop
+from qstore.backends.database.fork import renew_pool_after_fork
+from qstore.backends.sql import LOCK_TIMEOUT
+from qstore.errors import BackendUnsupported, StoreBusy
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+SYNC_DRIVERS = {"pymysql": "pymysql", "mysqldb": "MySQLdb"}
+ASYNC_DRIVERS = {"aiomysql": "aiomysql", "asyncmy": "asyncmy"}
+"""The names of the drivers in a URL, with their packages, in the order in which qstore prefers them."""
+
+_LIMIT_WAITS = f"SET innodb_lock_wait_timeout = {LOCK_TIMEOUT:.0f}, lock_wait_timeout = {LOCK_TIMEOUT:.0f}"
+
+_PREPARED = "qstore_mysql_prepared"
+
+
+def create(url: URL, *, read_only: bool, for_store: bool = False) -> Engine:
+    """Create an engine. It connects when it is first used.
+
+    `for_store`: only qstore uses the engine. Its sessions are then READ COMMITTED, which saves statements.
+    """
+    engine = create_engine(_with_driver(url, SYNC_DRIVERS), **_arguments(for_store=for_store))
+    _prepare(engine, read_only=read_only)
+    return engine
+
+
+def create_async(url: URL, *, read_only: bool, for_store: bool = False) -> AsyncEngine:
+    """As `create`, with an async driver."""
+    from sqlalchemy.ext.asyncio import create_async_engine  # noqa: PLC0415  needs the extra
+
+    engine = create_async_engine(_with_driver(url, ASYNC_DRIVERS), **_arguments(for_store=for_store))
+    _prepare(engine.sync_engine, read_only=read_only)
+    renew_in_other_loops(engine.sync_engine)
+    return engine
+
+
+def is_prepared(engine: Engine) -> bool:
+    """Whether the sessions of an engine are READ COMMITTED, and wait only briefly for locks."""
+    return bool(engine.get_execution_options().get(_PREPARED))
+
+
+def check_driver(driver: str) -> None:
+    """Raise BackendUnsupported for a driver with which qstore is not tested."""
+    if driver not in SYNC_DRIVERS | ASYNC_DRIVERS:
+        raise BackendUnsupported(
+            f"expected the driver pymysql, mysqldb, aiomysql or asyncmy, found {driver}. Begin the URL with"
+            " mysql+pymysql://, after: pip install 'qstore[mysql]'"
+        )
+
+
+def connected(engine: Engine) -> Connection:
+    """Check out a connection. StoreBusy if the server cannot be reached, but could be reached before."""
+    if engine.dialect.is_async:
+        use_running_loop(engine)
+    try:
+        return engine.connect()
+    except DBAPIError as error:
+        was_reached = engine.dialect.server_version_info is not None
+        if not (was_reached and is_disconnect(error)):
+            raise
+        raise StoreBusy(
+            f"{display_name(engine)}: cannot connect to the server, which may be starting. Nothing was changed: repeat"
+            f" the call later. {in_one_line(error)}"
+        ) from error
+
+
+def _with_driver(url: URL, drivers: dict[str, str]) -> URL:
+    """Return the URL with its own driver if that is one of `drivers` and installed, or else with another of them."""
+    named = url.drivername.partition("+")[2]
+    for driver in sorted(drivers, key=lambda driver: driver != named):
+        if find_spec(drivers[driver]) is not None:
+            return url.set(drivername=f"{url.get_backend_name()}+{driver}")
+    raise BackendUnsupported(
+        f"expected the package {' or '.join(drivers.values())} for MySQL, found neither: pip install 'qstore[mysql]'"
+    )
+
+
+def _arguments(*, for_store: bool) -> dict[str, Any]:
+    if for_store:  # an operation is repeated if the server has closed its connection
+        return {"isolation_level": "READ COMMITTED", "execution_options": {_PREPARED: True}}
+    return {"pool_pre_ping": True}  # by default, the server closes a connection after 8 idle hours
+
+
+def _prepare(engine: Engine, *, read_only: bool) -> None:
+    @event.listens_for(engine, "connect")
+    def set_up_session(connection: Any, _record: object) -> None:
+        cursor = connection.cursor()
+        cursor.execute(_LIMIT_WAITS)
+        if read_only:
+            cursor.execute("SET SESSION TRANSACTION READ ONLY")
+        cursor.close()
+
+    renew_pool_after_fork(engine)

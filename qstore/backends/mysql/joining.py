@@ -1,0 +1,53 @@
+"""Runs the operations of a store in the caller's transaction on MySQL and MariaDB."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from typing import Any, TypeVar
+
+from sqlalchemy import Connection
+
+from qstore.backends.database.database import missing_revision_error, missing_tables_error
+from qstore.backends.database.errors import ERRORS, display_name, is_conflict_error, is_missing_table, translate
+from qstore.backends.database.transaction import StoreContext
+from qstore.backends.mysql.transaction import MySQLTransaction, all_or_nothing, run_cleanup
+from qstore.errors import QstoreError
+
+R = TypeVar("R")
+
+
+def run_joined(
+    connection: Connection,
+    context: StoreContext,
+    operation: Callable[..., R],
+    args: tuple[Any, ...],
+    *,
+    needs_savepoint: bool,
+) -> R:
+    """Run an operation on the caller's connection. `needs_savepoint`: it can write with several statements."""
+    try:
+        tx = MySQLTransaction(connection, context, is_own=False)
+        with all_or_nothing(connection) if needs_savepoint else nullcontext():
+            result = operation(tx, *args)
+    except ERRORS as error:
+        translated = _translate(error, connection, context)
+        if translated is None:
+            raise
+        raise translated from error
+    if tx.cleanup is not None:  # only with AUTOCOMMIT
+        with suppress(*ERRORS), all_or_nothing(connection):
+            run_cleanup(tx, tx.cleanup)
+    return result
+
+
+def _translate(error: Exception, connection: Connection, context: StoreContext) -> QstoreError | None:
+    translated = translate(error, display_name(connection.engine))
+    if translated is not None and is_conflict_error(error):
+        translated.add_note("The server has rolled back your whole transaction, with everything that was done in it.")
+    if translated is None and is_missing_table(error):
+        with suppress(*ERRORS):
+            return missing_revision_error(error, context, connection.engine) or missing_tables_error(
+                connection, context
+            )
+    return translated

@@ -1,0 +1,192 @@
+"""Transactions on MySQL and MariaDB.
+
+A caller's transaction is usually REPEATABLE READ. There, a plain read sees the transaction's snapshot, and a locking
+read sees the latest commit. A statement that locks a range or a missing row also locks the gap around it, which blocks
+other senders until the caller commits. So the operations follow one rule: **find rows with a plain read, and then lock
+them by their primary key.** They decide only from rows that they have locked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import chain
+from typing import Any, cast
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, CursorResult, RootTransaction
+from sqlalchemy.exc import DBAPIError
+from typing_extensions import override
+
+from qstore.backends.database.errors import display_name, mysql_code
+from qstore.backends.database.listening import listen
+from qstore.backends.database.transaction import Cleanup, ConnectionTransaction, Row, StoreContext, Transaction
+from qstore.backends.mysql.server import server_with_store
+from qstore.backends.sql import BATCH_ROWS, MYSQL_NOW, BatchStatement, Statement
+from qstore.errors import InvalidInput
+
+_NOW = Statement(f"SELECT {MYSQL_NOW}")
+
+_ID_STEP = Statement("SELECT @@auto_increment_increment")
+
+_BATCH_BYTES = 1 << 18
+"""The most bytes of values in a statement with several rows."""
+
+_SQL_BYTES = 8192
+"""Room for the SQL around the values of a statement."""
+
+_NO_SAVEPOINT = 1305
+"""The error number for a savepoint that does not exist."""
+
+
+class MySQLTransaction(ConnectionTransaction):
+    """A transaction on MySQL. `now` reads the clock of the server, so call it after waiting for a lock."""
+
+    __slots__ = ("server",)
+
+    def __init__(self, connection: Connection, context: StoreContext, *, is_own: bool) -> None:
+        context = context.quoted_for(connection.dialect.name)
+        super().__init__(connection, context, is_own=is_own)
+        self.server = server_with_store(connection, context.names)
+        clock = context.sql.clauses[_NOW]
+        self.now = lambda: float(connection.execute(clock).scalar_one())
+
+    @property
+    @override
+    def is_lost(self) -> bool:
+        return self._connection.invalidated
+
+    @override
+    def for_joined_store(self, context: StoreContext, *, is_optional: bool = False) -> Transaction:
+        return MySQLTransaction(self._connection, context, is_own=False)
+
+    @override
+    def clean_up_after_write(self, operation: Callable[..., object], *args: Any) -> None:
+        root = self._connection.get_transaction()
+        if self.is_own or uses_autocommit(self._connection):
+            self.cleanup = operation, args
+        elif root is not None:
+            _cleanups.setdefault(root, {})[self.context] = operation, args
+            listen(self._connection, "commit", _clean_up_before_commit)
+
+    def insert_many(self, statement: BatchStatement, rows: Sequence[Row]) -> list[int]:
+        """Insert rows, and return their ids. InnoDB gives the rows of one plain INSERT evenly spaced ids."""
+        step = self.rows(_ID_STEP)[0][0] if len(rows) > 1 else 1
+        ids: list[int] = []
+        for batch in _batches(rows):
+            first = self._run_batch(statement, batch).lastrowid
+            ids += range(first, first + step * len(batch), step)
+        return ids
+
+    def change_many(self, statement: BatchStatement, rows: Sequence[Row]) -> None:
+        """Run a statement for many rows of values, which can be large. Its parameters are `%s`."""
+        for batch in _batches(rows):
+            self._run_batch(statement, batch)
+
+    def _run_batch(self, statement: BatchStatement, rows: Sequence[Row]) -> CursorResult[Any]:
+        values = tuple(chain.from_iterable(rows))
+        self._check_size(values)
+        return self._connection.exec_driver_sql(self.context.names.render(statement[len(rows)].text), values)
+
+    @override
+    def _execute(self, statement: Statement, binds: dict[str, Any]) -> CursorResult[Any]:
+        self._check_size(binds.values())
+        return super()._execute(statement, binds)
+
+    def _check_size(self, values: Iterable[object]) -> None:
+        """Refuse a statement that can exceed `max_allowed_packet`. The server would drop the connection, or hang."""
+        size = _size_of(values)
+        needed = 2 * size + _SQL_BYTES  # the driver can escape each byte
+        if needed > self.server.max_packet:
+            raise InvalidInput(
+                "payload",
+                f"found {size:,} bytes, for which {display_name(self._connection.engine)} needs a max_allowed_packet of"
+                f" {needed:,}. It has {self.server.max_packet:,}. Nothing was written",
+            )
+
+
+def on_mysql(tx: Transaction) -> MySQLTransaction:
+    """Return the transaction that an operation for MySQL has got, with its type."""
+    return cast(MySQLTransaction, tx)
+
+
+def _size_of(values: Iterable[object]) -> int:
+    size = 0
+    for value in values:
+        if isinstance(value, bytes):
+            size += len(value)
+        elif isinstance(value, str):
+            size += len(value) if value.isascii() else len(value.encode(errors="replace"))
+    return size
+
+
+def _batches(rows: Sequence[Row]) -> Iterator[list[Row]]:
+    batch: list[Row] = []
+    size = 0
+    for row in rows:
+        row_size = _size_of(row)
+        if batch and (size + row_size > _BATCH_BYTES or len(batch) == BATCH_ROWS):
+            yield batch
+            batch = []
+            size = 0
+        batch.append(row)
+        size += row_size
+    if batch:
+        yield batch
+
+
+_cleanups: WeakKeyDictionary[RootTransaction, dict[StoreContext, Cleanup]] = WeakKeyDictionary()
+"""The cleanup of each store that waits for a caller's commit. Earlier, its locks would hold back other transactions."""
+
+
+def _clean_up_before_commit(connection: Connection) -> None:
+    """Run the cleanups of a caller's transaction. An error fails the commit: it can have ended the transaction."""
+    root = connection.get_transaction()
+    cleanups = {} if root is None else _cleanups.pop(root, {})
+    for context, cleanup in cleanups.items():
+        run_cleanup(MySQLTransaction(connection, context, is_own=False), cleanup)
+
+
+def run_cleanup(tx: MySQLTransaction, cleanup: Cleanup) -> None:
+    """Run a cleanup in a caller's transaction, unless the server could end that transaction for it."""
+    if tx.server.refuses_newer_rows and tx._connection.get_isolation_level() != "READ COMMITTED":
+        return
+    operation, args = cleanup
+    operation(tx, *args)
+
+
+def uses_autocommit(connection: Connection) -> bool:
+    """Whether a connection is in AUTOCOMMIT."""
+    driver: Any = connection.connection.driver_connection
+    return bool(driver.get_autocommit())
+
+
+def commits_each_statement(connection: Connection) -> bool:
+    """Whether each statement is a transaction: the connection is in AUTOCOMMIT, and no BEGIN has run on it."""
+    if not uses_autocommit(connection):
+        return False
+    connection.exec_driver_sql("SAVEPOINT qstore_probe")  # outside a transaction, it is gone at once
+    try:
+        connection.exec_driver_sql("RELEASE SAVEPOINT qstore_probe")
+    except DBAPIError as error:
+        if mysql_code(error) != _NO_SAVEPOINT:
+            raise
+        return True
+    return False
+
+
+@contextmanager
+def all_or_nothing(connection: Connection) -> Iterator[None]:
+    """Undo the statements of a block if it fails. After a lock timeout, InnoDB itself undoes only one statement."""
+    needs_transaction = commits_each_statement(connection)
+    # The savepoint is not released, which saves a round trip: the next one replaces it.
+    connection.exec_driver_sql("START TRANSACTION" if needs_transaction else "SAVEPOINT qstore_write")
+    try:
+        yield
+    except BaseException:
+        if not connection.invalidated:
+            with suppress(DBAPIError):  # a deadlock has ended the transaction, with its savepoints
+                connection.exec_driver_sql("ROLLBACK" if needs_transaction else "ROLLBACK TO qstore_write")
+        raise
+    if needs_transaction:
+        connection.exec_driver_sql("COMMIT")

@@ -1,0 +1,31 @@
+"""Creates the engines for database servers, with the module of their dialect."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from sqlalchemy import URL, Engine
+
+from qstore.backends.mysql import engine as mysql
+from qstore.backends.postgresql import engine as postgresql
+from qstore.formats.naming import MYSQL
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+
+def is_of_server(url: URL) -> bool:
+    """Whether a URL that `urls.of_file` has returned names a server, and not a file."""
+    return url.get_backend_name() != "sqlite"
+
+
+def create(url: URL, *, read_only: bool, for_store: bool = False) -> Engine:
+    """Create an engine. `for_store`: only qstore uses it, so its sessions get settings that suit the stores."""
+    create_engine = mysql.create if url.get_backend_name() in MYSQL else postgresql.create
+    return create_engine(url, read_only=read_only, for_store=for_store)
+
+
+def create_async(url: URL, *, read_only: bool, for_store: bool = False) -> AsyncEngine:
+    """As `create`, with an async driver."""
+    create_engine = mysql.create_async if url.get_backend_name() in MYSQL else postgresql.create_async
+    return create_engine(url, read_only=read_only, for_store=for_store)

@@ -1,0 +1,331 @@
+"""The operations of the key-value store on MySQL and MariaDB.
+
+Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
+
+A conditional write locks its key, reads it, and decides in Python. To lock a missing key would lock the gap around it,
+and block the inserts of other keys. So `_lock` first inserts the key as a *placeholder*: an expired key, which counts
+as absent. The operation then overwrites or deletes the placeholder.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import cache
+from typing import NamedTuple
+from uuid import uuid4
+
+from qstore.backends.database.errors import mysql_code
+from qstore.backends.database.transaction import Row, Transaction
+from qstore.backends.mysql.sql import by_text, for_update, in_parts, listed, on_duplicate_key
+from qstore.backends.mysql.transaction import on_mysql
+from qstore.backends.sql import MYSQL_MILLISECONDS as NOW
+from qstore.backends.sql import BatchStatement, Statement
+from qstore.common.clock import milliseconds
+from qstore.common.validation import HIGHEST_INTEGER, check_text
+from qstore.errors import StoreBusy, short_repr
+from qstore.formats import LOCALKV
+from qstore.localkv.interface import NO_END, NUMBER, Entry, Items, first_after, not_a_number_error, variants
+from qstore.localkv.sweep import units_to_sweep
+
+WRONG_NUMBER_OF_COLUMNS = 1136
+UNKNOWN_COLUMN = 1054
+
+PLACEHOLDER_EXPIRY = -1
+
+_IS_LIVE = f"(expires_at IS NULL OR expires_at > {NOW})"
+_LISTED = by_text("kv", "e", "key")
+
+COLUMNS = Statement("SELECT e.* FROM (SELECT 1) AS one LEFT JOIN {kv} AS e ON false")
+
+GET = Statement(f"SELECT {NOW}, e.* FROM {{kv}} AS e WHERE e.key = :key")
+
+GET_LOCKED = Statement(f"{GET.text} FOR UPDATE")
+
+EXISTS = Statement(f"SELECT {_IS_LIVE} FROM {{kv}} AS e WHERE e.key = :key")
+
+GET_MANY = Statement(f"SELECT e.key, value FROM {_LISTED} WHERE {_IS_LIVE}")
+
+# An INSERT without a list of columns fails if the table has the other format.
+ADD_PLACEHOLDER = variants(f"""
+    INSERT INTO {{kv}} VALUES (:key, '', {PLACEHOLDER_EXPIRY}<v2>, ''</v2>) ON DUPLICATE KEY UPDATE `key` = `key`""")
+
+OVERWRITE = variants(
+    "UPDATE {kv} SET value = :value, expires_at = :expires_at<v2>, version = :version</v2> WHERE `key` = :key"
+)
+
+DELETE = Statement("DELETE FROM {kv} WHERE `key` = :key")
+
+ALL_EXPIRED = Statement(f"SELECT `key` FROM {{kv}} WHERE expires_at <= {NOW}")
+
+FIRST_EXPIRED = Statement(f"{ALL_EXPIRED.text} ORDER BY expires_at LIMIT :limit")
+
+LOCK_EXPIRED = Statement(f"SELECT e.key FROM {_LISTED} WHERE NOT {_IS_LIVE} {for_update('e')} SKIP LOCKED")
+
+DELETE_EXPIRED = Statement(f"DELETE e FROM {_LISTED} WHERE NOT {_IS_LIVE}")
+
+_SCAN = f"SELECT e.key, value FROM {{kv}} AS e FORCE INDEX (PRIMARY) WHERE e.key < :end AND {_IS_LIVE}"
+
+SCAN = Statement(f"{_SCAN} AND e.key >= :prefix ORDER BY e.key LIMIT :limit OFFSET :offset")
+
+SCAN_AFTER = Statement(f"{_SCAN} AND e.key > :after ORDER BY e.key LIMIT :limit")
+
+
+def _overwrite_existing(*, is_v2: bool, has_row_alias: bool) -> str:
+    columns = ("value", "expires_at", "version") if is_v2 else ("value", "expires_at")
+    return on_duplicate_key(columns, has_row_alias=has_row_alias)
+
+
+@cache
+def _put(*, is_v2: bool, has_row_alias: bool) -> Statement:
+    expires_at = f"CASE WHEN :ttl IS NOT NULL THEN least({NOW} + CAST(:ttl AS DECIMAL(20)), {HIGHEST_INTEGER}) END"
+    upsert = _overwrite_existing(is_v2=is_v2, has_row_alias=has_row_alias)
+    return variants(f"INSERT INTO {{kv}} VALUES (:key, :value, {expires_at}<v2>, :version</v2>) {upsert}")[is_v2]
+
+
+@cache
+def _put_many(*, is_v2: bool, has_row_alias: bool) -> BatchStatement:
+    upsert = _overwrite_existing(is_v2=is_v2, has_row_alias=has_row_alias)
+    return BatchStatement(f"INSERT INTO {{kv}} VALUES <rows> {upsert}", "(%s, %s, %s, %s)" if is_v2 else "(%s, %s, %s)")
+
+
+class _Stored(NamedTuple):
+    """The row of a key, which can be expired, and the time at which it was read."""
+
+    now: int
+    value: bytes
+    expires_at: int | None
+    version: str | None
+
+    @classmethod
+    def of(cls, row: Row) -> _Stored:
+        now, _key, value, expires_at, *versions = row
+        version = (versions[0] or "") if versions else None
+        return cls(int(now), bytes(value), expires_at, version)
+
+    @property
+    def is_live(self) -> bool:
+        return self.expires_at is None or self.expires_at > self.now
+
+    @property
+    def entry(self) -> Entry:
+        return self.value, self.expires_at, self.version
+
+    def has_value(self, expected: bytes) -> bool:
+        return self.is_live and self.value == expected
+
+    def has_version(self, expected: str, until: int | None) -> bool:
+        is_token_valid = until is None or until > self.now
+        return self.is_live and self.version == expected and is_token_valid
+
+
+def has_versions(tx: Transaction) -> bool:
+    """Whether the store has the format `localkv.v2`."""
+    return len(tx.rows(COLUMNS)[0]) > len(LOCALKV.columns["kv"])
+
+
+def is_of_other_format(error: Exception, _is_v2: bool) -> bool:
+    """Whether a statement has failed because `is_v2` was wrong. The error undoes only that statement."""
+    return mysql_code(error) in (WRONG_NUMBER_OF_COLUMNS, UNKNOWN_COLUMN)
+
+
+def get(tx: Transaction, key: str) -> bytes | None:
+    """Return the value of a key, or None if it does not exist or is expired."""
+    entry = get_entry(tx, key)
+    return None if entry is None else entry[0]
+
+
+def get_entry(tx: Transaction, key: str) -> Entry | None:
+    """As `get`, with the expiry and the version."""
+    row = tx.row(GET, key=key)
+    if row is None:
+        return None
+    stored = _Stored.of(row)
+    if not stored.is_live:
+        tx.clean_up_later(_delete_unlocked, [key])
+        return None
+    return stored.entry
+
+
+def get_many(tx: Transaction, keys: Sequence[str]) -> dict[str, bytes]:
+    """Return the values of the given keys that exist and are not expired."""
+    found: dict[str, bytes] = {}
+    for part in in_parts(_encoded(keys)):
+        found |= {key: bytes(value) for key, value in tx.rows(GET_MANY, keys=part)}
+    return found
+
+
+def exists(tx: Transaction, key: str) -> bool:
+    """Whether a key exists and is not expired."""
+    row = tx.row(EXISTS, key=key)
+    if row is None:
+        return False
+    if not row[0]:
+        tx.clean_up_later(_delete_unlocked, [key])
+    return bool(row[0])
+
+
+def put(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -> bool:
+    """Insert or overwrite a key. Returns True."""
+    statement = _put(is_v2=is_v2, has_row_alias=on_mysql(tx).server.has_row_alias)
+    tx.change(statement, key=key, value=value, ttl=ttl, version=uuid4().hex)
+    _sweep_if_due(tx, key, len(value))
+    return True
+
+
+def put_many(tx: Transaction, is_v2: bool, items: Sequence[tuple[str, bytes]], ttl: int | None) -> None:
+    """Insert or overwrite keys, all with the same ttl. They are locked in sorted order, which avoids deadlocks."""
+    if not items:
+        return
+    expires_at = None if ttl is None else _expiry(milliseconds(tx.now()), ttl)
+    last = dict(items)
+    rows: list[Row] = [(key, value, expires_at) for key, value in sorted(last.items())]
+    if is_v2:
+        rows = [(*row, uuid4().hex) for row in rows]
+    on_mysql(tx).change_many(_put_many(is_v2=is_v2, has_row_alias=on_mysql(tx).server.has_row_alias), rows)
+    _sweep_if_due(tx, items[0][0], sum(map(len, last.values())), len(last))
+
+
+def put_if_absent(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None) -> bool:
+    """Insert a key if it does not exist or is expired. Returns whether it was inserted."""
+    stored = _lock(tx, is_v2, key)
+    if stored.is_live:
+        return False
+    _overwrite(tx, is_v2, key, value, _expiry(stored.now, ttl))
+    return True
+
+
+def put_if_value(tx: Transaction, is_v2: bool, key: str, value: bytes, ttl: int | None, expected: bytes) -> bool:
+    """Overwrite a key if it is live and has this value. Returns whether it was overwritten."""
+    stored = _lock_existing(tx, is_v2, key)
+    if not stored.has_value(expected):
+        return False
+    _overwrite(tx, is_v2, key, value, _expiry(stored.now, ttl))
+    return True
+
+
+def put_if_version(tx: Transaction, key: str, value: bytes, ttl: int | None, expected: str, until: int | None) -> bool:
+    """Overwrite a key if it is live and has this version, unless the time `until` has come."""
+    stored = _lock_existing(tx, True, key)
+    if not stored.has_version(expected, until):
+        return False
+    _overwrite(tx, True, key, value, _expiry(stored.now, ttl))
+    return True
+
+
+def increment(tx: Transaction, is_v2: bool, key: str, by: int, ttl: int | None) -> int:
+    """Add to the number in a key, which is stored as decimal digits. Returns the sum."""
+    stored = _lock(tx, is_v2, key)
+    total = by
+    expires_at = _expiry(stored.now, ttl)
+    if stored.is_live:
+        if not NUMBER.fullmatch(stored.value):
+            raise not_a_number_error(key)
+        total += int(stored.value)
+        expires_at = stored.expires_at
+    if abs(total) > HIGHEST_INTEGER:
+        raise not_a_number_error(key)
+    _overwrite(tx, is_v2, key, b"%d" % total, expires_at)
+    return total
+
+
+def delete(tx: Transaction, key: str) -> bool:
+    """Delete a key. Returns whether it was live."""
+    stored = _lock(tx, has_versions(tx), key)
+    tx.change(DELETE, key=key)
+    return stored.is_live
+
+
+def delete_if_value(tx: Transaction, key: str, expected: bytes) -> bool:
+    """Delete a key if it is live and has this value. Returns whether it was deleted."""
+    stored = _lock_existing(tx, has_versions(tx), key)
+    if not stored.has_value(expected):
+        return False
+    tx.change(DELETE, key=key)
+    return True
+
+
+def delete_if_version(tx: Transaction, key: str, expected: str, until: int | None) -> bool:
+    """Delete a key on the same condition as `put_if_version`. Returns whether it was deleted."""
+    stored = _lock_existing(tx, True, key)
+    if not stored.has_version(expected, until):
+        return False
+    tx.change(DELETE, key=key)
+    return True
+
+
+def purge_expired(tx: Transaction) -> int:
+    """Delete all expired keys. Returns their number."""
+    count = 0
+    for part in in_parts(_encoded(key for (key,) in tx.rows(ALL_EXPIRED))):
+        count += tx.change(DELETE_EXPIRED, keys=part)
+    return count
+
+
+def scan(tx: Transaction, prefix: str, offset: int, limit: int) -> Items:
+    """Return the items whose keys start with a prefix, sorted by key. Skips the first `offset` items."""
+    rows = tx.rows(SCAN, prefix=prefix, end=first_after(prefix) or NO_END, offset=offset, limit=limit)
+    return [(key.encode(), bytes(value)) for key, value in rows]
+
+
+def scan_after(tx: Transaction, prefix: str, after: bytes, limit: int) -> Items:
+    """Return the items whose keys start with a prefix and come after the key `after`, sorted by key."""
+    text = check_text("cursor", after.decode(errors="surrogateescape"), or_empty=True)  # it can come from SQLite
+    rows = tx.rows(SCAN_AFTER, after=text, end=first_after(prefix) or NO_END, limit=limit)
+    return [(key.encode(), bytes(value)) for key, value in rows]
+
+
+def _lock(tx: Transaction, is_v2: bool, key: str) -> _Stored:
+    """Lock a key, and read its latest row. If the key is missing, this leaves a placeholder.
+
+    StoreBusy if the caller's snapshot has an older row. Its reads would never show why a condition has failed, so a
+    loop of `get` and `compare_and_set` would not end.
+    """
+    tx.change(ADD_PLACEHOLDER[is_v2], key=key)
+    stored = _Stored.of(tx.rows(GET_LOCKED, key=key)[0])
+    if not tx.is_own:
+        in_snapshot = tx.row(GET, key=key)
+        if in_snapshot is None or _Stored.of(in_snapshot).entry != stored.entry:
+            raise StoreBusy(
+                f"another transaction has changed the key {short_repr(key)} since your transaction first read. Nothing"
+                " was changed: roll back and repeat the whole transaction. READ COMMITTED avoids this error"
+            )
+    return stored
+
+
+def _lock_existing(tx: Transaction, is_v2: bool, key: str) -> _Stored:
+    """As `_lock`, for a write that needs a live key, and so never overwrites the placeholder."""
+    stored = _lock(tx, is_v2, key)
+    if stored.expires_at == PLACEHOLDER_EXPIRY:
+        tx.change(DELETE, key=key)
+    return stored
+
+
+def _overwrite(tx: Transaction, is_v2: bool, key: str, value: bytes, expires_at: int | None) -> None:
+    tx.change(OVERWRITE[is_v2], key=key, value=value, expires_at=expires_at, version=uuid4().hex)
+    _sweep_if_due(tx, key, len(value))
+
+
+def _expiry(now: int, ttl: int | None) -> int | None:
+    return None if ttl is None else min(now + ttl, HIGHEST_INTEGER)
+
+
+def _encoded(keys: Iterable[str]) -> list[bytes]:
+    return [key.encode() for key in keys]
+
+
+def _sweep_if_due(tx: Transaction, key: str, size: int, keys: int = 1) -> None:
+    limit = units_to_sweep(tx, key, size, keys)
+    if limit:
+        tx.clean_up_after_write(_sweep, limit)
+
+
+def _sweep(tx: Transaction, limit: int) -> None:
+    _delete_unlocked(tx, [key for (key,) in tx.rows(FIRST_EXPIRED, limit=limit)])
+
+
+def _delete_unlocked(tx: Transaction, keys: Sequence[str]) -> None:
+    """Delete the keys that are still expired, except those that another transaction has locked."""
+    for part in in_parts(_encoded(keys)):
+        locked = [key for (key,) in tx.rows(LOCK_EXPIRED, keys=part)]
+        if locked:
+            tx.change(DELETE_EXPIRED, keys=listed(_encoded(locked)))

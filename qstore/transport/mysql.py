@@ -1,0 +1,324 @@
+"""The transport on MySQL and MariaDB. An operation locks the rows of its groups and messages, and decides in Python.
+
+The statements are `text()` clauses in `mysql_statements.py`. Times are epoch seconds of the server's clock. A group
+that has no messages keeps its row for a while, and so its position in the round robin of the groups.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from pydantic import TypeAdapter
+
+from qstore.backends.database.transaction import Transaction
+from qstore.backends.database.watcher import Available, FirstDue
+from qstore.backends.mysql.sql import in_parts, listed
+from qstore.backends.mysql.transaction import on_mysql
+from qstore.errors import StaleLease
+from qstore.queues import mysql as shared
+from qstore.queues.peeking import Ranges
+from qstore.queues.records import QueuedMessage
+from qstore.queues.states import PARKED
+from qstore.transport import mysql_groups as groups
+from qstore.transport import mysql_statements as statements
+from qstore.transport.interface import gone_error, overtaken_error, stale_error
+from qstore.transport.mysql_groups import Group
+from qstore.transport.records import EventT, Lease, queued_message
+
+SPARE = 32
+"""How many more groups a claim reads than it needs, because other claims have locked some."""
+
+MOST_OUTDATED = 1000
+"""The most groups whose delay a claim ends. In a caller's transaction, it ends few, because they stay locked."""
+
+FIRST_DUE = FirstDue(statements.FIRST_DUE, is_relative=True)
+
+
+def publish(tx: Transaction, group_id: str, event: str, priority: int) -> int:
+    """Add a message, and create its group if necessary. Returns the seq."""
+    group = group_id.encode()
+    new_groups = groups.lock_for_publishing(tx, [(group, priority)])
+    seq = tx.insert(statements.PUBLISH, group_id=group, event=event)
+    groups.add(tx, new_groups, [(group, seq)])
+    return seq
+
+
+def publish_many(tx: Transaction, messages: Sequence[tuple[str, str, int]]) -> list[int]:
+    """Add messages (group id, event, priority) in order. Returns their seqs."""
+    rows = [(group_id.encode(), event) for group_id, event, _ in messages]
+    new_groups = groups.lock_for_publishing(tx, [(group_id.encode(), priority) for group_id, _, priority in messages])
+    seqs = on_mysql(tx).insert_many(statements.PUBLISH_MANY, rows)
+    groups.add(tx, new_groups, [(group, seq) for (group, _), seq in zip(rows, seqs, strict=True)])
+    return seqs
+
+
+def claim(
+    tx: Transaction, worker_id: str, visibility: float, min_priority: int, adapter: TypeAdapter[EventT]
+) -> Lease[EventT] | None:
+    """Lease the first message of the group that was claimed longest ago, among groups with nothing in flight."""
+    leases = claim_many(tx, 1, worker_id, visibility, min_priority, adapter)
+    return leases[0] if leases else None
+
+
+def claim_many(
+    tx: Transaction, max_groups: int, worker_id: str, visibility: float, min_priority: int, adapter: TypeAdapter[EventT]
+) -> list[Lease[EventT]]:
+    """Lease the first message of several groups, as `max_groups` calls of `claim` would."""
+    leases: list[Lease[EventT]] = []
+    tried: set[bytes] = set()
+    limit = max_groups + SPARE
+    while not leases:
+        candidates = _next_in_turn(tx, min_priority, limit, max_groups)
+        untried = [group_id for group_id in candidates if group_id not in tried]
+        rows = tx.rows(statements.TRY_FREE_GROUPS, keys=listed(untried), limit=max_groups) if untried else ()
+        if rows:
+            locked = {row[0]: Group(*row) for row in rows}
+            tried.update(locked)
+            leases = _lease_first_messages(tx, locked, worker_id, visibility, adapter)
+        elif len(candidates) == limit:  # other transactions have all of them
+            limit *= 8
+        else:
+            break
+    groups.tidy_sometimes(tx, len(leases))
+    return leases
+
+
+def _next_in_turn(tx: Transaction, min_priority: int, limit: int, max_groups: int) -> list[bytes]:
+    """Return the groups with a message to claim, in their order. This first ends the delays that are over."""
+    most_outdated = MOST_OUTDATED if tx.is_own else max_groups + SPARE
+    binds = {"min_priority": min_priority, "limit": limit}
+    rows = tx.rows(statements.CANDIDATES, most_outdated=most_outdated, **binds)
+    outdated = groups.lock(tx, [group_id for is_outdated, group_id, *_ in rows if is_outdated], statements.TRY_GROUPS)
+    if outdated:
+        tx.change(statements.REFRESH, keys=listed(outdated))
+        rows = tx.rows(statements.CANDIDATES, most_outdated=0, **binds)
+    turns = [(claimed_at, head, group_id) for is_outdated, group_id, claimed_at, head in rows if not is_outdated]
+    return [group_id for _, _, group_id in sorted(turns)]
+
+
+def _lease_first_messages(
+    tx: Transaction, locked: dict[bytes, Group], worker_id: str, visibility: float, adapter: TypeAdapter[EventT]
+) -> list[Lease[EventT]]:
+    """Lease the first message of each group. This skips a group whose first message in a snapshot is gone."""
+    seqs = [seq for (seq,) in tx.rows(statements.FIRST_MESSAGES, keys=listed(locked)) if seq is not None]
+    rows = tx.rows(statements.TRY_MESSAGES, keys=listed(seqs))
+    if not rows:
+        return []
+    now = rows[0][-1]
+    leases = []
+    for seq, group_id, event, last_holder, _ in rows:
+        ended = locked[group_id].ended_deliveries(seq)
+        has_expired = last_holder not in (None, PARKED)
+        if has_expired:
+            ended += 1
+            tx.change(statements.SET_ATTEMPTS, group_id=group_id, seq=seq, attempts=ended)
+        name = group_id.decode(errors="surrogateescape")
+        leases.append(Lease(seq, name, worker_id, now + visibility, ended + 1, has_expired, event.encode(), adapter))
+    _hold(tx, [lease.seq for lease in leases], worker_id, now + visibility, claimed_at=now)
+    return leases
+
+
+def count_available(tx: Transaction, at_most: int, min_priority: int) -> Available:
+    """Count the groups that have a message to claim, and return the seconds until the next message is due."""
+    [(count, next_in)] = tx.rows(statements.COUNT_AVAILABLE, at_most=at_most, min_priority=min_priority)
+    if next_in < 0:
+        return count + 1, None
+    return count, None if next_in > statements.NEVER / 2 else next_in
+
+
+def count_ready(tx: Transaction, at_most: int) -> int:
+    """Count the messages that are neither in flight nor delayed, up to `at_most`."""
+    return int(tx.rows(statements.COUNT_READY, at_most=at_most)[0][0])
+
+
+def ack(tx: Transaction, lease: Lease[EventT]) -> None:
+    """Remove a message. Its group keeps its position in the round robin, also if this was the last message."""
+    ack_many(tx, [lease])
+
+
+def ack_strictly(tx: Transaction, lease: Lease[EventT]) -> None:
+    """As `ack`, but StaleLease also if the message is gone."""
+    ack_many(tx, [lease], strict=True)
+
+
+def ack_many(tx: Transaction, leases: Sequence[Lease[EventT]], strict: bool = False) -> None:
+    """Remove all messages, or none if a lease is stale. `strict`: also none if a message is gone."""
+    _delete_heads(tx, _lock_leased(tx, leases, "ack", must_exist=strict))
+
+
+def nack(tx: Transaction, lease: Lease[EventT], delay: float, must_exist: bool = False) -> None:
+    """Make a message available again, at once or after the delay."""
+    for group in _lock_leased(tx, [lease], "nack", must_exist=must_exist):
+        _delay(tx, lease.seq, delay)
+        tx.change(statements.SET_ATTEMPTS, group_id=group.id, seq=lease.seq, attempts=lease.attempt)
+
+
+def extend(tx: Transaction, lease: Lease[EventT], visibility: float) -> Lease[EventT]:
+    """Extend a lease to `visibility` seconds from now. Returns the new lease."""
+    _lock_leased(tx, [lease], "extend", must_exist=True)
+    until = tx.now() + visibility
+    _hold(tx, [lease.seq], lease.worker_id, until)
+    return replace(lease, lock_expiry=until)
+
+
+def undo_claim(tx: Transaction, lease: Lease[EventT], delay: float = 0, strict: bool = False) -> None:
+    """Undo a claim. The delivery does not count as an attempt. `strict`: StaleLease as in `ack_strictly`."""
+    try:
+        [group] = _lock_leased(tx, [lease], "return", must_exist=True)
+    except StaleLease:
+        if strict:
+            raise
+        return
+    if lease.previous_lease_expired and delay <= 0:  # restore an expired lease, which the next claim counts again
+        _hold(tx, [lease.seq], lease.worker_id, tx.now() - 1)
+        tx.change(statements.SET_ATTEMPTS, group_id=group.id, seq=lease.seq, attempts=lease.attempt - 2)
+    else:
+        _delay(tx, lease.seq, delay)
+
+
+def dead_letter(tx: Transaction, lease: Lease[EventT], reason: str, must_exist: bool = False) -> None:
+    """Move a message to the dead letters. Its group continues with the next message."""
+    for group in _lock_leased(tx, [lease], "dead_letter", must_exist=must_exist):
+        tx.change(
+            statements.ADD_LETTER,
+            letter_seq=shared.free_letter_id(tx, "seq", lease.seq),
+            seq=lease.seq,
+            priority=group.priority,
+            attempts=lease.attempt,
+            reason=reason,
+        )
+        if group.tried_seq == lease.seq:  # after a redrive, the attempts begin again
+            tx.change(statements.SET_ATTEMPTS, group_id=group.id, seq=0, attempts=0)
+        _delete_heads(tx, [group])
+
+
+def redrive(tx: Transaction, seqs: Sequence[int] | None) -> int:
+    """Return the given dead letters, or all for None, to their groups. Returns their number."""
+    count = 0
+    for locked in shared.lock_letters_to_redrive(tx, "seq", seqs):
+        letters = tx.rows(statements.LOCK_LETTERS, keys=listed(locked))
+        new_groups = groups.lock_for_publishing(tx, [(group_id, priority) for _, group_id, priority in letters])
+        tx.change(statements.REDRIVE, keys=listed(locked))
+        groups.add(tx, new_groups, [(group_id, seq) for seq, group_id, _ in letters])
+        count += shared.delete_locked_letters(tx, "seq", locked)
+    return count
+
+
+def delete_dead_letters(tx: Transaction, seqs: Sequence[int] | None) -> int:
+    """Delete the given dead letters, or all for None. Returns their number."""
+    return shared.delete_letters(tx, "seq", seqs)
+
+
+def peek(tx: Transaction, ids: Ranges, limit: int, adapter: TypeAdapter[EventT]) -> list[QueuedMessage[EventT]]:
+    """Read up to `limit` messages whose seqs are in the ranges `ids`, in ascending order."""
+    return [queued_message(row, adapter) for row in shared.read_messages(tx, "seq", statements.PEEKED, ids, limit)]
+
+
+def release(tx: Transaction, seq: int) -> bool:
+    """Make a message available now, whichever worker has it. Returns whether it exists."""
+    group = _lock_with_groups(tx, [seq]).get(seq)
+    if group is None:
+        return False
+    is_held = group.head == seq and group.until is not None and group.until >= tx.now()
+    if is_held:
+        _hold(tx, [seq], None, None)
+        if group.holder != PARKED:
+            tx.change(statements.SET_ATTEMPTS, group_id=group.id, seq=seq, attempts=group.ended_deliveries(seq) + 1)
+    return True
+
+
+def make_due(tx: Transaction, seqs: Sequence[int]) -> int:
+    """End the delay of the given messages. Returns how many of them were delayed."""
+    locked = _lock_with_groups(tx, seqs)
+    now = tx.now()
+    parked = {seq: group.until or 0 for seq, group in locked.items() if (group.head, group.holder) == (seq, PARKED)}
+    delayed = [seq for seq, until in parked.items() if until >= now]
+    _hold(tx, delayed, None, None)
+    return len(delayed)
+
+
+def rewrite(tx: Transaction, seq: int, event: str) -> bool:
+    """Replace the payload of a message that waits for its first delivery. Returns whether it was replaced."""
+    group = _lock_with_groups(tx, [seq]).get(seq)
+    if group is None or group.ended_deliveries(seq):
+        return False
+    return tx.change(statements.REWRITE, seq=seq, event=event) > 0
+
+
+def delete(tx: Transaction, seq: int) -> bool:
+    """Remove a message, whichever worker has it. Returns whether it existed."""
+    group = _lock_with_groups(tx, [seq]).get(seq)
+    if group is not None and group.head == seq:
+        tx.change(statements.FREE_GROUPS, keys=listed([group.id]))
+    groups.tidy_sometimes(tx, 1)
+    return tx.change(statements.DELETE, keys=listed([seq])) > 0
+
+
+def lock_message(tx: Transaction, seq: int) -> bool:
+    """Lock a message and its group, and return whether the message exists."""
+    return bool(_lock_with_groups(tx, [seq]))
+
+
+def _lock_with_groups(tx: Transaction, seqs: Sequence[int]) -> dict[int, Group]:
+    """Lock messages, after their groups. Returns the group of each message that exists."""
+    locked: dict[int, Group] = {}
+    for keys in in_parts(seqs):
+        found = groups.lock(tx, [group_id for _, group_id in tx.rows(statements.GROUPS_OF_MESSAGES, keys=keys)])
+        messages = tx.rows(statements.LOCK_MESSAGES, keys=keys)
+        # The plain read has missed the messages that are newer than the caller's snapshot.
+        found |= groups.lock(tx, [group_id for _, group_id, *_ in messages if group_id not in found])
+        locked |= {seq: found[group_id] for seq, group_id, *_ in messages if group_id in found}
+    return locked
+
+
+def _lock_leased(tx: Transaction, leases: Sequence[Lease[Any]], operation: str, *, must_exist: bool) -> list[Group]:
+    """Lock the groups and the messages of leases. Returns the groups whose message exists, or raises StaleLease."""
+    locked = groups.lock(tx, [lease.group_id.encode(errors="surrogateescape") for lease in leases])
+    messages = {}
+    for keys in in_parts(lease.seq for lease in leases):
+        messages |= {row[0]: row[1:] for row in tx.rows(statements.LOCK_MESSAGES, keys=keys)}
+    held = {}
+    for lease in leases:
+        if lease.seq not in messages:
+            if must_exist:
+                raise gone_error(lease, operation)
+            continue
+        group_id, holder, until = messages[lease.seq]
+        group = locked.get(group_id)
+        if (holder, until) != (lease.worker_id, lease.lock_expiry):
+            is_same_worker = group is not None and holder == lease.worker_id
+            ended = locked[group_id].ended_deliveries(lease.seq) if is_same_worker else None
+            raise stale_error(lease, operation, holder, until, ended)
+        if group is None or (group.head, group.holder, group.until) != (lease.seq, holder, until):
+            raise overtaken_error(lease, operation)
+        held[group_id] = group
+    return list(held.values())
+
+
+def _hold(
+    tx: Transaction, seqs: Sequence[int], holder: str | None, until: float | None, *, claimed_at: float | None = None
+) -> None:
+    """Set the lease or the delay of locked messages. Without a holder, they are available."""
+    parked_until = until if holder == PARKED else 0
+    for keys in in_parts(seqs):
+        tx.change(
+            statements.HOLD, keys=keys, holder=holder, until=until, parked_until=parked_until, claimed_at=claimed_at
+        )
+
+
+def _delay(tx: Transaction, seq: int, delay: float) -> None:
+    """End the lease of a locked message, which is available again after the delay."""
+    if delay > 0:
+        _hold(tx, [seq], PARKED, tx.now() + delay)
+    else:
+        _hold(tx, [seq], None, None)
+
+
+def _delete_heads(tx: Transaction, locked: Sequence[Group]) -> None:
+    """Delete the leased message of each group."""
+    for keys in in_parts(group.id for group in locked):
+        tx.change(statements.FREE_GROUPS, keys=keys)
+    for keys in in_parts(group.head for group in locked):
+        tx.change(statements.DELETE, keys=keys)

@@ -1,0 +1,148 @@
+"""The SQL of the transport on MySQL and MariaDB. `formats/postgresql.py` describes the columns of a group.
+
+Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `backends/sql.py` makes.
+"""
+
+from __future__ import annotations
+
+from qstore.backends.mysql.sql import by_bytes, by_id, for_update
+from qstore.backends.sql import MYSQL_NOW as NOW
+from qstore.backends.sql import BatchStatement, Statement
+from qstore.queues import states
+
+NEVER = 1e18
+"""Stands for no time in `COUNT_AVAILABLE`."""
+
+_GROUPS = by_bytes("groups", "g", "group_id")
+_GROUP_IDS = by_bytes("group_ids", "i", "group_id")
+_MESSAGES = by_id("messages", "m", "seq")
+_LETTERS = by_id("dead_letters", "d", "seq")
+
+_IN_TURN = "{groups} AS g FORCE INDEX ({idx_groups_turn})"
+_IS_FREE = f"(until IS NULL OR until < {NOW})"
+_FIRST = (
+    "(SELECT seq FROM {messages} FORCE INDEX ({idx_messages_next}) WHERE group_id = g.group_id ORDER BY seq LIMIT 1)"
+)
+_HAS_MESSAGE = f"{_FIRST} IS NOT NULL"
+
+
+def _claimable(min_priority: str) -> str:
+    return f"{_IN_TURN} WHERE parked_until = 0 AND {_IS_FREE} AND priority >= {min_priority} AND {_HAS_MESSAGE}"
+
+
+# Publishing
+
+STAMP = Statement("INSERT INTO {group_ids} VALUES (:group_id, :stamp) ON DUPLICATE KEY UPDATE stamp = :stamp")
+"""Changes 1 row if the group is new, and otherwise 2."""
+
+PRIORITY = Statement(f"SELECT priority, {_HAS_MESSAGE} FROM {{groups}} AS g WHERE group_id = :group_id")
+
+SET_PRIORITY = Statement("UPDATE {groups} SET priority = :priority WHERE group_id = :group_id")
+
+PUBLISH = Statement("INSERT INTO {messages} (group_id, event) VALUES (:group_id, :event)")
+
+PUBLISH_MANY = BatchStatement("INSERT INTO {messages} (group_id, event) VALUES <rows>", row="(%s, %s)")
+
+ADD_GROUPS = BatchStatement(
+    "INSERT INTO {groups} (group_id, priority, head) VALUES <rows> ON DUPLICATE KEY UPDATE head = head",
+    row="(%s, %s, %s)",
+)
+
+# Claims
+
+CANDIDATES = Statement(f"""
+    (SELECT false, group_id, last_claimed_at, head FROM {_claimable(":min_priority")}
+      ORDER BY last_claimed_at, head LIMIT :limit)
+    UNION ALL (SELECT true, group_id, 0, 0 FROM {_IN_TURN} WHERE parked_until > 0 AND parked_until < {NOW}
+      ORDER BY parked_until LIMIT :most_outdated)
+    UNION ALL (SELECT true, group_id, 0, 0 FROM {_IN_TURN} WHERE parked_until = 0 AND last_claimed_at > {NOW}
+      LIMIT :most_outdated)
+""")
+"""The groups that are next in turn, and the outdated ones: their delay is over, or their turn is in the future."""
+
+REFRESH = Statement(f"""
+    UPDATE {_GROUPS} SET last_claimed_at = least(last_claimed_at, {NOW}),
+           parked_until = CASE WHEN parked_until < {NOW} THEN 0 ELSE parked_until END
+""")
+
+_SELECT_GROUPS = f"SELECT g.group_id, priority, head, holder, until, tried_seq, attempts FROM {_GROUPS}"
+
+LOCK_GROUPS = Statement(f"{_SELECT_GROUPS} {for_update('g')}")
+
+TRY_GROUPS = Statement(f"{LOCK_GROUPS.text} SKIP LOCKED")
+
+TRY_FREE_GROUPS = Statement(f"{_SELECT_GROUPS} WHERE {_IS_FREE} LIMIT :limit {for_update('g')} SKIP LOCKED")
+
+FIRST_MESSAGES = Statement(f"SELECT {_FIRST} FROM {_GROUPS}")
+
+TRY_MESSAGES = Statement(f"""
+    SELECT m.seq, m.group_id, event, locked_by, {NOW} FROM {_MESSAGES} {for_update("m")} SKIP LOCKED
+""")
+
+_NEXT_IN = f"""least(
+      coalesce((SELECT min(until) FROM {{groups}} WHERE parked_until = 0 AND until >= {NOW}), {NEVER}),
+      coalesce((SELECT min(parked_until) FROM {{groups}} WHERE parked_until > 0), {NEVER})) - {NOW}"""
+
+COUNT_AVAILABLE = Statement(f"""
+    SELECT (SELECT count(*) FROM (SELECT 1 FROM {_claimable(":min_priority")} LIMIT :at_most) AS free), {_NEXT_IN}
+""")
+
+FIRST_DUE = f"CASE WHEN EXISTS (SELECT 1 FROM {_claimable('0')}) THEN 0 ELSE {_NEXT_IN} END"
+
+COUNT_READY = Statement(f"""
+    SELECT count(*) FROM (SELECT 1 FROM {{messages}} WHERE {states.is_backlog(NOW)} LIMIT :at_most) AS m
+""")
+
+# Leases
+
+GROUPS_OF_MESSAGES = Statement(f"SELECT m.seq, m.group_id FROM {_MESSAGES}")
+
+LOCK_MESSAGES = Statement(f"SELECT m.seq, m.group_id, locked_by, lock_expiry FROM {_MESSAGES} {for_update('m')}")
+
+HOLD = Statement(f"""
+    UPDATE {_MESSAGES} STRAIGHT_JOIN {{groups}} AS g FORCE INDEX (PRIMARY) ON g.group_id = m.group_id
+       SET m.locked_by = :holder, m.lock_expiry = :until, g.head = m.seq, g.holder = :holder, g.until = :until,
+           g.parked_until = :parked_until, g.last_claimed_at = coalesce(:claimed_at, g.last_claimed_at)
+""")
+"""Sets the lease or the delay of messages, in their own rows and in those of their groups."""
+
+SET_ATTEMPTS = Statement("UPDATE {groups} SET tried_seq = :seq, attempts = :attempts WHERE group_id = :group_id")
+
+FREE_GROUPS = Statement(f"UPDATE {_GROUPS} SET holder = NULL, until = NULL, parked_until = 0")
+
+DELETE = Statement(f"DELETE m FROM {_MESSAGES}")
+
+REWRITE = Statement(f"UPDATE {{messages}} SET event = :event WHERE seq = :seq AND NOT {states.has_worker()}")
+
+PEEKED = f"""seq, group_id, {states.attempts(states.ENDED_ATTEMPTS["mysql"])},
+    {states.in_transport(NOW)} = 'in flight', event"""
+
+# Dead letters
+
+ADD_LETTER = Statement(f"""
+    INSERT INTO {{dead_letters}} (seq, group_id, event, priority, attempts, reason, dead_at)
+    SELECT :letter_seq, group_id, event, :priority, :attempts, :reason, {NOW} FROM {{messages}}
+     WHERE seq = :seq FOR UPDATE
+""")
+
+LOCK_LETTERS = Statement(f"SELECT d.seq, d.group_id, d.priority FROM {_LETTERS} {for_update('d')}")
+
+REDRIVE = Statement(f"INSERT INTO {{messages}} (seq, group_id, event) SELECT seq, group_id, event FROM {_LETTERS}")
+
+# Empty groups
+
+OLDEST_TURNS = Statement(f"""
+    SELECT group_id, {NOW} - last_claimed_at, {_HAS_MESSAGE} FROM {_IN_TURN}
+     WHERE parked_until = 0 AND {_IS_FREE} ORDER BY last_claimed_at, head LIMIT :limit
+""")
+
+TRY_STAMPS = Statement(f"SELECT i.group_id, stamp FROM {_GROUP_IDS} {for_update('i')} SKIP LOCKED")
+
+STAMPS_OF_EMPTY = Statement(f"""
+    SELECT g.group_id, (SELECT stamp FROM {{group_ids}} WHERE group_id = g.group_id) FROM {_GROUPS}
+     WHERE {_FIRST} IS NULL
+""")
+
+DELETE_GROUPS = Statement(f"DELETE g FROM {_GROUPS}")
+
+DELETE_GROUP_IDS = Statement(f"DELETE i FROM {_GROUP_IDS}")

@@ -1,0 +1,113 @@
+"""MySQL and MariaDB for the tests. Without QSTORE_TEST_MYSQL_URL, there is no server, and their cases are left out."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from itertools import count
+
+import pymysql
+import pytest
+from sqlalchemy import URL, make_url
+
+from qstore import Naming
+from qstore.formats import FORMATS, formats_of
+
+GIVEN_URL = os.environ.get("QSTORE_TEST_MYSQL_URL")
+
+needs_server = pytest.mark.skipif(not GIVEN_URL, reason="QSTORE_TEST_MYSQL_URL names no server")
+
+_numbers = count(1)
+_there: set[str] = set()
+"""Databases that the tests created and have not dropped yet."""
+_emptied: defaultdict[str, list[URL]] = defaultdict(list)
+"""Databases that the next tests can use, by the format of their localkv."""
+
+
+def server() -> URL:
+    """Return the URL of the server, without a database."""
+    assert GIVEN_URL
+    return with_driver(make_url(GIVEN_URL), "pymysql")
+
+
+def with_driver(url: URL, driver: str) -> URL:
+    """Return a URL with another driver. PyMySQL gets no TLS, which takes it 80 ms for each connection."""
+    query = {"ssl_disabled": "true"} if driver == "pymysql" else {}
+    return url.set(drivername=f"{url.get_backend_name()}+{driver}", query=query)
+
+
+def connect(url: URL) -> pymysql.Connection:
+    """Open a plain connection in autocommit mode. It takes names in double quotes, as the other databases do."""
+    arguments = url.translate_connect_args(username="user")
+    return pymysql.connect(**arguments, autocommit=True, ssl_disabled=True, sql_mode="ANSI_QUOTES,STRICT_ALL_TABLES")
+
+
+def rows(url: URL, statement: str, *values: object) -> list[tuple]:
+    """Run one statement on a connection of its own."""
+    with connect(url) as connection, connection.cursor() as cursor:
+        cursor.execute(statement, values or None)
+        return list(cursor.fetchall())
+
+
+def empty_database() -> URL:
+    """Create an empty database. Its collation ignores the case, as that of most applications does."""
+    name = f"test_{os.getpid()}_{next(_numbers)}"
+    rows(server(), f"CREATE DATABASE {name} COLLATE utf8mb4_general_ci")
+    _there.add(name)
+    return server().set(database=name)
+
+
+def database(kv_format: str = "localkv.v1") -> URL:
+    """Return a database with the three empty stores under `qstore_`. It can be one that another test used before."""
+    if _emptied[kv_format]:
+        return _emptied[kv_format].pop()
+    url = empty_database()
+    with connect(url) as connection:
+        for format in (FORMATS | {"localkv": formats_of("localkv")[kv_format]}).values():
+            for statement in format.schemas["mysql"].create(Naming("qstore_").of(format.store, "mysql")):
+                connection.query(statement)
+    return url
+
+
+@contextmanager
+def temporary(url: URL) -> Iterator[URL]:
+    """Drop a database at the end of a block."""
+    try:
+        yield url
+    finally:
+        drop(url)
+
+
+def reuse(url: URL, kv_format: str = "localkv.v1") -> None:
+    """Empty the stores of a database for the next test."""
+    _end_sessions(url)
+    with connect(url) as connection, connection.cursor() as cursor:
+        cursor.execute("SHOW TABLES")
+        for (table,) in cursor.fetchall():
+            if table.endswith(("_messages", "_attempts")):  # their ids begin again
+                cursor.execute(f"TRUNCATE {table}")
+            elif not table.endswith(("_meta", "_alembic_version")):
+                cursor.execute(f"DELETE FROM {table}")
+    _emptied[kv_format].append(url)
+
+
+def drop(url: URL) -> None:
+    """Drop a database that the tests created, even if clients are connected to it."""
+    _end_sessions(url)
+    rows(server(), f"DROP DATABASE {url.database}")
+    _there.remove(str(url.database))
+
+
+def stop() -> None:
+    """Drop the databases that the tests created."""
+    for name in list(_there):
+        drop(server().set(database=name))
+    _emptied.clear()
+
+
+def _end_sessions(url: URL) -> None:
+    for (session,) in rows(server(), "SELECT id FROM information_schema.processlist WHERE db = %s", url.database):
+        with suppress(pymysql.Error):  # it has ended
+            rows(server(), f"KILL {session}")
