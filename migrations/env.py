@@ -21,11 +21,13 @@ from alembic.util import CommandError
 from sqlalchemy import URL, Connection, create_engine
 
 from qstore import migrate
+from qstore.backends.database.ddl import commits_ddl
 from qstore.backends.database.errors import ERRORS, hide_passwords, in_one_line
 from qstore.backends.database.inspection import StoreState, inspect_store
 from qstore.backends.database.schema import correct_version_table, create_missing, create_tables, lost_revisions
 from qstore.backends.engines import open_engine
 from qstore.backends.files import store_in_file
+from qstore.backends.servers import is_of_server
 from qstore.backends.sqlite.probe import on_turso
 from qstore.backends.targets import read_file_name
 from qstore.backends.urls import of_file
@@ -86,7 +88,7 @@ class Command:
                 self.run_on(of_file(os.path.join(data_dir, f"{store}.sqlite")), [store], is_one_of_several=True)
         elif target := place.get("url"):
             url = of_file(target)
-            if url.get_backend_name() == "postgresql" and self.naming.native:
+            if is_of_server(url) and self.naming.native:
                 self.naming = SERVER
             self.run_on(url, [self.store_of(url)] if self.naming.native else FORMATS)
         elif context.is_offline_mode():
@@ -148,7 +150,7 @@ class Command:
             os.makedirs(os.path.dirname(path), exist_ok=True)
         if is_one_of_several and not self.writes and not self.checks:
             context.config.print_stdout("%s:", path)
-        own = self.naming.native or url.get_backend_name() == "postgresql"
+        own = self.naming.native or is_of_server(url)
         engine = open_engine(url, read_only=not self.writes) if own else create_engine(url)
         try:
             if self.writes:
@@ -202,6 +204,8 @@ class Command:
             chosen = [each for each in planned if each.info.up_revision_ids[0].partition(".")[0] in stores]
             chosen.sort(key=lambda each: each.info.up_revision_ids[0].startswith(ACTIVITY.store))  # after its queue
             undone.update(each.info.up_revision_ids[0] for each in chosen if not each.info.is_upgrade)
+            if migration.connection is not None and commits_ddl(migration.connection.dialect):
+                migration.rehearse_downgrade()
             return chosen
 
         context.configure(
@@ -211,8 +215,8 @@ class Command:
             fn=steps,
             **options,
         )
+        migration = Migration(context.get_context(), self.naming, "drop_data" in self.given, undone)
         with context.begin_transaction():
-            migration = Migration(context.get_context(), self.naming, "drop_data" in self.given, undone)
             context.run_migrations(migration=migration)
 
 

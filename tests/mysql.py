@@ -10,10 +10,9 @@ from itertools import count
 
 import pymysql
 import pytest
-from sqlalchemy import URL, make_url
+from sqlalchemy import URL, NullPool, create_engine, make_url
 
-from qstore import Naming
-from qstore.formats import FORMATS, formats_of
+from qstore import migrate
 
 GIVEN_URL = os.environ.get("QSTORE_TEST_MYSQL_URL")
 
@@ -64,10 +63,7 @@ def database(kv_format: str = "localkv.v1") -> URL:
     if _emptied[kv_format]:
         return _emptied[kv_format].pop()
     url = empty_database()
-    with connect(url) as connection:
-        for format in (FORMATS | {"localkv": formats_of("localkv")[kv_format]}).values():
-            for statement in format.schemas["mysql"].create(Naming("qstore_").of(format.store, "mysql")):
-                connection.query(statement)
+    migrate.upgrade(create_engine(url, poolclass=NullPool), formats=[kv_format])
     return url
 
 

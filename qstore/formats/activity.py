@@ -1,7 +1,9 @@
 """`activity.v1`: attempts, totals, workers and pauses of the queues of a mount or of a native file."""
 
-from sqlalchemy import BigInteger, Boolean, Column, DateTime, Double, Index, MetaData, Table, Text
+from sqlalchemy import BigInteger, Boolean, Column, Double, Index, MetaData, Table
 
+from qstore.formats import mysql
+from qstore.formats.column_types import TIME, text
 from qstore.formats.format import Format, Schema
 from qstore.formats.revision import Revision
 
@@ -87,10 +89,11 @@ ACTIVITY = Format(
             time="TIMESTAMPTZ",
             real="DOUBLE PRECISION",
         ),
+        **mysql.for_both(mysql.ACTIVITY),
     },
 )
 
-_TIME = DateTime(timezone=True)
+_QUEUE = text(mysql.QUEUE_LENGTH)
 
 V1_1 = Revision(
     "activity.v1.1",
@@ -99,16 +102,16 @@ V1_1 = Revision(
         Table(
             "calls",
             MetaData(),
-            Column("queue", Text, primary_key=True),
+            Column("queue", _QUEUE, primary_key=True),
             Column("message_id", BigInteger, primary_key=True, autoincrement=False),
-            Column("kind", Text),
-            Column("group_id", Text),
-            Column("state", Text, nullable=False),
-            Column("data", Text),
+            Column("kind", text()),
+            Column("group_id", text()),
+            Column("state", text(), nullable=False),
+            Column("data", text()),
             Column("attempts", BigInteger, nullable=False),
-            Column("sent_at", _TIME),
-            Column("finished_at", _TIME, nullable=False),
-            Column("kept_until", _TIME, nullable=False),
+            Column("sent_at", TIME),
+            Column("finished_at", TIME, nullable=False),
+            Column("kept_until", TIME, nullable=False),
             Column("was_running", Boolean, nullable=False),
             Index("idx_calls_kept", "kept_until"),
             Index("idx_calls_running", "was_running", "message_id"),
@@ -116,23 +119,23 @@ V1_1 = Revision(
         Table(
             "parked",
             MetaData(),
-            Column("queue", Text, primary_key=True),
+            Column("queue", _QUEUE, primary_key=True),
             Column("message_id", BigInteger, primary_key=True, autoincrement=False),
-            Column("kind", Text, nullable=False),
-            Column("reason", Text, nullable=False),
-            Column("key", Text, nullable=False),
-            Column("waits_for", Text, nullable=False),
+            Column("kind", text(), nullable=False),
+            Column("reason", text(32), nullable=False),
+            Column("key", text(512), nullable=False),
+            Column("waits_for", text(), nullable=False),
             Column("witness", BigInteger),
-            Column("calls", Text),
+            Column("calls", text()),
             Column("until", Double, nullable=False),
             Index("idx_parked_reason", "reason", "key", "queue", "message_id"),
         ),
         Table(
             "starts",
             MetaData(),
-            Column("key", Text, primary_key=True),
-            Column("token", Text, primary_key=True),
-            Column("queue", Text, primary_key=True),
+            Column("key", text(512), primary_key=True),
+            Column("token", text(48), primary_key=True),
+            Column("queue", _QUEUE, primary_key=True),
             Column("message_id", BigInteger, nullable=False),
             Column("has_place", Boolean, nullable=False),
             Column("started_at", Double, nullable=False),
@@ -143,24 +146,24 @@ V1_1 = Revision(
         Table(
             "steps",
             MetaData(),
-            Column("queue", Text, primary_key=True),
+            Column("queue", _QUEUE, primary_key=True),
             Column("message_id", BigInteger, primary_key=True, autoincrement=False),
-            Column("name", Text, primary_key=True),
-            Column("kind", Text, nullable=False),
-            Column("result", Text),
+            Column("name", text(512), primary_key=True),
+            Column("kind", text(), nullable=False),
+            Column("result", text()),
             Column("until", Double),
             Column("kept_at", Double, nullable=False),
         ),
         Table(
             "signals",
             MetaData(),
-            Column("name", Text, primary_key=True),
-            Column("value", Text, nullable=False),
+            Column("name", text(512), primary_key=True),
+            Column("value", text(), nullable=False),
             Column("kept_until", Double, nullable=False),
             Index("idx_signals_kept", "kept_until"),
         ),
     ),
-    columns=(("attempts", Column("data", Text)), ("attempts", Column("sent_at", _TIME))),
+    columns=(("attempts", Column("data", text())), ("attempts", Column("sent_at", TIME))),
 )
 """The revision with the tables for calls. `data` is a call's arguments as a JSON object, or NULL if they are not kept.
 

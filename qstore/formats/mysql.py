@@ -6,6 +6,8 @@ runs these statements skips the objects that exist.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from qstore.formats.format import DEAD_LETTERS, Schema
 from qstore.formats.naming import MYSQL
 
@@ -16,6 +18,11 @@ OPTIONS = f"ENGINE = InnoDB ROW_FORMAT = DYNAMIC {EXACT}"
 
 GROUP_ID = "VARBINARY(1024)"
 """A group id is stored as UTF-8, because an index has room for only 768 characters of utf8mb4."""
+
+QUEUE_LENGTH = 200
+KIND_LENGTH = 512
+WORKER_ID_LENGTH = 768
+"""The most characters of the names in the primary keys of the activity store."""
 
 
 def for_both(schema: Schema) -> dict[str, Schema]:
@@ -127,7 +134,17 @@ CREATE TABLE IF NOT EXISTS {{kv}} (
 
 LOCALKV = _localkv("localkv.v1", "")
 
-LOCALKV_V2 = _localkv("localkv.v2", ",\n  version     LONGTEXT NOT NULL")
+# The conversion adds the column, which leaves the versions empty. From then on, each write sets a version. The marker
+# changes last, so a store with the column and the marker of `localkv.v1` still needs these statements.
+LOCALKV_V2 = replace(
+    _localkv("localkv.v2", ",\n  version     LONGTEXT NOT NULL"),
+    backfill=(
+        "UPDATE {kv} SET version = left(sha2(uuid(), 256), 32) WHERE version = ''",
+        """\
+UPDATE {meta} SET value = 'localkv.v2'
+ WHERE `key` = 'format' AND NOT EXISTS (SELECT 1 FROM {kv} WHERE version = '')""",
+    ),
+)
 
 LOCALQUEUE = Schema(
     tables=(
@@ -162,4 +179,58 @@ CREATE TABLE IF NOT EXISTS {{dead_letters}} (
         "messages": ("ready", "given_back"),
         DEAD_LETTERS: ("id", "payload_type", "payload_data", "enqueued_at", "attempts", "reason", "dead_at"),
     },
+)
+
+ACTIVITY = Schema(
+    tables=(
+        f"""\
+CREATE TABLE IF NOT EXISTS {{totals}} (
+  minute           DATETIME(6) NOT NULL,
+  queue            VARCHAR({QUEUE_LENGTH}) NOT NULL,
+  kind             VARCHAR({KIND_LENGTH}) NOT NULL,
+  succeeded        BIGINT NOT NULL DEFAULT 0,
+  failed           BIGINT NOT NULL DEFAULT 0,
+  total_duration   DOUBLE NOT NULL DEFAULT 0,
+  longest_duration DOUBLE NOT NULL DEFAULT 0,
+  backlog          BIGINT,
+  PRIMARY KEY (minute, queue, kind)
+) {OPTIONS}""",
+        f"""\
+CREATE TABLE IF NOT EXISTS {{workers}} (
+  worker_id  VARCHAR({WORKER_ID_LENGTH}) NOT NULL PRIMARY KEY,
+  queues     LONGTEXT NOT NULL,
+  started_at DATETIME(6) NOT NULL,
+  seen_at    DATETIME(6) NOT NULL,
+  stopped_at DATETIME(6),
+  version    LONGTEXT NOT NULL,
+  kinds      LONGTEXT,
+  schedules  LONGTEXT NOT NULL,
+  messages   LONGTEXT NOT NULL
+) {OPTIONS}""",
+        f"""\
+CREATE TABLE IF NOT EXISTS {{pauses}} (
+  queue     VARCHAR({QUEUE_LENGTH}) NOT NULL PRIMARY KEY,
+  reason    LONGTEXT NOT NULL,
+  paused_at DATETIME(6) NOT NULL
+) {OPTIONS}""",
+        f"""\
+CREATE TABLE IF NOT EXISTS {{attempts}} (
+  id         BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
+  queue      VARCHAR({QUEUE_LENGTH}) NOT NULL,
+  message_id BIGINT NOT NULL,
+  group_id   LONGTEXT,
+  kind       LONGTEXT,
+  attempt    BIGINT NOT NULL,
+  outcome    VARCHAR(32) NOT NULL,
+  worker_id  LONGTEXT,
+  started_at DATETIME(6) NOT NULL,
+  duration   DOUBLE,
+  error      LONGTEXT,
+  traceback  LONGTEXT
+) {OPTIONS}""",
+        "CREATE INDEX {idx_attempts_message} ON {attempts} (queue, message_id, id)",
+        "CREATE INDEX {idx_attempts_outcome} ON {attempts} (queue, outcome, id)",
+        "CREATE INDEX {idx_attempts_started} ON {attempts} (started_at)",
+        "CREATE INDEX {idx_attempts_failed} ON {attempts} (queue, started_at, id)",
+    )
 )

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from sqlalchemy import Connection, text
 
+from qstore.backends.database.dialects import has_one_writer
 from qstore.backends.database.inspection import inspect_store
 from qstore.formats import ACTIVITY, ALL_FORMATS, LOCALQUEUE
 from qstore.formats.naming import Naming
@@ -21,13 +22,12 @@ _IS_PARKED = """
     EXISTS (SELECT 1 FROM {parked}
              WHERE queue = :queue AND message_id = m.id AND abs(until - m.visible_at / 1000.0) < 1)"""
 
-_MARK_GIVEN_BACK = {
-    "sqlite": """
+_MARK_IN_FILE = """
         INSERT INTO {given_back} (id, attempt) SELECT id, attempt FROM {messages} AS m
-         WHERE receipt_handle IS NOT NULL AND id NOT IN (SELECT id FROM {given_back}) AND """,
-    "postgresql": """
-        UPDATE {messages} AS m SET given_back = attempt WHERE receipt_handle IS NOT NULL AND given_back = 0 AND """,
-}
+         WHERE receipt_handle IS NOT NULL AND id NOT IN (SELECT id FROM {given_back}) AND """
+
+_MARK_ON_SERVER = """
+        UPDATE {messages} AS m SET given_back = attempt WHERE receipt_handle IS NOT NULL AND given_back = 0 AND """
 
 
 def repair_copied_rows(connection: Connection, naming: Naming, store: str) -> Iterator[str]:
@@ -63,8 +63,9 @@ def _mark_given_back(connection: Connection, naming: Naming, mount: Naming, queu
     if "attempts" not in tables:
         return
     condition = f"({_HAS_FAILED} OR {_IS_PARKED})" if "parked" in tables else _HAS_FAILED
-    statement = naming.of(LOCALQUEUE.store).render(_MARK_GIVEN_BACK[connection.dialect.name])
-    statement += mount.of(ACTIVITY.store).render(condition)
+    mark = _MARK_IN_FILE if has_one_writer(connection.dialect) else _MARK_ON_SERVER
+    statement = naming.of(LOCALQUEUE.store, connection.dialect.name).render(mark)
+    statement += mount.of(ACTIVITY.store, connection.dialect.name).render(condition)
     count = connection.execute(text(statement), {"queue": queue}).rowcount
     if count:
         yield f"marked {count:,} of the messages as delayed, because no worker holds them"

@@ -6,23 +6,24 @@ one, or gets the history and the result of an ended call.
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, Row, inspect, text
 
 from qstore.backends.access import may_read
-from qstore.backends.database.dialects import has_one_writer
 from qstore.errors import InvalidInput
 from qstore.formats import ACTIVITY, ALL_FORMATS
 from qstore.formats.activity import LATER_TABLES_WITH_QUEUES
 from qstore.formats.format import DEAD_LETTERS
-from qstore.formats.naming import Naming
+from qstore.formats.naming import MYSQL, Naming
 from qstore.migrate.activity import ID_COLUMNS, mount_and_name
 
 _TABLES_WITH_IDS = ("attempts", *(table.name for table in LATER_TABLES_WITH_QUEUES))
 
-_SEQUENCE_ON_SERVER = """
+_SEQUENCE_ON_POSTGRESQL = """
     SELECT name, has_sequence_privilege(name, 'SELECT') AS may_select, has_sequence_privilege(name, 'USAGE') AS may_use,
            has_sequence_privilege(name, 'UPDATE') AS may_update
       FROM pg_get_serial_sequence(:table, :column) AS name"""
@@ -45,48 +46,84 @@ class IdSequence:
         """Whether new ids would be in use already. False if the table has no sequence that the role may read."""
         if self.highest <= 0:
             return False
-        read_last = self._last_in_file if has_one_writer(connection.dialect) else self._last_on_server
-        last = read_last(connection)
+        last = _COUNTERS[connection.dialect.name].last(connection, self)
         return last is not None and last < self.highest
 
     def advance(self, connection: Connection) -> None:
         """Let new ids begin after `highest`. InvalidInput if the role may not change the sequence."""
-        if has_one_writer(connection.dialect):
-            values = {"table": self.naming.name(self.store, self.table), "highest": self.highest}
-            connection.execute(text("DELETE FROM sqlite_sequence WHERE name = :table"), values)
-            connection.execute(text("INSERT INTO sqlite_sequence VALUES (:table, :highest)"), values)
-            return
-        sequence = self._on_server(connection)
-        if not sequence.may_update:
-            raise InvalidInput(
-                "bind",
-                f"the sequence {sequence.name} must be moved beyond {self.highest:,}, but this role may not change it."
-                f" Repair as the owner of the tables, or run GRANT UPDATE ON SEQUENCE {sequence.name} TO this role",
-            )
-        values = {"name": sequence.name, "highest": self.highest}
-        connection.execute(text("SELECT setval(CAST(CAST(:name AS text) AS regclass), :highest)"), values)
+        _COUNTERS[connection.dialect.name].advance(connection, self)
 
-    def _last_in_file(self, connection: Connection) -> int | None:
-        values = {"table": self.naming.name(self.store, self.table)}
-        if not connection.scalar(text(_HAS_SEQUENCE_IN_FILE), values):
-            return None
-        return connection.scalar(text("SELECT max(seq) FROM sqlite_sequence WHERE name = :table"), values) or 0
+    def quoted_table(self, connection: Connection) -> str:
+        """Return the name of the table for a statement."""
+        return self.naming.of(self.store, connection.dialect.name)[self.table]
 
-    def _last_on_server(self, connection: Connection) -> int | None:
-        """Return the id before the next one."""
-        sequence = self._on_server(connection)
-        if sequence.may_select:
-            # After ALTER SEQUENCE … RESTART, `last_value` is the next id, and `pg_sequence_last_value` is NULL.
-            query = f"SELECT last_value - CAST(NOT is_called AS integer) FROM {sequence.name}"  # noqa: S608  quoted by the server
-            return int(connection.execute(text(query)).scalar_one())
-        if sequence.may_use:
-            query = "SELECT coalesce(pg_sequence_last_value(CAST(CAST(:name AS text) AS regclass)), 0)"
-            return int(connection.execute(text(query), {"name": sequence.name}).scalar_one())
+
+class _Counter(NamedTuple):
+    """How a database reads and moves a sequence."""
+
+    last: Callable[[Connection, IdSequence], int | None]
+    """Returns the id before the next one."""
+    advance: Callable[[Connection, IdSequence], None]
+
+
+def _last_in_file(connection: Connection, ids: IdSequence) -> int | None:
+    values = {"table": ids.naming.name(ids.store, ids.table)}
+    if not connection.scalar(text(_HAS_SEQUENCE_IN_FILE), values):
         return None
+    return connection.scalar(text("SELECT max(seq) FROM sqlite_sequence WHERE name = :table"), values) or 0
 
-    def _on_server(self, connection: Connection) -> Row[Any]:
-        values = {"table": self.naming.of(self.store)[self.table], "column": self.column}
-        return connection.execute(text(_SEQUENCE_ON_SERVER), values).one()
+
+def _advance_in_file(connection: Connection, ids: IdSequence) -> None:
+    values = {"table": ids.naming.name(ids.store, ids.table), "highest": ids.highest}
+    connection.execute(text("DELETE FROM sqlite_sequence WHERE name = :table"), values)
+    connection.execute(text("INSERT INTO sqlite_sequence VALUES (:table, :highest)"), values)
+
+
+def _last_on_postgresql(connection: Connection, ids: IdSequence) -> int | None:
+    sequence = _on_postgresql(connection, ids)
+    if sequence.may_select:
+        # After ALTER SEQUENCE … RESTART, `last_value` is the next id, and `pg_sequence_last_value` is NULL.
+        query = f"SELECT last_value - CAST(NOT is_called AS integer) FROM {sequence.name}"  # noqa: S608  quoted by the server
+        return int(connection.execute(text(query)).scalar_one())
+    if sequence.may_use:
+        query = "SELECT coalesce(pg_sequence_last_value(CAST(CAST(:name AS text) AS regclass)), 0)"
+        return int(connection.execute(text(query), {"name": sequence.name}).scalar_one())
+    return None
+
+
+def _advance_on_postgresql(connection: Connection, ids: IdSequence) -> None:
+    sequence = _on_postgresql(connection, ids)
+    if not sequence.may_update:
+        raise InvalidInput(
+            "bind",
+            f"the sequence {sequence.name} must be moved beyond {ids.highest:,}, but this role may not change it."
+            f" Repair as the owner of the tables, or run GRANT UPDATE ON SEQUENCE {sequence.name} TO this role",
+        )
+    values = {"name": sequence.name, "highest": ids.highest}
+    connection.execute(text("SELECT setval(CAST(CAST(:name AS text) AS regclass), :highest)"), values)
+
+
+def _on_postgresql(connection: Connection, ids: IdSequence) -> Row[Any]:
+    values = {"table": ids.quoted_table(connection), "column": ids.column}
+    return connection.execute(text(_SEQUENCE_ON_POSTGRESQL), values).one()
+
+
+def _last_on_mysql(connection: Connection, ids: IdSequence) -> int:
+    """Read the definition of the table, because `information_schema` caches the counter for a day."""
+    _, definition = connection.exec_driver_sql(f"SHOW CREATE TABLE {ids.quoted_table(connection)}").one()
+    counter = re.search(r"AUTO_INCREMENT=(\d+)", definition)
+    return int(counter[1]) - 1 if counter else 0
+
+
+def _advance_on_mysql(connection: Connection, ids: IdSequence) -> None:
+    connection.exec_driver_sql(f"ALTER TABLE {ids.quoted_table(connection)} AUTO_INCREMENT = {ids.highest + 1}")
+
+
+_COUNTERS = {
+    "sqlite": _Counter(_last_in_file, _advance_in_file),
+    "postgresql": _Counter(_last_on_postgresql, _advance_on_postgresql),
+    **dict.fromkeys(MYSQL, _Counter(_last_on_mysql, _advance_on_mysql)),
+}
 
 
 def sequence_behind(connection: Connection, naming: Naming, store: str) -> IdSequence | None:
@@ -107,7 +144,7 @@ def _sequence(connection: Connection, naming: Naming, store: str) -> IdSequence 
         return IdSequence(naming, store, "messages", ID_COLUMNS[store], _highest_of_queue(connection, naming, store))
     if store != ACTIVITY.store:
         return None
-    attempts = naming.of(store)["attempts"]
+    attempts = naming.of(store, connection.dialect.name)["attempts"]
     if not may_read(connection, attempts):
         return None
     return IdSequence(naming, store, "attempts", "id", _highest(connection, attempts, "id"))
@@ -115,11 +152,15 @@ def _sequence(connection: Connection, naming: Naming, store: str) -> IdSequence 
 
 def _highest_of_queue(connection: Connection, naming: Naming, store: str) -> int:
     """Return the highest id of a queue's messages, dead letters and ended calls."""
-    ids = [_highest(connection, naming.of(store)[table], ID_COLUMNS[store]) for table in ("messages", DEAD_LETTERS)]
+    dialect = connection.dialect.name
+    ids = [
+        _highest(connection, naming.of(store, dialect)[table], ID_COLUMNS[store])
+        for table in ("messages", DEAD_LETTERS)
+    ]
     if found := mount_and_name(connection, naming, store):
         mount, queue = found
         for table in readable_tables_of_calls(connection, mount):
-            ids.append(_highest(connection, mount.of(ACTIVITY.store)[table], "message_id", queue))
+            ids.append(_highest(connection, mount.of(ACTIVITY.store, dialect)[table], "message_id", queue))
     return max(ids)
 
 

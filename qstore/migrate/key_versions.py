@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from sqlalchemy import Connection, text
 
+from qstore.backends.database.ddl import commits_ddl
 from qstore.backends.database.errors import display_name
 from qstore.backends.database.inspection import inspect_store
 from qstore.backends.database.schema import correct_version_table, create_missing
 from qstore.errors import FormatError
 from qstore.formats import LOCALKV, LOCALKV_V2, Format
+from qstore.formats.mysql import EXACT
 from qstore.migrate.steps import Migration
 
 # The last condition raises an error if the column is missing. So a client that goes on after an earlier error does not
@@ -24,6 +26,14 @@ _ON_POSTGRESQL = (
     "ALTER TABLE {kv} ADD COLUMN IF NOT EXISTS version TEXT",
     "UPDATE {kv} SET version = replace(CAST(gen_random_uuid() AS text), '-', '') WHERE version IS NULL",
     "ALTER TABLE {kv} ALTER COLUMN version SET NOT NULL",
+)
+
+# Between the two statements of either direction, the store has the column and the marker of `localkv.v1`. It then
+# counts as an incomplete store in `localkv.v2`, which repositories can use, and which `create_missing` completes.
+_ADD_ON_MYSQL = f"ALTER TABLE {{kv}} ADD COLUMN version LONGTEXT {EXACT} NOT NULL"
+_DROP_ON_MYSQL = (
+    "UPDATE {meta} SET value = 'localkv.v1' WHERE `key` = 'format'",
+    "ALTER TABLE {kv} DROP COLUMN version",
 )
 
 _UUID4 = (
@@ -51,6 +61,9 @@ _REFERRING = (
 
 def add_versions(migration: Migration) -> None:
     """Convert a store to `localkv.v2`, unless it has this format."""
+    if commits_ddl(migration.context.dialect):
+        _add_on_mysql(migration)
+        return
     if _has_format_or_prepare(migration, LOCALKV_V2):
         return
     if migration.is_empty:
@@ -73,13 +86,19 @@ def drop_versions(migration: Migration) -> None:
     if LOCALKV.marker in migration.undone:
         return
     if not _has_format_or_prepare(migration, LOCALKV):
-        if_exists = "IF EXISTS " if migration.dialect == "postgresql" else ""
-        _execute(
-            migration,
-            f"ALTER TABLE {{kv}} DROP COLUMN {if_exists}version",
-            "UPDATE {meta} SET value = 'localkv.v1' WHERE key = 'format'",
-        )
+        _execute(migration, *_dropping(migration))
     _record(migration)
+
+
+def _dropping(migration: Migration) -> tuple[str, str]:
+    """Return the statements that drop the versions and change the marker."""
+    if commits_ddl(migration.context.dialect):
+        return _DROP_ON_MYSQL
+    if_exists = "IF EXISTS " if migration.dialect == "postgresql" else ""
+    return (
+        f"ALTER TABLE {{kv}} DROP COLUMN {if_exists}version",
+        "UPDATE {meta} SET value = 'localkv.v1' WHERE key = 'format'",
+    )
 
 
 def _has_format_or_prepare(migration: Migration, fmt: Format) -> bool:
@@ -97,6 +116,16 @@ def _has_format_or_prepare(migration: Migration, fmt: Format) -> bool:
     if migration.dialect == "postgresql":
         _execute(migration, "LOCK TABLE {kv} IN ACCESS EXCLUSIVE MODE")
     return False
+
+
+def _add_on_mysql(migration: Migration) -> None:
+    if not _has_format_or_prepare(migration, LOCALKV_V2):
+        _execute(migration, _ADD_ON_MYSQL)
+    if migration.connection is None:
+        _execute(migration, *LOCALKV_V2.schemas[migration.dialect].backfill)
+    else:
+        create_missing(migration.connection, migration.naming, LOCALKV.store)
+    _record(migration)
 
 
 def _add_on_sqlite(migration: Migration, connection: Connection) -> None:
@@ -156,4 +185,4 @@ def _table(migration: Migration) -> str:
 
 def _execute(migration: Migration, *statements: str) -> None:
     for statement in statements:
-        migration.context.execute(migration.naming.of(LOCALKV.store).render(statement))
+        migration.context.execute(migration.names(LOCALKV.store).render(statement))

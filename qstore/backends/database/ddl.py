@@ -1,0 +1,29 @@
+"""Runs the statements that create a store, so that they can run again after an interruption."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from sqlalchemy import Connection, Dialect
+from sqlalchemy.exc import DBAPIError
+
+from qstore.backends.database.errors import mysql_code
+from qstore.formats.naming import MYSQL
+
+_EXISTS_ALREADY = (1060, 1061)
+"""MySQL's errors for a column and for an index. It has no IF NOT EXISTS for them."""
+
+
+def commits_ddl(dialect: Dialect) -> bool:
+    """Whether each CREATE, ALTER and DROP commits the transaction. A migration can then end after any statement."""
+    return dialect.name in MYSQL
+
+
+def create_unless_existing(connection: Connection, statements: Iterable[str]) -> None:
+    """Run statements that create tables, columns and indexes. Those that exist stay as they are."""
+    for statement in statements:
+        try:
+            connection.exec_driver_sql(statement)
+        except DBAPIError as error:
+            if mysql_code(error) not in _EXISTS_ALREADY:
+                raise
