@@ -42,6 +42,7 @@ SECTIONS = {
     "batches": "batches and threads",
     "peers": "other packages",
     "postgres": "PostgreSQL",
+    "mysql": "MySQL or MariaDB",
     "settings": "payloads, page size, checkpoints",
     "memory": "peak memory",
     "workers": "workers with an empty handler",

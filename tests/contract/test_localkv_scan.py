@@ -6,7 +6,7 @@ import pytest
 
 from qstore import InvalidInput
 from qstore.localkv.tokens import make_cursor
-from tests.backends import Backend, ManualClock
+from tests.backends import Backend, ManualClock, MySQLServerBackend
 from tests.contract.formats import each_format, only_v1
 from tests.contract.locks import lock_is_free
 
@@ -269,6 +269,9 @@ def test_iter_prefix_keeps_no_transaction_open_between_two_items(shared_backend:
         [(busy, *_)] = shared_backend.sql("localkv", "PRAGMA wal_checkpoint(TRUNCATE)")
         assert busy == 0
         assert lock_is_free(shared_backend, "localkv")
+    elif isinstance(shared_backend, MySQLServerBackend):
+        for statement in ("SET lock_wait_timeout = 1", "LOCK TABLES {kv} WRITE", "UNLOCK TABLES"):
+            shared_backend.sql("localkv", statement)  # the lock needs every transaction that has read to have ended
     else:
         others = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
         assert shared_backend.sql("localkv", f"SELECT state, xact_start {others} AND xact_start IS NOT NULL") == []
