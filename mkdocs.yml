@@ -50,6 +50,7 @@ nav:
           - migrations.md
           - notebooks.md
           - postgresql.md
+          - mysql.md
           - sqlite.md
           - windows.md
       - Tasks:

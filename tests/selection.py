@@ -14,7 +14,17 @@ from tests.releases.versions import RELEASES
 
 TESTS = Path(__file__).parent
 
-SLOW = {"applications", "benchmarks", "concurrency", "explore", "fuzz", "plans", "releases", "transfer"}
+SLOW = {
+    "applications",
+    "benchmarks",
+    "concurrency",
+    "explore",
+    "fuzz",
+    "mysql_servers",
+    "plans",
+    "releases",
+    "transfer",
+}
 """Folders in which all tests are slow."""
 
 NEEDS_TEST_ALL = {
@@ -111,6 +121,12 @@ def for_ci(items: list[pytest.Item], rotation: int) -> set[pytest.Item]:
     chosen |= missing((item for item in of_tasks if is_on_postgresql(item.nodeid)), done | chosen)
     chosen |= missing(_in_turn(slow, rotation) | of_tasks.intersection(slow), chosen)
     return chosen | missing(filter(_is_quick, items), done | chosen)
+
+
+def for_mysql(items: list[pytest.Item], rotation: int) -> set[pytest.Item]:
+    """Return one case on MySQL or MariaDB of each test that has its turn."""
+    on_mysql = [item for item in items if "mysql" in item.nodeid]
+    return _sample(_in_turn(on_mysql, rotation), rotation)
 
 
 def _sample(items: Iterable[pytest.Item], rotation: int, size: int = 1) -> set[pytest.Item]:

@@ -4,8 +4,10 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository
-from tests import postgres
+from tests import mysql, postgres
 from tests.programs import run
 
 ENVIRONMENT = """
@@ -61,10 +63,17 @@ def server():
     os.environ["DATABASE_URL"] = postgres.empty_database().render_as_string(hide_password=False)
 
 
+def mysql_server():
+    if not mysql.GIVEN_URL:
+        pytest.skip("QSTORE_TEST_MYSQL_URL names no server")
+    os.environ["DATABASE_URL"] = mysql.empty_database().render_as_string(hide_password=False)
+
+
 PREPARATIONS: dict[str, Callable[[], None]] = {
     "README": alembic_history,
     "dashboard": secret_key,
     "middleware": server,
+    "mysql": mysql_server,
     "postgresql": server,
     "upgrading": data_directory,
 }
