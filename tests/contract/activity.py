@@ -6,14 +6,14 @@ from copy import copy
 from dataclasses import replace
 from typing import Any
 
-from sqlalchemy import create_engine
+from sqlalchemy import NullPool, create_engine
 from sqlalchemy.dialects import postgresql
 
 from qstore import Event, migrate
 from qstore.activity import Attempt
 from qstore.formats import ALL_FORMATS
 from qstore.formats.activity import V1_1
-from tests.backends import AsyncBackend, Backend, ManualClock, ServerBackend
+from tests.backends import AsyncBackend, Backend, ManualClock, MySQLServerBackend, ServerBackend
 
 DAY = 86_400
 
@@ -26,9 +26,11 @@ class Watched:
         backend.make(store)
         if isinstance(backend, ServerBackend):
             naming, dialect = backend.naming, postgresql.dialect()
-            later = (*V1_1.add_columns(naming, dialect), *V1_1.create_tables(naming, dialect))
+            later = V1_1.create(naming, dialect)
             for statement in (*ALL_FORMATS["activity"].schemas["postgresql"].tables, *later):
                 backend.sql("activity", statement)
+        elif isinstance(backend, MySQLServerBackend):
+            migrate.upgrade(create_engine(backend.url, poolclass=NullPool), stores=["activity"])
         else:
             engine = create_engine(f"sqlite:///{backend.path(store)}")
             migrate.upgrade(engine, naming=backend.naming, stores=(store, "activity"))

@@ -47,7 +47,7 @@ def change_format(backend: Backend, to: str) -> None:
 
 def change_by_hand(backend: Backend, to: str) -> None:
     """The column gets a default, so the database would accept a write without a version."""
-    change = "ADD COLUMN version TEXT NOT NULL DEFAULT 'old'" if to == V2 else "DROP COLUMN version"
+    change = "ADD COLUMN version VARCHAR(32) NOT NULL DEFAULT 'old'" if to == V2 else "DROP COLUMN version"
     backend.sql("localkv", f"ALTER TABLE {{kv}} {change}")
     backend.sql("localkv", "UPDATE {meta} SET value = ? WHERE key = 'format'", to)
 
@@ -74,7 +74,7 @@ def test_first_write_after_a_change_has_the_new_format(
 
         refill()
         change(backend, V1)
-        if backend.joins and not backend.one_writer:
+        if backend.joins and isinstance(backend, ServerBackend):
             with pytest.raises(FormatError, match="roll back and repeat"):
                 write(kv)
         assert write(kv) is True, name
