@@ -1,4 +1,4 @@
-"""MySQL is refused by name. SQLite plays its server here: qstore only looks at the name of the dialect."""
+"""An unknown database is refused by name. SQLite plays its server here: qstore only reads the dialect's name."""
 
 import asyncio
 from contextlib import ExitStack
@@ -35,12 +35,12 @@ ENTRIES: tuple[Any, ...] = (
 
 
 def refused():
-    return pytest.raises(qstore.BackendUnsupported, match="does not support mysql")
+    return pytest.raises(qstore.BackendUnsupported, match="does not support oracle")
 
 
-def test_each_entry_refuses_mysql(tmp_path):
+def test_each_entry_refuses_it(tmp_path):
     engine = create_engine(f"sqlite:///{tmp_path}/shop.sqlite")
-    engine.dialect.name = "mysql"
+    engine.dialect.name = "oracle"
     sessions = sessionmaker(engine)
     with ExitStack() as closing:
         closing.callback(engine.dispose)
@@ -59,12 +59,12 @@ def test_each_entry_refuses_mysql(tmp_path):
                 other.commit()
 
 
-def test_each_async_entry_refuses_mysql(tmp_path):
+def test_each_async_entry_refuses_it(tmp_path):
     drain: Any = tasks.drain
 
     async def main():
         engine = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.sqlite")
-        engine.dialect.name = "mysql"
+        engine.dialect.name = "oracle"
         try:
             async with AsyncSession(engine) as session:
                 for bind, entries in ((engine, ENTRIES), (session, (*ENTRIES, drain))):
