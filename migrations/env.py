@@ -90,7 +90,7 @@ class Command:
             url = of_file(target)
             if is_of_server(url) and self.naming.native:
                 self.naming = SERVER
-            self.run_on(url, [self.store_of(url)] if self.naming.native else FORMATS)
+            self.run_on(url, [self.store_of(url)] if self.naming.native else list(FORMATS))
         elif context.is_offline_mode():
             self.migrate(self.with_activity_store(FORMATS), dialect_name="sqlite")
         else:
