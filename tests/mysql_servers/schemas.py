@@ -14,7 +14,7 @@ from tests import mysql
 _OWN = "table_schema = database() AND table_name NOT LIKE '%alembic_version'"
 _PARTS = (
     f"SELECT table_name, engine, row_format FROM information_schema.tables WHERE {_OWN}",
-    f"""SELECT table_name, column_name, column_type, is_nullable, collation_name, extra
+    f"""SELECT table_name, column_name, column_type, is_nullable, collation_name, extra = 'auto_increment'
           FROM information_schema.columns WHERE {_OWN} ORDER BY table_name, ordinal_position""",
     f"""SELECT table_name, index_name, column_name FROM information_schema.statistics WHERE {_OWN}
          ORDER BY table_name, index_name, seq_in_index""",

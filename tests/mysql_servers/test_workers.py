@@ -77,6 +77,8 @@ def test_tasks_and_workers_refuse_each_bind(engine: Engine) -> None:
         for entry in (tasks.drain, lambda _: tasks.worker(sessions), lambda _: qstore.Worker(queue, print)):
             with refused():
                 entry(session)
+        with refused():
+            session.scalars(select(tasks.Call))
         greet.send_on_commit(session)
         with refused():
             session.commit()
@@ -86,12 +88,14 @@ def test_tasks_and_workers_refuse_each_bind(engine: Engine) -> None:
 def test_async_tasks_and_workers_refuse_each_bind(engine: Engine) -> None:
     pytest.importorskip("aiomysql")
 
+    drain: Any = tasks.drain
+
     async def handle(_message: object) -> None: ...
 
     async def main() -> None:
         awaited = create_async_engine(mysql.with_driver(engine.url, "aiomysql"))
         async with AsyncSession(awaited) as session:
-            for bind, entries in ((awaited, ENTRIES), (session, (*ENTRIES, tasks.drain))):
+            for bind, entries in ((awaited, ENTRIES), (session, (*ENTRIES, drain))):
                 for entry in entries:
                     with refused():
                         await entry(bind)
