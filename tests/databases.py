@@ -8,7 +8,7 @@ from pathlib import Path
 
 from sqlalchemy import Engine, create_engine
 
-from tests import postgres
+from tests import mysql, postgres
 
 __all__ = ["empty_database"]
 
@@ -16,6 +16,12 @@ __all__ = ["empty_database"]
 @contextmanager
 def empty_database(dialect: str, path: Path) -> Iterator[Engine]:
     """Create an empty database and an engine on it, as an application does. `path`: the file for SQLite."""
+    if dialect == "mysql":
+        with mysql.temporary(mysql.empty_database()) as made:
+            engine = create_engine(made)
+            yield engine
+            engine.dispose()
+        return
     url = f"sqlite:///{path}" if dialect == "sqlite" else postgres.empty_database()
     engine = create_engine(url)
     try:

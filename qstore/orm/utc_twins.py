@@ -3,6 +3,9 @@
 On PostgreSQL, functions such as `date` read a `timestamptz` in the session's time zone. So a twin is a `timestamp`
 without a zone, in UTC. An operator would read such a value in the session's zone if the other operand has a zone, as
 `now()` has. So the operands of comparisons and of arithmetic are converted to `timestamptz`.
+
+On MySQL, a twin is a DATETIME in UTC, and `now()` is one in the session's zone. A comparison with any SQL expression
+but a twin reads that expression in the session's zone, as PostgreSQL does.
 """
 
 from __future__ import annotations
@@ -11,13 +14,26 @@ from datetime import UTC, date, datetime, time, timedelta
 from math import floor
 from typing import Any
 
-from sqlalchemy import ColumnElement, DateTime, Dialect, TypeDecorator, func, literal_column
+from sqlalchemy import (
+    BinaryExpression,
+    ColumnClause,
+    ColumnElement,
+    DateTime,
+    Dialect,
+    Function,
+    Label,
+    ScalarSelect,
+    TypeDecorator,
+    func,
+    literal_column,
+)
 from sqlalchemy.ext.hybrid import hybrid_property
 from sqlalchemy.sql import operators
 from sqlalchemy.sql.operators import OperatorType
 from typing_extensions import override
 
 from qstore.common.clock import EPOCH, utc
+from qstore.orm import mysql
 from qstore.orm.call_functions import LAST_SECOND
 from qstore.orm.functions import define
 
@@ -61,6 +77,8 @@ class _TimeWithoutZone(_Time):
         def operate(self, op: OperatorType, *other: Any, **kwargs: Any) -> Any:
             if not _needs_zone(op):
                 return super().operate(op, *other, **kwargs)
+            if operators.is_comparison(op):
+                other = tuple(map(_compared, other))
             result = _with_zone(self.expr).operate(op, *map(_operand, other), **kwargs)
             return _without_zone(result) if isinstance(result.type, (_Time, DateTime)) else result
 
@@ -74,6 +92,15 @@ class _TimeWithoutZone(_Time):
 
 _with_zone = define(_Time(), "<0>", "(<0>) AT TIME ZONE 'UTC'")
 _without_zone = define(_TimeWithoutZone(), "<0>", "(<0>) AT TIME ZONE 'UTC'")
+_in_session_zone = define(_Time(), "<0>", "(<0>) AT TIME ZONE 'UTC'", "convert_tz(<0>, '+00:00', @@time_zone)")
+_from_session_zone = define(_Time(), "<0>", "<0>", "convert_tz(<0>, @@time_zone, '+00:00')")
+
+
+def _compared(other: Any) -> Any:
+    """Convert an SQL expression that is no twin to UTC on MySQL. A parameter is in UTC already."""
+    element = other.__clause_element__() if hasattr(other, "__clause_element__") else other
+    is_expression = isinstance(element, (BinaryExpression, ColumnClause, Function, Label, ScalarSelect))
+    return _from_session_zone(other) if is_expression and not isinstance(element.type, _TimeWithoutZone) else other
 
 
 def _needs_zone(op: OperatorType | None) -> bool:
@@ -96,6 +123,7 @@ _FromEpoch: Any = define(
     f"CASE WHEN {_IS_VALID} THEN datetime({_SINCE_FIRST_SECOND} / {MICROSECONDS} - {-FIRST_SECOND}, 'unixepoch')"
     f" || '.' || substr({MICROSECONDS} + {_SINCE_FIRST_SECOND} % {MICROSECONDS}, 2) END",
     f"CASE WHEN {_IS_VALID} THEN to_timestamp(CAST(<0> AS double precision) / <1>) AT TIME ZONE 'UTC' END",
+    f"CASE WHEN {_IS_VALID} THEN {mysql.from_microseconds(f'floor(<0> * ({MICROSECONDS} DIV <1>) + 0.5)')} END",
 )
 
 
@@ -106,6 +134,8 @@ class _Twin(_FromEpoch):  # type: ignore[misc]  # `define` makes the class
 
     def self_group(self, against: OperatorType | None = None) -> ColumnElement[Any]:
         """Add the zone to a right operand, as in `func.now() - twin`. `Comparator` sees only left operands."""
+        if against is not None and operators.is_comparison(against):
+            return _in_session_zone(self)
         return _with_zone(self) if _needs_zone(against) else self
 
 

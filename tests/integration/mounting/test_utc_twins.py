@@ -9,6 +9,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_col
 import qstore
 from qstore import Event, models
 from qstore.orm.epochs import EpochMilliseconds, EpochSeconds
+from tests import mysql
+from tests.databases import empty_database
 
 LATE = datetime(2026, 3, 1, 23, 30, 0, 123000, tzinfo=UTC)
 """In the session's time zone, this is the next day."""
@@ -31,12 +33,20 @@ stores = qstore.mount(Base, queues=["mails"], stores=["transport", "localkv", "l
 Message = stores.QueueMessage
 
 
+@pytest.fixture(params=["sqlite", "postgresql", *(["mysql"] if mysql.GIVEN_URL else [])])
+def empty_engine(request, tmp_path):
+    with empty_database(request.param, tmp_path / "host.sqlite") as engine:
+        yield engine
+
+
 @pytest.fixture
 def session(empty_engine):
     Base.metadata.create_all(empty_engine)
     with Session(empty_engine) as session:
         if empty_engine.name == "postgresql":
             session.execute(text("SET LOCAL TIME ZONE 'Asia/Tokyo'"))
+        elif empty_engine.name == "mysql":
+            session.execute(text("SET time_zone = '+09:00'"))
         yield session
 
 
@@ -116,7 +126,8 @@ def test_a_twin_compares_with_values(session):
 
 def test_a_twin_compares_with_the_times_of_the_application_on_either_side(session):
     send_at(session, LATE - MINUTE, LATE + MINUTE)
-    session.execute(insert(Order).values(id=1, placed_at=LATE))
+    placed_at = LATE.astimezone(timezone(timedelta(hours=9))) if session.get_bind().name == "mysql" else LATE
+    session.execute(insert(Order).values(id=1, placed_at=placed_at))  # a DATETIME has no zone
     twin = Message.enqueued_at_utc
     for condition in (twin > Order.placed_at, Order.placed_at < twin):
         assert session.scalars(select(Message.id).join(Order, condition)).all() == [2]

@@ -1,0 +1,31 @@
+"""Parts of the SQL functions on MySQL and MariaDB. They contain no backslash, whose meaning depends on `sql_mode`."""
+
+from __future__ import annotations
+
+from qstore.formats.mysql import EXACT
+
+_BY_BYTES = EXACT.removeprefix("CHARACTER SET utf8mb4 ")
+
+
+def exact(text: str) -> str:
+    """Return SQL for a text, or for UTF-8, as a text that is compared by its bytes."""
+    return f"CONVERT({text} USING utf8mb4) {_BY_BYTES}"
+
+
+def document(text: str) -> str:
+    """Return SQL for a text if it is valid JSON, or else for NULL.
+
+    Beyond 100 levels, MySQL's `json_valid` raises an error. So a text that closes many levels at once is not parsed.
+    """
+    is_deep = f"instr(replace({text}, char(125 USING utf8mb4), ']'), repeat(']', 50)) > 0"
+    return f"CASE WHEN {is_deep} THEN NULL WHEN json_valid({text}) THEN {text} END"
+
+
+def matches(text: str, pattern: str) -> str:
+    """Return SQL for whether a whole text matches a regular expression. `$` alone would allow a final line break."""
+    return f"{text} REGEXP '^({pattern})$(?![[:space:]])'"
+
+
+def from_microseconds(number: str) -> str:
+    """Return SQL for epoch microseconds as a DATETIME in UTC. `from_unixtime` would use the session's time zone."""
+    return f"timestampadd(MICROSECOND, {number}, CAST('1970-01-01' AS DATETIME(6)))"
