@@ -183,7 +183,7 @@ def sql(
     store: Stores = None,
     queue: Annotated[str | None, typer.Option(help="Create the queue with this name.", metavar="NAME")] = None,
     prefix: Annotated[str | None, typer.Option(help="The prefix of the tables.", metavar="TEXT")] = None,
-    schema: Annotated[str | None, typer.Option(help="The schema of the tables on PostgreSQL.", metavar="NAME")] = None,
+    schema: Annotated[str | None, typer.Option(help="The schema of the tables on a server.", metavar="NAME")] = None,
 ) -> None:
     """Print an SQL script that creates the stores.
 

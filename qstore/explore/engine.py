@@ -11,8 +11,8 @@ from typing import Any
 
 from sqlalchemy import URL, Engine, NullPool, create_engine
 
+from qstore.backends import servers
 from qstore.backends.database.errors import BUSY_TIMEOUT
-from qstore.backends.postgresql import engine as postgresql
 from qstore.backends.sqlite.engine import prepare
 from qstore.backends.sqlite.file import FileConnection, StoreFile
 from qstore.backends.sqlite.probe import check_version, has_nonempty_log, on_turso
@@ -34,10 +34,10 @@ def create(url: URL, *, immutable: bool = False) -> Engine:
     checkpointing its write-ahead log. `immutable`: if the file has no write-ahead log, SQLite assumes that no process
     changes the file, and creates no `-wal` and `-shm` files.
     """
-    if url.get_backend_name() == "postgresql":
+    if servers.is_of_server(url):
         if immutable:
             raise InvalidInput("immutable", "expected a file, found the URL of a server")
-        engine = postgresql.create(url, read_only=True)
+        engine = servers.create(url, read_only=True)
         # Through PgBouncer, only a transaction can be read-only, and not a session.
         is_pooled = engine.get_execution_options().get("qstore_pooled")
         return engine if is_pooled else engine.execution_options(isolation_level="AUTOCOMMIT")

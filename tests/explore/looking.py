@@ -11,9 +11,10 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 
 from qstore import Event, View, open_view
+from tests import mysql
 from tests.backends import BACKENDS, Backend, ManualClock, backend_of
 
-PLACES = ("opened", "host", "session", "postgres")
+PLACES = ("opened", "host", "session", "postgres", *(["mysql"] if mysql.GIVEN_URL else []))
 """A data directory, an Engine and a Session of an application, and the URL of a server."""
 
 NOW = ManualClock().now
@@ -31,7 +32,7 @@ def view_of(kind: str, backend: Backend, clock: ManualClock | None = None) -> It
         if kind == "session":
             target = Session(engine)
             closing.append(target.close)
-    elif kind == "postgres":
+    elif kind in ("postgres", "mysql"):
         target = backend.url  # type: ignore[attr-defined]  # only server back ends have it
     try:
         with open_view(target, clock=clock) as view:

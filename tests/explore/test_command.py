@@ -197,7 +197,7 @@ def test_a_server_is_used_by_its_url_and_the_password_is_never_printed(tmp_path:
         (("stats", "absent.sqlite"), "there is no store"),
         (("peek", "foreign.sqlite"), "messages"),
         (("stats", "text"), "not a SQLite database"),
-        (("stats", "mysql://me:s3cret@host/x"), "does not support mysql"),
+        (("stats", "oracle://me:s3cret@host/x"), "does not support oracle"),
         (("stats", "postgresql://me:s3cret@127.0.0.1:1/x"), "127.0.0.1"),
         (("watch", "postgresql://me:s3cret@host:port/x"), "found an invalid URL"),
         (("doctor", "store", "--prefix", "no good"), "prefix"),

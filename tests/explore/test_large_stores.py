@@ -29,7 +29,7 @@ def peak(call: Callable[[], object]) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", parameters(("opened", "postgres")))
 def test_no_call_loads_all_groups(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(statements, "PORTION", 50)
+    monkeypatch.setattr("qstore.explore.rows.databases.PORTION", 50)
     monkeypatch.setattr(statements, "IN_MEMORY", 1000)
     with backend_of(kind, tmp_path) as backend:
         transport = backend.transport()

@@ -28,6 +28,11 @@ class Column:
     kind: Kind
     sql: str = ""
 
+    @property
+    def alias(self) -> str:
+        """The name in SQL, where `key` can be a reserved word."""
+        return "<key column>" if self.name == "key" else self.name
+
 
 def transposed(columns: Sequence[Column], rows: Rows) -> list[Sequence[Any]]:
     """Return the values of each column for a data frame. Texts and payloads are decoded.

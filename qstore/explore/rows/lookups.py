@@ -11,7 +11,8 @@ from typing import NamedTuple
 from qstore.backends.database.dialects import has_one_writer
 from qstore.explore.rows import states
 from qstore.explore.rows.reading import Reader
-from qstore.queues.states import ENDED_ATTEMPTS, IS_STUCK, is_backlog
+from qstore.formats.naming import MYSQL
+from qstore.queues.states import ENDED, IS_STUCK, is_backlog
 
 _IS_STALE = "s.locked_until = -9e999"
 
@@ -47,27 +48,36 @@ _IN_FILE = OfTransport(
       ) AS s CROSS JOIN {{messages}} AS m ON m.seq = (SELECT o.seq {_FIRST_HELD})""",
     waits=f"""(SELECT CASE WHEN {_IS_STALE} THEN {states.WAITS} ELSE s.head_seq < m.seq OR s.locked_until >= :now END
       FROM {{group_schedule}} AS s WHERE s.group_id = m.group_id)""",
-    ended=ENDED_ATTEMPTS["sqlite"],
+    ended=ENDED,
     holder=f"""(SELECT (SELECT o.seq {_FIRST_HELD}) FROM {{group_schedule}} AS s
-      WHERE s.group_id = CAST(:group_id AS TEXT) AND (s.locked_until >= :now OR {_IS_STALE}))""",
+      WHERE s.group_id = <text :group_id> AND (s.locked_until >= :now OR {_IS_STALE}))""",
     free="""SELECT group_id, priority, last_claimed_at, head_seq AS head FROM {group_schedule}
       WHERE head_seq IS NOT NULL AND (locked_until IS NULL OR locked_until < :now)""",
 )
 
-# With `o.group_id = …`, the planner can expect to find the group soon in the order of seq, and read the whole table.
-_FIRST_OF_GROUP = f"""(SELECT CASE WHEN o.group_id = <group> THEN o.seq END FROM {{messages}} AS o
-      WHERE o.group_id >= <group> AND NOT {IS_STUCK} ORDER BY o.group_id, o.seq LIMIT 1)"""
 
-_ON_SERVER = OfTransport(
-    held="""SELECT head AS id, 'in flight' AS state FROM {groups} WHERE until >= :now AND holder <> '__parked__'
+def _on_server(first_of_group: str) -> OfTransport:
+    """Return the SQL for a server. `first_of_group`: the first seq of `<group>` that is not stuck."""
+    return OfTransport(
+        held="""SELECT head AS id, 'in flight' AS state FROM {groups} WHERE until >= :now AND holder <> '__parked__'
       UNION ALL SELECT head, 'delayed' FROM {groups} WHERE parked_until > 0 AND parked_until >= :now""",
-    waits=f"""({_FIRST_OF_GROUP.replace("<group>", "m.group_id")} < m.seq
+        waits=f"""({first_of_group.replace("<group>", "m.group_id")} < m.seq
       OR (SELECT until >= :now FROM {{groups}} AS g WHERE g.group_id = m.group_id))""",
-    ended=ENDED_ATTEMPTS["postgresql"],
-    holder="(SELECT head FROM {groups} WHERE group_id = CAST(:group_id AS TEXT))",
-    free=f"""SELECT group_id, priority, last_claimed_at, head FROM {{groups}} AS g
-      WHERE (until IS NULL OR until < :now) AND {_FIRST_OF_GROUP.replace("<group>", "g.group_id")} IS NOT NULL""",
-)
+        ended=ENDED,
+        holder="(SELECT head FROM {groups} WHERE group_id = <text :group_id>)",
+        free=f"""SELECT group_id, priority, last_claimed_at, head FROM {{groups}} AS g
+      WHERE (until IS NULL OR until < :now) AND {first_of_group.replace("<group>", "g.group_id")} IS NOT NULL""",
+    )
+
+
+# With `o.group_id = …`, the planner can expect to find the group soon in the order of seq, and read the whole table.
+_ON_POSTGRESQL = _on_server(f"""(SELECT CASE WHEN o.group_id = <group> THEN o.seq END FROM {{messages}} AS o
+      WHERE o.group_id >= <group> AND NOT {IS_STUCK} ORDER BY o.group_id, o.seq LIMIT 1)""")
+
+_ON_MYSQL = _on_server(f"""(SELECT o.seq FROM {{messages}} AS o
+      WHERE o.group_id = <group> AND NOT {IS_STUCK} ORDER BY o.group_id, o.seq LIMIT 1)""")
+
+_ON_SERVERS = {"postgresql": _ON_POSTGRESQL, **dict.fromkeys(MYSQL, _ON_MYSQL)}
 
 OF_FORMAT = OfTransport(
     held=f"SELECT seq AS id, {states.STORED} AS state FROM {{messages}} AS o WHERE {states.IS_HELD}",
@@ -81,7 +91,7 @@ def of_transport(reader: Reader) -> OfTransport:
     """Return the SQL that suits a transport."""
     if has_one_writer(reader.place.engine.dialect):
         return _IN_FILE if reader.has("group_schedule.tried_seq") else OF_FORMAT
-    return _ON_SERVER if reader.has("groups.parked_until") else OF_FORMAT
+    return _ON_SERVERS[reader.place.engine.name] if reader.has("groups.parked_until") else OF_FORMAT
 
 
 def held(reader: Reader) -> str:
@@ -96,9 +106,9 @@ def held(reader: Reader) -> str:
     if not _has_ready(reader):
         return f"{rows} WHERE visible_at > :now ORDER BY visible_at LIMIT :searched"
     # Another program leaves `ready` true when it sends with a delay, or receives.
-    first = "SELECT * FROM {messages} WHERE ready ORDER BY enqueued_at, id LIMIT :cap"
+    first = "SELECT * FROM {messages} WHERE <is ready> ORDER BY enqueued_at, id LIMIT :cap"
     return f"""({rows.replace("{messages}", f"({first})")} WHERE visible_at > :now)
-      UNION ALL ({rows} WHERE NOT ready AND visible_at > :now ORDER BY visible_at LIMIT :searched)"""
+      UNION ALL ({rows} WHERE <is not ready> AND visible_at > :now ORDER BY visible_at LIMIT :searched)"""
 
 
 def backlog(reader: Reader) -> str:
@@ -108,12 +118,12 @@ def backlog(reader: Reader) -> str:
     """
     if reader.place.kind.has_groups:
         free = is_backlog(":now")
-        return f"SELECT seq AS id, CAST(NULL AS BIGINT) AS since FROM {{messages}} WHERE {free} LIMIT :cap"
+        return f"SELECT seq AS id, CAST(NULL AS <bigint type>) AS since FROM {{messages}} WHERE {free} LIMIT :cap"
     rows = "SELECT id, visible_at AS since FROM {messages} WHERE visible_at <= :now"
     if not _has_ready(reader):
         return f"{rows} ORDER BY visible_at LIMIT :cap"
-    return f"""({rows} AND ready ORDER BY enqueued_at, id LIMIT :cap)
-      UNION ALL ({rows} AND NOT ready ORDER BY visible_at LIMIT :cap)"""
+    return f"""({rows} AND <is ready> ORDER BY enqueued_at, id LIMIT :cap)
+      UNION ALL ({rows} AND <is not ready> ORDER BY visible_at LIMIT :cap)"""
 
 
 def _has_ready(reader: Reader) -> bool:

@@ -145,7 +145,7 @@ KINDS = {
     "keys": _Kind(
         LOCALKV.name,
         "{kv}",
-        "key",
+        "<key column>",
         (
             Column("key", "text"),
             Column("state", "word", states.KEY),
@@ -160,7 +160,7 @@ KINDS = {
 VERSION = Column("version", "text")
 """The last column of keys, if one of the stores has the format `localkv.v2`."""
 
-NO_VERSION = replace(VERSION, sql="CAST(NULL AS TEXT)")
+NO_VERSION = replace(VERSION, sql="CAST(NULL AS <text type>)")
 """The column `version` for the keys of a `localkv.v1`, which is always NULL."""
 
 

@@ -32,7 +32,7 @@ COLUMNS = (
     Column("last_call", "text"),
 )
 
-_IN_RANGE = "FROM {kv} WHERE key >= :start AND key < :end"
+_IN_RANGE = "FROM {kv} WHERE <key column> >= :start AND <key column> < :end"
 
 
 class Overdue(NamedTuple):
@@ -90,7 +90,7 @@ def overdue(localkv: Reader, before: datetime) -> Iterator[Overdue]:
         if time < time_text(before):
             end = due_prefix(id.task) + time_text(before)
             [(number,)] = fetch(localkv, f"SELECT count(*) {_IN_RANGE}", 0, start=key, end=end)[1]
-            stored = fetch(localkv, "SELECT value FROM {kv} WHERE key = :key", 0, key=id.record_key)[1]
+            stored = fetch(localkv, "SELECT value FROM {kv} WHERE <key column> = :key", 0, key=id.record_key)[1]
             record = _record(id, stored[0][0]) if stored else None
             earliest = datetime.fromisoformat(time).replace(tzinfo=UTC)
             yield Overdue(id.task, record.queue if record else None, number, earliest)
@@ -99,7 +99,7 @@ def overdue(localkv: Reader, before: datetime) -> Iterator[Overdue]:
 def without_schedules(localkv: Reader) -> Reader:
     """Return a reader of the localkv's other keys."""
     for name, start in {"records": RECORDS, "due": DUE}.items():
-        localkv = localkv.where(f"substr(key, 1, {len(start)}) <> :{name}", **{name: start})
+        localkv = localkv.where(f"substr(<key column>, 1, {len(start)}) <> :{name}", **{name: start})
     return localkv
 
 
@@ -111,7 +111,8 @@ def definition_of(row: dict[str, Any]) -> str:
 
 
 def _rows(localkv: Reader, beginning: str, after: str | None, size: int, offset: int = 0) -> list[Any]:
-    query = f"SELECT key, value {_IN_RANGE} AND key <> :after ORDER BY key LIMIT :size OFFSET :offset"
+    query = f"SELECT <key column>, value {_IN_RANGE} AND <key column> <> :after"
+    query += " ORDER BY <key column> LIMIT :size OFFSET :offset"
     limits = {"start": after or beginning, "end": first_after(beginning), "after": after or ""}
     return list(fetch(localkv, query, 0, **limits, size=size, offset=offset)[1])
 

@@ -1,0 +1,102 @@
+"""The checks of `doctor` for a database on a MySQL or MariaDB server."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from sqlalchemy import Connection, text
+from sqlalchemy.exc import OperationalError
+
+from qstore.backends.database.errors import display_name
+from qstore.backends.mysql.server import check_tables, server_of
+from qstore.discovery import StoreLocation
+from qstore.errors import BackendUnsupported
+from qstore.explore.doctor.server import LONG, Check
+from qstore.explore.durations import format_duration
+from qstore.explore.summary import size
+
+HINTS = ("repeatable read", "small packets")
+
+SMALL_PACKET = 16 * 2**20
+"""Bytes: `doctor` reports a `max_allowed_packet` below this one, which is MariaDB's default."""
+
+_LACKS_PRIVILEGE = 1227
+
+# `trx_started` is in the time zone of the server's machine.
+_OPEN_TRANSACTIONS = text("""
+    SELECT id, age FROM (
+      SELECT p.id, timestampdiff(SECOND, t.trx_started, convert_tz(utc_timestamp(), '+00:00', 'SYSTEM')) AS age
+        FROM information_schema.innodb_trx AS t JOIN information_schema.processlist AS p ON p.id = t.trx_mysql_thread_id
+       WHERE p.db = database()) AS transactions
+     WHERE age > :long""")
+
+
+def checks() -> Iterator[tuple[str, Check]]:
+    """Yield the checks, each with the kind of its findings."""
+    yield "unsupported server", _server
+    yield "repeatable read", _isolation
+    yield "small packets", _packets
+    yield "durability", _durability
+    yield "old snapshot", _open_transactions
+
+
+def other_engines(place: StoreLocation) -> Iterator[str]:
+    """Find a table of a store that does not use InnoDB."""
+    with place.reading() as connection:
+        try:
+            check_tables(connection, place.names)
+        except BackendUnsupported as error:
+            yield _sentence(error, connection)
+
+
+def _server(connection: Connection) -> Iterator[str]:
+    try:
+        server_of(connection)
+    except BackendUnsupported as error:
+        yield _sentence(error, connection)
+
+
+def _sentence(error: BackendUnsupported, connection: Connection) -> str:
+    return str(error).removeprefix(f"{display_name(connection.engine)}: ")
+
+
+def _isolation(connection: Connection) -> Iterator[str]:
+    level = connection.get_isolation_level()
+    if level in ("REPEATABLE READ", "SERIALIZABLE"):
+        yield (
+            f"transactions are {level}, so an open write in your session can block others, and a conditional write"
+            ' can raise StoreBusy; pass isolation_level="READ COMMITTED" to create_engine, or set it on the server'
+        )
+
+
+def _packets(connection: Connection) -> Iterator[str]:
+    most = _setting(connection, "max_allowed_packet")
+    if most < SMALL_PACKET:
+        yield f"max_allowed_packet is {size(most)}, so larger values and messages are refused; set it to 64M"
+
+
+def _durability(connection: Connection) -> Iterator[str]:
+    if (flush := _setting(connection, "innodb_flush_log_at_trx_commit")) in (0, 2):
+        yield (
+            f"the setting innodb_flush_log_at_trx_commit is {flush}: if the server's machine crashes, committed"
+            " transactions can be lost"
+        )
+
+
+def _open_transactions(connection: Connection) -> Iterator[str]:
+    try:
+        rows = connection.execute(_OPEN_TRANSACTIONS, {"long": LONG}).all()
+    except OperationalError as error:
+        if error.orig is not None and error.orig.args[0] == _LACKS_PRIVILEGE:  # only PROCESS shows transactions
+            return
+        raise
+    for id, age in rows:
+        yield (
+            f"a transaction of connection {id} has been open for {format_duration(age)}, so InnoDB cannot remove"
+            " deleted rows, which slow down claims, and nobody gets the messages that it has locked; end the"
+            f" transaction, for example with KILL {id}"
+        )
+
+
+def _setting(connection: Connection, name: str) -> int:
+    return int(connection.exec_driver_sql(f"SELECT @@{name}").scalar_one())
