@@ -16,7 +16,7 @@ from functools import cached_property
 from itertools import chain, groupby
 from typing import Any
 
-from sqlalchemy import ColumnElement, CursorResult, TableClause, false, func, null, or_, select, text, true
+from sqlalchemy import ColumnElement, TableClause, false, func, null, or_, select, true
 from sqlalchemy.exc import DataError, IntegrityError, InterfaceError
 
 from qstore import migrate
@@ -26,6 +26,8 @@ from qstore.errors import InvalidInput
 from qstore.stores import ACTIVITY
 from qstore.transfer.activity_tables import ACTIVITY_TABLES, ATTEMPTS, SIGNALS, ActivityTable, Row
 from qstore.transfer.contents import Content, Line, batches
+from qstore.transfer.databases import steps_of
+from qstore.transfer.statements import run
 
 _BATCH = 200
 
@@ -86,7 +88,9 @@ class QueueActivity:
         )
         query = select(*columns).where(self._owns(stored))
         query = query.order_by(*(stored.c[each.name] for each in kind.definition.primary_key))
-        with self.store.reading() as connection, connection.execute(query.execution_options(yield_per=_BATCH)) as rows:
+        if steps_of(self.store.engine).can_stream_several:  # `activity_lines` merges the rows of several queues
+            query = query.execution_options(yield_per=_BATCH)
+        with self.store.reading() as connection, connection.execute(query) as rows:
             yield from map(dict, rows.mappings())
 
     def forget_calls(self, last_id: int) -> None:
@@ -155,7 +159,7 @@ class ActivityWriter:
 
     def __init__(self, places: Iterable[StoreLocation], contents: Mapping[str, Content]) -> None:
         places = list(places)
-        _upgrade_activity_stores(places, contents)
+        upgrade_activity_stores(places, contents)
         parts = activity_of(places)
         for name, part in parts.items():
             part.forget_calls(contents[name].last_id)
@@ -223,10 +227,10 @@ class ActivityWriter:
         for name, part in self._parts.items():
             if part.store.engine.name == "postgresql" and (last_id := self._last_ids[self._stores[name]]):
                 sequence = "pg_get_serial_sequence('{attempts}', 'id')"
-                _execute(part.store, f"SELECT setval({sequence}, greatest(nextval({sequence}) - 1, {last_id}))")
+                run(part.store, f"SELECT setval({sequence}, greatest(nextval({sequence}) - 1, {last_id}))")
 
 
-def _upgrade_activity_stores(places: Iterable[StoreLocation], contents: Mapping[str, Content]) -> None:
+def upgrade_activity_stores(places: Iterable[StoreLocation], contents: Mapping[str, Content]) -> None:
     """Create or upgrade each activity store that cannot take the rows of its queue."""
     for place in places:
         content = contents[place.name]
@@ -256,10 +260,5 @@ def _lock(part: QueueActivity) -> int:
     """Lock out other writers, as the transaction does by itself on SQLite. Returns the highest id of an attempt."""
     if part.store.engine.name == "postgresql":
         tables = ", ".join(f"{{{each.definition.name}}}" for each in part.tables)
-        _execute(part.store, f"LOCK TABLE {tables} IN EXCLUSIVE MODE")
-    return int(_execute(part.store, "SELECT coalesce(max(id), 0) FROM {attempts}").scalar_one())
-
-
-def _execute(store: StoreLocation, statement: str) -> CursorResult[Any]:
-    with store.reading() as connection:
-        return connection.execute(text(store.naming.of(store.store).render(statement)))
+        run(part.store, f"LOCK TABLE {tables} IN EXCLUSIVE MODE")
+    return int(run(part.store, "SELECT coalesce(max(id), 0) FROM {attempts}").scalar_one())

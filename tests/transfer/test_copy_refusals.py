@@ -190,7 +190,7 @@ def test_database_of_another_application_is_refused_as_source_and_target(tmp_pat
 @pytest.mark.parametrize(
     ("url", "named"),
     [
-        ("mysql://me:s3cret@host/x", "mysql"),
+        ("oracle://me:s3cret@host/x", "oracle"),
         ("postgresql+pg8000://me:s3cret@host/x", "pg8000"),
         ("sqlite://", "memory"),
         ("postgresql://me:s3cret@host:port/x", "URL"),

@@ -1,0 +1,124 @@
+"""The commands and the dashboard on MySQL."""
+
+import json
+from contextlib import closing
+
+import pytest
+from sqlalchemy import make_url
+from typer.testing import CliRunner
+
+from qstore import BackendUnsupported, dashboard, open_view
+from qstore.cli.commands import app as program
+from qstore.dashboard.pages import PAGES
+from tests import mysql
+from tests.dashboard.calling import act, contents, text_of
+from tests.dashboard.reading import browsing, crawl
+from tests.mysql_servers.looking import copied, fill_file
+
+pytestmark = mysql.needs_server
+
+REFUSAL = "tasks run only on SQLite and PostgreSQL"
+
+
+@pytest.fixture
+def place(tmp_path):
+    with copied(fill_file(tmp_path / "shop.sqlite")) as server:
+        yield server
+
+
+@pytest.fixture
+def run(place):
+    """Run a command in this process, check its exit code, and return what it has printed."""
+
+    def run(line, code=0):
+        done = CliRunner().invoke(program, line.replace("PLACE", place).split(), catch_exceptions=False)
+        assert done.exit_code == code, (line, done.output)
+        return done.output
+
+    return run
+
+
+def test_commands_that_read(run):
+    for line, expected in {
+        "stats PLACE": "orders",
+        "peek PLACE --queue orders": "held",
+        "peek PLACE --queue mails --json": "welcome",
+        "explain PLACE ada": "is ready",
+        "dead-letters PLACE --queue orders": "KeyError",
+        "kv get PLACE ada": "ada",
+        "kv scan PLACE": "user:1",
+        "history PLACE": "Timeout",
+        "workers PLACE --json": "",
+        "schedules PLACE": "There are no schedules",
+        "migrate check PLACE": "",
+        "migrate current PLACE": "localkv",
+    }.items():
+        assert expected in run(line), line
+    assert "READ COMMITTED" in run("doctor PLACE", code=1)
+
+
+def test_commands_that_change(run, place):
+    run("kv put PLACE new value")
+    run("kv delete PLACE new")
+    run("purge PLACE --expired")
+    run("send PLACE hello --queue mails")
+    received = json.loads(run("receive PLACE --queue mails --json"))
+    run(f"ack PLACE {received['receipt_handle']} --queue mails")
+    run("dead-letters PLACE 1 --queue mails --redrive")
+    run("dead-letters PLACE 2 --queue mails --delete --yes")
+    run("release PLACE 3 --queue mails")
+    run("delete PLACE 4 --queue mails")
+    run("pause PLACE --queue mails")
+    assert contents(place, "mails") == {
+        "messages": {1: "ready", 3: "ready", 6: "ready", 7: "ready", 8: "delayed", 9: "ready"},
+        "dead": [],
+        "pauses": [""],
+    }
+    run("resume PLACE --all")
+    run("purge PLACE --queue mails --yes")
+    mysql.rows(make_url(place), "DELETE FROM qstore_orders_transport_groups WHERE group_id = 'ada'")
+    assert "repair" in run("doctor PLACE", code=1)
+    run("repair PLACE")
+    run("migrate upgrade PLACE")
+    assert "is ready" in run("explain PLACE ada")
+
+
+def test_commands_about_calls_are_refused(run):
+    for line in (
+        "calls PLACE",
+        "calls PLACE mails:3",
+        "cancel PLACE mails:3",
+        "retry PLACE --queue mails --state dead --yes",
+        "signal PLACE name",
+        "schedules PLACE --pause name",
+    ):
+        with pytest.raises(BackendUnsupported, match=REFUSAL):
+            run(line)
+
+
+def test_each_link_and_each_page_leads_somewhere(place):
+    pages = crawl(place)
+    assert {"queue", "message", "dead-letters", "keys", "key", "confirm"} <= {it.partition("?")[0] for it in pages}
+    assert "calls" not in pages
+    with browsing(place) as visit:
+        for page in PAGES.keys() - {"queue", "message", "call", "task", "key", "confirm"}:
+            visit(page)
+        visit("task?name=welcome")
+        visit("call?ref=mails:3")
+
+
+def test_the_actions_of_the_dashboard(place):
+    with closing(dashboard.wsgi(place, authorize=lambda _: "write")) as app:
+        for queue, held, delayed in (("mails", 4, 3), ("orders", 3, 5)):
+            with open_view(place) as view:
+                shown = {id: view.browse.message(queue, id) or {} for id in (held, delayed)}
+            for action, id in (("delete", held), ("release", delayed)):
+                done = act(app, action, queue, id=id, state=shown[id]["state"], attempt=shown[id]["attempt"])
+                assert done.status_code == 303, text_of(done)
+            assert act(app, "redrive", queue, id=1).status_code == 303
+            assert act(app, "delete-dead", queue, up_to=2).status_code == 303
+            assert act(app, "resume", queue).status_code == 303
+            found = contents(place, queue)
+            assert (found["dead"], found["pauses"]) == ([], [])
+            assert [found["messages"].get(id) for id in (1, 2, held, delayed)] == ["ready", None, None, "ready"]
+        assert REFUSAL in text_of(act(app, "cancel", "mails", id=3))
