@@ -122,3 +122,12 @@ def test_the_actions_of_the_dashboard(place):
             assert (found["dead"], found["pauses"]) == ([], [])
             assert [found["messages"].get(id) for id in (1, 2, held, delayed)] == ["ready", None, None, "ready"]
         assert REFUSAL in text_of(act(app, "cancel", "mails", id=3))
+
+
+def test_a_dashboard_of_an_async_engine(place):
+    pytest.importorskip("aiomysql")
+    from sqlalchemy.ext.asyncio import create_async_engine
+
+    with browsing(create_async_engine(mysql.with_driver(make_url(place), "aiomysql"))) as visit:
+        for address in ("", "queue?name=orders&group=ada", "message?queue=mails&id=3", "dead-letters", "keys"):
+            visit(address)

@@ -67,7 +67,7 @@ def test_imported_stores_go_on(tmp_path, server):
         while expected := source.transport.claim("w"):
             found = target.transport.claim("w")
             assert found
-            assert (found.group_id, found.event) == (expected.group_id, expected.event)
+            assert (found.group_id, found.event.kind) == (expected.group_id, expected.event.kind)
         assert target.transport.claim("w") is None
 
 

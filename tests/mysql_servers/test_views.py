@@ -1,6 +1,7 @@
 """A view of MySQL shows what a view of SQLite shows for the same rows."""
 
 import time
+from typing import Any
 
 import pytest
 from sqlalchemy import NullPool, create_engine, make_url, text
@@ -88,10 +89,11 @@ def test_pages_and_filters(views):
 @pytest.mark.parametrize("cap", [2, limits.CAP])
 def test_explanations(views, monkeypatch, cap):
     monkeypatch.setattr(limits, "CAP", cap)  # a large store is read with other statements
-    asked: list[dict[str, object]] = []
+    asked: list[Any] = []
     asked += [{"group_id": it} for it in (*GROUPS, "dead", "ADA")] + [{"key": it} for it in (*KEYS, "bytes", "ADA")]
     asked += [{"id": id, "queue": queue} for id in (1, 3, 4, 5, 6, 8, 99) for queue in ("orders", "mails")]
     monkeypatch.setattr(calls, "_is_call", lambda *_: False)  # on SQLite, an event can be a call
+    monkeypatch.setattr("qstore.explore.explain.activity.RESTART", 10**9)  # only SQLite would miss a worker
     for each in asked:
         same(views, lambda view, each=each: str(view.explain(**each)))
 
