@@ -12,7 +12,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from qstore.backends.database.transaction import Transaction
+from qstore.backends.database.transaction import Row, Transaction
 from qstore.backends.database.watcher import Available, FirstDue
 from qstore.backends.mysql.sql import in_parts, listed
 from qstore.backends.mysql.transaction import on_mysql
@@ -276,7 +276,7 @@ def _lock_with_groups(tx: Transaction, seqs: Sequence[int]) -> dict[int, Group]:
 def _lock_leased(tx: Transaction, leases: Sequence[Lease[Any]], operation: str, *, must_exist: bool) -> list[Group]:
     """Lock the groups and the messages of leases. Returns the groups whose message exists, or raises StaleLease."""
     locked = groups.lock(tx, [lease.group_id.encode(errors="surrogateescape") for lease in leases])
-    messages = {}
+    messages: dict[int, Row] = {}
     for keys in in_parts(lease.seq for lease in leases):
         messages |= {row[0]: row[1:] for row in tx.rows(statements.LOCK_MESSAGES, keys=keys)}
     held = {}

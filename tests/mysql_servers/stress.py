@@ -22,6 +22,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import Event, StaleLease, StaleReceipt, StoreBusy
+from qstore.backends.database.errors import mysql_code
 from tests import mysql
 from tests.concurrency.processes import Child, children
 from tests.systems import KILL
@@ -95,7 +96,7 @@ def step(engine, operation, commits=1.0):
             if random.random() < commits:
                 session.commit()
         except DBAPIError as error:
-            if not (error.connection_invalidated or error.orig.args[0] in (1020, 1053, 1205, 1213, 2002, 2003, 2013)):
+            if not (error.connection_invalidated or mysql_code(error) in (1020, 1053, 1205, 1213, 2002, 2003, 2013)):
                 raise
             time.sleep(0.1)
 

@@ -11,6 +11,7 @@ import pytest
 
 from qstore.backends.sql import Statement
 from qstore.localkv import postgresql as kv
+from qstore.localkv.interface import NO_END
 from qstore.localqueue import postgresql_statements as queue
 from qstore.localqueue.postgresql_statements import ACK as QUEUE_ACK
 from qstore.transport import postgresql_claims as claims
@@ -119,7 +120,7 @@ HOT: dict[str, tuple[str, Statement, dict[str, Any]]] = {
     "delete expired": ("localkv", kv.DELETE_EXPIRED, {"key": "key 0050000"}),
     "scan a page": ("localkv", kv.SCAN, {"prefix": "key 00", "end": "key 01", "offset": 0, "limit": 20}),
     "scan a rare prefix": ("localkv", kv.SCAN, {"prefix": "key 00500", "end": "key 00501", "offset": 0, "limit": 500}),
-    "scan everything": ("localkv", kv.SCAN, {"prefix": "", "end": kv.NO_END, "offset": 0, "limit": 20}),
+    "scan everything": ("localkv", kv.SCAN, {"prefix": "", "end": NO_END, "offset": 0, "limit": 20}),
     "scan by key": ("localkv", kv.SCAN_AFTER, {"after": "key 0050000", "end": "l", "limit": 20}),
 }
 

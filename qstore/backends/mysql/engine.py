@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 SYNC_DRIVERS = {"pymysql": "pymysql", "mysqldb": "MySQLdb"}
-ASYNC_DRIVERS = {"aiomysql": "aiomysql", "asyncmy": "asyncmy"}
+ASYNC_DRIVERS = {"asyncmy": "asyncmy", "aiomysql": "aiomysql"}
 """The names of the drivers in a URL, with their packages, in the order in which qstore prefers them."""
 
 _LIMIT_WAITS = f"SET innodb_lock_wait_timeout = {LOCK_TIMEOUT:.0f}, lock_wait_timeout = {LOCK_TIMEOUT:.0f}"
