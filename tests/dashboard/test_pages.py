@@ -219,6 +219,7 @@ def test_a_wrong_address_gets_a_clear_error_and_none_of_its_text_becomes_a_resul
 
 
 def test_the_verdict_waits_for_doctor_and_hints_do_not_spoil_it(shop):
+    shop.mails.delete(shop.mails.send("gone"))  # otherwise, doctor finds an attempt of an id that was never given out
     shop.add_failures(1, "Timeout")
     assert "Checking…" in shop.overview(None).text
     page = shop.overview(examine(shop.engine))
@@ -227,6 +228,7 @@ def test_the_verdict_waits_for_doctor_and_hints_do_not_spoil_it(shop):
     shop.add_failures(2, "Timeout")
     assert "needs attention" not in shop.overview(None).text  # these messages are no longer in the queue
     shop.mails.send_many(["a", "b"])
+    shop.add_failures(3, "Timeout")
     assert "1 thing needs attention" in shop.overview(None).text
 
 
