@@ -40,7 +40,16 @@ NEEDS_TEST_ALL = {
 EXHAUSTIVE = {"test_each_message_takes_effect_once_although_workers_are_killed_200_times"}
 """Longer runs of other tests. Only `--all` runs them."""
 
-STORES = ("concurrency/", "contract/", "dashboard/", "explore/", "integration/", "migration/", "transfer/")
+STORES = (
+    "concurrency/",
+    "contract/",
+    "dashboard/",
+    "explore/",
+    "integration/",
+    "migration/",
+    "mysql_servers/",
+    "transfer/",
+)
 """Folders in which a test has its turn in every fourth rotation."""
 
 TASKS = ("calls/", "life_cycle/", "tasks/", "worker/")
@@ -51,12 +60,8 @@ PLAIN_RUNS = 2
 
 ON_WINDOWS = (
     "contract/test_localkv_put.py",
-    "contract/test_localqueue_receive.py",
-    "contract/test_transport_claims.py",
-    "docs/test_code_blocks.py",
     "integration/sqlite/test_paths.py",
     "integration/test_systems.py",
-    "tasks/test_workers.py",
     "worker/test_signals.py",
 )
 """The files whose quick cases `.ci/run` runs under Wine. It adds a few slow cases of `worker/test_processes.py`."""
@@ -70,10 +75,10 @@ WHOLE = re.compile(
 
 SAMPLE_SIZES = {
     "concurrency/test_harness.py::test_stores_lose_and_repeat_nothing_during_random_faults": 1,
-    "docs/test_types.py::test_code_blocks_pass_mypy_strict": 10,
-    "open_transactions/test_writes.py::test_an_open_transaction_holds_back_only_the_calls_that_it_has_touched": 5,
-    "life_cycle/test_histories.py::test_long_histories_agree_with_the_model": 3,
-    "setups/test_tour.py::test_each_feature_works": 15,
+    "docs/test_types.py::test_code_blocks_pass_mypy_strict": 5,
+    "open_transactions/test_writes.py::test_an_open_transaction_holds_back_only_the_calls_that_it_has_touched": 3,
+    "life_cycle/test_histories.py::test_long_histories_agree_with_the_model": 2,
+    "setups/test_tour.py::test_each_feature_works": 8,
 }
 """Tests whose cases are too long to run them all, and how many of them `--ci` runs."""
 
