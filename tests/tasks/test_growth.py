@@ -1,6 +1,7 @@
 """No table grows without a bound: what a finished call leaves behind ends with its retention."""
 
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import create_engine, func, select
@@ -72,7 +73,9 @@ def use_all_features(app):
     assert {call.state for call in app.tasks.find(app.engine)} == {"succeeded", "cancelled", "expired"}
 
 
-def test_after_all_retentions_only_the_last_worker_is_left(app):
+def test_after_all_retentions_only_the_last_worker_is_left(app, monkeypatch):
+    # On PostgreSQL, only one in five empty claims deletes the rows of empty groups.
+    monkeypatch.setattr("qstore.transport.postgresql_tidy.random", SimpleNamespace(random=lambda: 0.1))
     use_all_features(app)
     assert keys_of(app)
 

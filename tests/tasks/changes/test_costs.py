@@ -99,12 +99,12 @@ def test_a_savepoint_costs_the_same_after_many_others(shop, way):
     session.add(Note(text="begins the transaction"))
     savepoints()
     commit_writes.write_pending(session)
-    early = executed_lines(savepoints)
+    early = max(executed_lines(savepoints) for _ in range(3))
     for _ in range(16):
         savepoints()
     # A cost that grows would show in each run. A single run can include an occasional statement.
     assert 0 < min(executed_lines(savepoints) for _ in range(5)) <= early
-    assert len(shop.commit()) == 23
+    assert len(shop.commit()) == 25
 
 
 WITHOUT_ON = """
