@@ -103,7 +103,12 @@ def test_sync_call_that_is_cancelled_at_a_statement_cannot_be_committed(tmp_path
         tracing, loop = Tracing(), asyncio.get_running_loop()
         async with connected(tmp_path / "app.sqlite", tracing) as connection:
             task = asyncio.ensure_future(connection.run_sync(write))
-            tracing.on_statement = lambda sql: sql.startswith(statement) and loop.call_soon_threadsafe(task.cancel)
+
+            def cancel_once() -> None:  # SQLite reports an INSERT again for each of its triggers
+                if not task.cancelling():
+                    task.cancel()
+
+            tracing.on_statement = lambda sql: sql.startswith(statement) and loop.call_soon_threadsafe(cancel_once)
             with pytest.raises(asyncio.CancelledError):
                 await task
             with pytest.raises(PendingRollbackError):
