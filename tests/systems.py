@@ -1,5 +1,6 @@
 """What the tests do differently on Windows. `.ci/with_windows` runs them there, under Wine."""
 
+import asyncio
 import ctypes
 import os
 import signal
@@ -34,6 +35,15 @@ if sys.platform == "win32":
     KILL = signal.SIGTERM  # with this number, `os.kill` ends a process at once
     KILLED = int(KILL)
     FREEZE = None
+
+    if IS_WINE:
+        # Under Wine 8, the default event loop sometimes sleeps on after `call_soon_threadsafe`. So it polls here.
+        _select = asyncio.windows_events.IocpProactor.select
+
+        def _select_briefly(proactor, timeout=None):
+            return _select(proactor, 0.02 if timeout is None else min(timeout, 0.02))
+
+        asyncio.windows_events.IocpProactor.select = _select_briefly
 
     def ask_to_stop(process: subprocess.Popen) -> None:
         """Send Ctrl-Break."""
