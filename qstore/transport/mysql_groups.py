@@ -61,9 +61,8 @@ def lock_for_publishing(tx: Transaction, priorities: Sequence[tuple[bytes, int]]
             new[group_id] = priority
             continue
         row = tx.row(statements.PRIORITY, group_id=group_id)
-        if row is None:
-            if tx.is_own:  # another program has deleted the row. In a caller's snapshot, the group can just be newer
-                new[group_id] = priority
+        if row is None:  # another program has deleted the row, or it is newer than the snapshot, and `add` keeps it
+            new[group_id] = priority
             continue
         stored_priority, has_message = row
         if not has_message and stored_priority != priority:
