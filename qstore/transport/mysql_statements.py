@@ -20,10 +20,10 @@ _LETTERS = by_id("dead_letters", "d", "seq")
 
 _IN_TURN = "{groups} AS g FORCE INDEX ({idx_groups_turn})"
 _IS_FREE = f"(until IS NULL OR until < {NOW})"
-_FIRST = (
-    "(SELECT seq FROM {messages} FORCE INDEX ({idx_messages_next}) WHERE group_id = g.group_id ORDER BY seq LIMIT 1)"
-)
-_HAS_MESSAGE = f"{_FIRST} IS NOT NULL"
+_OF_GROUP = "SELECT seq FROM {messages} FORCE INDEX ({idx_messages_next}) WHERE group_id = g.group_id"
+# With `ORDER BY seq` alone, MySQL would sort all messages of the group.
+_FIRST = f"({_OF_GROUP} ORDER BY group_id, seq LIMIT 1)"
+_HAS_MESSAGE = f"({_OF_GROUP} LIMIT 1) IS NOT NULL"
 
 
 def _claimable(min_priority: str) -> str:
@@ -140,7 +140,7 @@ TRY_STAMPS = Statement(f"SELECT i.group_id, stamp FROM {_GROUP_IDS} {for_update(
 
 STAMPS_OF_EMPTY = Statement(f"""
     SELECT g.group_id, (SELECT stamp FROM {{group_ids}} WHERE group_id = g.group_id) FROM {_GROUPS}
-     WHERE {_FIRST} IS NULL
+     WHERE NOT ({_HAS_MESSAGE})
 """)
 
 DELETE_GROUPS = Statement(f"DELETE g FROM {_GROUPS}")
