@@ -176,7 +176,7 @@ def test_printed_sql_of_mounted_stores_creates_the_same_schema_as_upgrade(tmp_pa
         (["-x", "url=", "upgrade", "heads"], "data_dir"),
         (["-x", "url=sqlite://", "upgrade", "heads"], "memory"),
         (["-x", "url=sqlite:///:memory:", "upgrade", "heads"], "memory"),
-        (["-x", "url=mysql://host/x", "upgrade", "heads"], "mysql"),
+        (["-x", "url=oracle://host/x", "upgrade", "heads"], "oracle"),
         (["-x", "url=sqlite:///x.db", "-x", "prefix=no-good", "upgrade", "heads"], "prefix"),
         (["-x", "data_dir=data", "upgrade", "nothing@head"], "nothing"),
     ],

@@ -29,7 +29,7 @@ from tests.backends import MOUNTED
         "postgresql+psycopg://u:SECRET@localhost/nowhere?bogus=1",
         "postgresql://u:SECRET@localhost:x/nowhere",
         "postgresql://u:pa@ss:SECRET@localhost/nowhere",
-        "mysql://u:SECRET@localhost/nowhere",
+        "oracle://u:SECRET@localhost/nowhere",
     ],
 )
 def test_no_error_contains_the_password(target: str) -> None:

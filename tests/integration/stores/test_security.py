@@ -162,7 +162,7 @@ SECRET = "hunter2-secret"
         f"postgresql+psycopg://u:{SECRET}@127.0.0.1:1/db?connect_timeout=2",
         f"postgresql://u@127.0.0.1:1/db?password={SECRET}",
         f"postgresql://u@127.0.0.1:1/db?sslpassword={SECRET}",
-        f"mysql://u:{SECRET}@127.0.0.1/db",
+        f"oracle://u:{SECRET}@127.0.0.1/db",
         f"postgresql://u:{SECRET}@127.0.0.1:port/db",
         f"postgresql://u:p@{SECRET}@127.0.0.1/db",
         f"sqlite://u:{SECRET}@h/db",
