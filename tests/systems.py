@@ -1,4 +1,4 @@
-"""What the tests do differently on Windows. `.ci/with_windows` runs them there, under Wine."""
+"""Helpers and marks for the tests on Windows. `.ci/with_windows` runs the tests under Wine."""
 
 import asyncio
 import ctypes

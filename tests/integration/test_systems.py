@@ -1,4 +1,4 @@
-"""What differs between operating systems: code pages, paths, event loops, clocks and file locks."""
+"""The differences between operating systems: code pages, paths, event loops, clocks and file locks."""
 
 import asyncio
 import json

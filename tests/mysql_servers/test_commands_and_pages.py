@@ -125,7 +125,7 @@ def test_the_actions_of_the_dashboard(place):
 
 
 def test_a_dashboard_of_an_async_engine(place):
-    pytest.importorskip("aiomysql")
+    pytest.importorskip("aiomysql", reason="the extra test-all contains it")
     from sqlalchemy.ext.asyncio import create_async_engine
 
     with browsing(create_async_engine(mysql.with_driver(make_url(place), "aiomysql"))) as visit:

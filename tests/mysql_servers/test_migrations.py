@@ -202,7 +202,7 @@ def test_a_connection_without_a_transaction_keeps_its_settings(engine: Engine, l
 
 @pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
 def test_async_migrations(url: URL, driver: str) -> None:
-    pytest.importorskip(driver)
+    pytest.importorskip(driver, reason="the extra test-all contains it")
 
     async def main() -> None:
         engine = create_async_engine(mysql.with_driver(url, driver), poolclass=NullPool)

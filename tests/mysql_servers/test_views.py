@@ -33,7 +33,7 @@ def views(request, urls):
     now = int(time.time()) + 10.0
     target = urls[1]
     if request.param == "session":
-        pytest.importorskip("MySQLdb")
+        pytest.importorskip("MySQLdb", reason="no extra contains mysqlclient, which needs a compiler")
         engine = create_engine(mysql.with_driver(make_url(target), "mysqldb"), poolclass=NullPool)
         target = Session(engine)
         target.execute(text("SET time_zone = '+09:00'"))
@@ -109,8 +109,8 @@ def test_the_history_of_a_copy(views):
 
 
 def test_frames_and_charts(views):
-    pytest.importorskip("pandas")
-    figure = pytest.importorskip("matplotlib.figure").Figure()
+    pytest.importorskip("pandas", reason="the extra test-all contains it")
+    figure = pytest.importorskip("matplotlib.figure", reason="the extra test-all contains it").Figure()
     for name in ("messages", "groups", "queue", "keys", "dead_messages", "dead_queue", "attempts", "totals"):
         expected, found = (getattr(view, name)(library="pandas") for view in views)
         assert (found.shape, list(found.dtypes)) == (expected.shape, list(expected.dtypes))
@@ -119,7 +119,7 @@ def test_frames_and_charts(views):
 
 
 def test_sql_views(urls):
-    pd = pytest.importorskip("pandas")
+    pd = pytest.importorskip("pandas", reason="the extra test-all contains it")
     with open_view(urls[0]) as file, open_view(urls[1]) as server:
         for name in (*KINDS, "attempts", "totals", "workers", "pauses"):
             expected, found = (pd.read_sql(f"SELECT * FROM qstore_{name}_view", it.engine) for it in (file, server))

@@ -86,7 +86,7 @@ def test_tasks_and_workers_refuse_each_bind(engine: Engine) -> None:
 
 
 def test_async_tasks_and_workers_refuse_each_bind(engine: Engine) -> None:
-    pytest.importorskip("aiomysql")
+    pytest.importorskip("aiomysql", reason="the extra test-all contains it")
 
     drain: Any = tasks.drain
 

@@ -158,7 +158,7 @@ def _writing(connection: Connection) -> Iterator[None]:
 
 
 def _end(connection: Connection, statement: str) -> None:
-    """Commit or roll back. With AUTOCOMMIT, SQLAlchemy can be told to skip the driver's methods."""
+    """Commit or roll back. With AUTOCOMMIT, this runs SQL, because SQLAlchemy can skip the rollback."""
     if uses_autocommit(connection):
         connection.exec_driver_sql(statement)
     elif statement == "COMMIT":

@@ -93,7 +93,7 @@ def _open_transactions(connection: Connection) -> Iterator[str]:
     for id, age in rows:
         yield (
             f"a transaction of connection {id} has been open for {format_duration(age)}, so InnoDB cannot remove"
-            " deleted rows, which slow down claims, and nobody gets the messages that it has locked; end the"
+            " deleted rows, which slow down claims, and claims skip the messages that it has locked; end the"
             f" transaction, for example with KILL {id}"
         )
 
