@@ -54,19 +54,20 @@ def lock_for_publishing(tx: Transaction, priorities: Sequence[tuple[bytes, int]]
 
     `priorities` has the group and the priority of each message. A group without messages takes the first priority.
     """
-    new = {}
-    for group_id, priority in sorted(dict(reversed(priorities)).items()):
-        changed = tx.change(statements.STAMP, group_id=group_id, stamp=randbits(63))
-        if changed == 1:
-            new[group_id] = priority
-            continue
-        row = tx.row(statements.PRIORITY, group_id=group_id)
-        if row is None:  # another program has deleted the row, or it is newer than the snapshot, and `add` keeps it
-            new[group_id] = priority
-            continue
-        stored_priority, has_message = row
-        if not has_message and stored_priority != priority:
-            tx.change(statements.SET_PRIORITY, group_id=group_id, priority=priority)
+    new = dict(sorted(dict(reversed(priorities)).items()))
+    parts = list(in_parts(new))
+    stamp = randbits(63)
+    changed = 0
+    for keys in parts:
+        changed += tx.change(statements.STAMP, keys=keys, stamp=stamp, first_stamp=randbits(63))
+    if changed == len(new):
+        return new
+    # A group that this does not find has no row, or one that is newer than the snapshot, which `add` keeps.
+    for keys in parts:
+        for group_id, stored_priority, has_message in tx.rows(statements.PRIORITIES, keys=keys, stamp=stamp):
+            priority = new.pop(group_id)
+            if not has_message and stored_priority != priority:
+                tx.change(statements.SET_PRIORITY, group_id=group_id, priority=priority)
     return new
 
 

@@ -5,7 +5,7 @@ Each `Statement` is a SQLAlchemy `text()` clause, which `Statement.clause` in `b
 
 from __future__ import annotations
 
-from qstore.backends.mysql.sql import by_bytes, by_id, for_update
+from qstore.backends.mysql.sql import LIST_OF_BYTES, LISTED_BYTES, by_bytes, by_id, for_update
 from qstore.backends.sql import MYSQL_NOW as NOW
 from qstore.backends.sql import BatchStatement, Statement
 from qstore.queues import states
@@ -32,10 +32,17 @@ def _claimable(min_priority: str) -> str:
 
 # Publishing
 
-STAMP = Statement("INSERT INTO {group_ids} VALUES (:group_id, :stamp) ON DUPLICATE KEY UPDATE stamp = :stamp")
-"""Changes 1 row if the group is new, and otherwise 2."""
+STAMP = Statement(f"""
+    INSERT INTO {{group_ids}} (group_id, stamp) SELECT {LISTED_BYTES}, :first_stamp FROM {LIST_OF_BYTES}
+        ON DUPLICATE KEY UPDATE stamp = :stamp
+""")
+"""Changes 1 row for each new group, and 2 for each other one."""
 
-PRIORITY = Statement(f"SELECT priority, {_HAS_MESSAGE} FROM {{groups}} AS g WHERE group_id = :group_id")
+PRIORITIES = Statement(f"""
+    SELECT g.group_id, priority, {_HAS_MESSAGE} FROM {_GROUPS}
+     WHERE (SELECT stamp FROM {{group_ids}} WHERE group_id = g.group_id) = :stamp
+""")
+"""The groups that `STAMP` has found. A snapshot can still show the row of a group that it has had to create again."""
 
 SET_PRIORITY = Statement("UPDATE {groups} SET priority = :priority WHERE group_id = :group_id")
 

@@ -125,6 +125,25 @@ def test_old_snapshot_does_not_delete_a_group_that_has_a_newer_message(engine, s
     assert transport.claim("worker").seq == seq
 
 
+def test_publish_creates_a_group_again_that_only_its_snapshot_still_shows(engine, session, monkeypatch):
+    if refuses_newer_rows(engine):
+        pytest.skip("the server refuses to write a row that was deleted after the snapshot")
+    monkeypatch.setattr(mysql_groups, "TIDY_CHANCE", 0)
+    transport = stores.transport(engine)
+    transport.publish("deleted", EVENT)
+    transport.ack(transport.claim("worker"))
+    transport.publish("kept", EVENT)
+    kept = transport.claim("worker")
+    take_snapshot(session)
+    monkeypatch.setattr(mysql_groups, "TIDY_CHANCE", 1)
+    assert transport.claim("worker") is None
+    assert mysql.rows(engine.url, "SELECT group_id FROM qstore_transport_groups") == [(b"kept",)]
+    stores.transport(session).publish_many([("kept", EVENT), ("deleted", EVENT), ("new", EVENT)])
+    session.commit()
+    transport.ack(kept)
+    assert {lease.group_id for lease in transport.claim_many("worker", 5)} == {"kept", "deleted", "new"}
+
+
 def dead_letter(queue, taken):
     queue.dead_letter(taken)
     return queue

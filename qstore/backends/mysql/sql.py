@@ -8,28 +8,35 @@ from collections.abc import Iterable, Iterator, Sequence
 MOST_KEYS = 1000
 """The most keys that `in_parts` puts into one statement."""
 
+LIST_OF_BYTES = "JSON_TABLE(:keys, '$[*]' COLUMNS (k VARCHAR(2048) PATH '$')) AS listed"
+"""A table with one row for each value of `listed(values)`."""
+
+LISTED_BYTES = "unhex(listed.k)"
+"""The value in such a row."""
+
+_LIST_OF_IDS = "JSON_TABLE(:keys, '$[*]' COLUMNS (k BIGINT PATH '$')) AS listed"
+
 
 def by_id(table: str, alias: str, column: str) -> str:
     """Return a FROM clause that looks up the rows of `listed(ids)` by their primary key, in the order of the list.
 
     For `IN`, the planner scans a small table, also with FORCE INDEX. That would lock or wait for all its rows.
     """
-    return _look_up(table, alias, column, "BIGINT", "listed.k")
+    return _look_up(table, alias, column, _LIST_OF_IDS, "listed.k")
 
 
 def by_bytes(table: str, alias: str, column: str) -> str:
     """As `by_id`, for a primary key of bytes."""
-    return _look_up(table, alias, column, "VARCHAR(2048)", "unhex(listed.k)")
+    return _look_up(table, alias, column, LIST_OF_BYTES, LISTED_BYTES)
 
 
 def by_text(table: str, alias: str, column: str) -> str:
     """As `by_id`, for a primary key of text. Pass its UTF-8 to `listed`."""
-    return _look_up(table, alias, column, "VARCHAR(2048)", "CONVERT(unhex(listed.k) USING utf8mb4)")
+    return _look_up(table, alias, column, LIST_OF_BYTES, f"CONVERT({LISTED_BYTES} USING utf8mb4)")
 
 
-def _look_up(table: str, alias: str, column: str, listed_type: str, value: str) -> str:
-    return f"""JSON_TABLE(:keys, '$[*]' COLUMNS (k {listed_type} PATH '$')) AS listed
-      STRAIGHT_JOIN {{{table}}} AS {alias} FORCE INDEX (PRIMARY) ON {alias}.{column} = {value}"""
+def _look_up(table: str, alias: str, column: str, keys: str, value: str) -> str:
+    return f"{keys} STRAIGHT_JOIN {{{table}}} AS {alias} FORCE INDEX (PRIMARY) ON {alias}.{column} = {value}"
 
 
 def for_update(alias: str) -> str:
