@@ -37,7 +37,7 @@ def _add_columns(table: str, *columns: str) -> list[str]:
 _LEASED_OR_FIRST = "(SELECT seq FROM {messages} WHERE group_id = g.group_id ORDER BY lock_expiry DESC, seq LIMIT 1)"
 
 # A publisher locks the row of its group in `group_ids` until it commits, in place of PostgreSQL's advisory lock.
-# It gives the row a new `stamp`, by which a transaction with an older snapshot sees that there is a newer message.
+# It gives the row a new `stamp`, by which it tells the rows that it has found from those that it has created.
 TRANSPORT = Schema(
     tables=(
         f"""\

@@ -95,11 +95,10 @@ def tidy(tx: Transaction) -> None:
             candidates.append(group_id)
     if not candidates:
         return
-    stamps = {group_id: stamp for group_id, stamp in tx.rows(statements.TRY_STAMPS, keys=listed(candidates))}  # noqa: C416  mypy refuses rows in `dict`
-    locked = lock(tx, stamps, statements.TRY_GROUPS)
-    # A plain read can be that of an old snapshot. If it shows the latest stamp, it also shows the latest message.
-    rows = tx.rows(statements.STAMPS_OF_EMPTY, keys=listed(locked))
-    empty = [group_id for group_id, stamp in rows if stamp == stamps[group_id]]
+    without_publisher = [group_id for (group_id,) in tx.rows(statements.TRY_GROUP_IDS, keys=listed(candidates))]
+    locked = lock(tx, without_publisher, statements.TRY_GROUPS)
+    refilled = {group_id for (group_id,) in tx.rows(statements.LOCK_MESSAGES_OF_GROUPS, keys=listed(locked))}
+    empty = [group_id for group_id in locked if group_id not in refilled]
     if empty:
         tx.change(statements.DELETE_GROUPS, keys=listed(empty))
         tx.change(statements.DELETE_GROUP_IDS, keys=listed(empty))

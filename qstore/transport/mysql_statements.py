@@ -143,12 +143,14 @@ OLDEST_TURNS = Statement(f"""
      WHERE parked_until = 0 AND {_IS_FREE} ORDER BY last_claimed_at, head LIMIT :limit
 """)
 
-TRY_STAMPS = Statement(f"SELECT i.group_id, stamp FROM {_GROUP_IDS} {for_update('i')} SKIP LOCKED")
+TRY_GROUP_IDS = Statement(f"SELECT i.group_id FROM {_GROUP_IDS} {for_update('i')} SKIP LOCKED")
 
-STAMPS_OF_EMPTY = Statement(f"""
-    SELECT g.group_id, (SELECT stamp FROM {{group_ids}} WHERE group_id = g.group_id) FROM {_GROUPS}
-     WHERE NOT ({_HAS_MESSAGE})
+LOCK_MESSAGES_OF_GROUPS = Statement(f"""
+    SELECT m.group_id FROM {LIST_OF_BYTES}
+      STRAIGHT_JOIN {{messages}} AS m FORCE INDEX ({{idx_messages_next}}) ON m.group_id = {LISTED_BYTES}
+       {for_update("m")}
 """)
+"""Unlike a plain read, this finds messages that are newer than a snapshot. It locks gaps, so a commit must follow."""
 
 DELETE_GROUPS = Statement(f"DELETE g FROM {_GROUPS}")
 

@@ -125,9 +125,25 @@ def test_old_snapshot_does_not_delete_a_group_that_has_a_newer_message(engine, s
     assert transport.claim("worker").seq == seq
 
 
+def test_old_snapshot_does_not_delete_such_a_group_after_it_has_published_to_it(engine, session, monkeypatch):
+    if refuses_newer_rows(engine):
+        pytest.skip("innodb_snapshot_isolation refuses such writes")
+    monkeypatch.setattr(mysql_groups, "TIDY_CHANCE", 0)
+    transport = stores.transport(engine)
+    transport.publish("group", EVENT)
+    transport.ack(transport.claim("worker"))
+    take_snapshot(session)
+    seq = transport.publish("group", EVENT)
+    monkeypatch.setattr(mysql_groups, "TIDY_CHANCE", 1)
+    in_session = stores.transport(session)
+    assert in_session.delete(in_session.publish("group", EVENT))
+    session.commit()
+    assert transport.claim("worker").seq == seq
+
+
 def test_publish_creates_a_group_again_that_only_its_snapshot_still_shows(engine, session, monkeypatch):
     if refuses_newer_rows(engine):
-        pytest.skip("the server refuses to write a row that was deleted after the snapshot")
+        pytest.skip("innodb_snapshot_isolation refuses such writes")
     monkeypatch.setattr(mysql_groups, "TIDY_CHANCE", 0)
     transport = stores.transport(engine)
     transport.publish("deleted", EVENT)
