@@ -31,7 +31,10 @@ HEARTBEAT_INTERVAL = 1
 
 
 class Report(StrEnum):
-    """The first word of a line that a worker process sends to its supervisor. A value can follow."""
+    """The first word of a line that a worker process sends to its supervisor. A value can follow.
+
+    The words must stay: after an upgrade, a running supervisor starts children of another release.
+    """
 
     LOADED = auto()
     """The child has loaded the application. The value is the `grace` of its worker."""
@@ -39,7 +42,7 @@ class Report(StrEnum):
     """The child's worker has entered its lifespans."""
     CANNOT_START = auto()
     """The child's worker cannot run, although the application has been loaded."""
-    HEARTBEAT = auto()
+    HEARTBEAT = "patience"
     """The child is alive. The value is the seconds without a further report after which the parent kills the child."""
     RETIRING = auto()
     """The child claims no more messages. The value is the `Reason`."""

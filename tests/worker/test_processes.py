@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from qstore import LocalQueueRepository
+from qstore.cli.child import Report
 from tests.systems import IS_WINDOWS, KILL, KILLED, NEW_GROUP, ask_to_stop, only_unix, runs
 
 pytestmark = pytest.mark.slow
@@ -285,6 +286,10 @@ def test_handler_that_blocks_the_event_loop_ends_after_its_timeout(command: Comm
     command.until(lambda: len(command.pids("imports")) == 2)
     command.until(lambda: not runs(command.pids("converters")[0]))
     assert "is blocked beyond the timeout" in command.log
+
+
+def test_children_report_in_the_words_that_a_supervisor_of_an_earlier_release_knows() -> None:
+    assert set(Report) >= {"loaded", "started", "cannot_start", "patience", "retiring"}
 
 
 def test_programs_end_if_parent_and_child_are_killed(command: Command) -> None:
