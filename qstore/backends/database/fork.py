@@ -33,7 +33,8 @@ class Sockets:
     locks would remain until its children have ended, too.
     """
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, pool: Pool, descriptor_of: Callable[[Any], int]) -> None:
+        self._descriptor_of = descriptor_of
         self._connections: WeakSet[Any] = WeakSet()
         event.listen(pool, "connect", self._connected)
 
@@ -43,7 +44,7 @@ class Sockets:
         Each file descriptor then refers to /dev/null, so that the driver finds a dead connection.
         """
         with suppress(OSError), open(os.devnull) as devnull:  # if no file descriptor is left, the sockets stay open
-            for number in map(socket_fd, self._connections):
+            for number in map(self._descriptor_of, self._connections):
                 if number >= 0 and S_ISSOCK(os.fstat(number).st_mode):
                     os.dup2(devnull.fileno(), number, inheritable=False)
 

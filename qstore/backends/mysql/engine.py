@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
@@ -10,7 +11,7 @@ from sqlalchemy.exc import DBAPIError
 
 from qstore.backends.database.errors import display_name, in_one_line, is_disconnect
 from qstore.backends.database.event_loop import renew_in_other_loops, use_running_loop
-from qstore.backends.database.fork import renew_pool_after_fork
+from qstore.backends.database.fork import Sockets, renew_pool_after_fork
 from qstore.backends.sql import LOCK_TIMEOUT
 from qstore.errors import BackendUnsupported, StoreBusy
 
@@ -102,4 +103,22 @@ def _prepare(engine: Engine, *, read_only: bool) -> None:
             cursor.execute("SET SESSION TRANSACTION READ ONLY")
         cursor.close()
 
-    renew_pool_after_fork(engine)
+    sockets = Sockets(engine.pool, _SOCKET_OF_DRIVER[engine.driver])
+    renew_pool_after_fork(engine, forget=sockets.close_in_child)
+
+
+def _descriptor(socket: Any) -> int:
+    return -1 if socket is None else int(socket.fileno())
+
+
+def _descriptor_of_transport(transport: Any) -> int:
+    return -1 if transport is None else _descriptor(transport.get_extra_info("socket"))
+
+
+_SOCKET_OF_DRIVER: dict[str, Callable[[Any], int]] = {
+    "mysqldb": lambda connection: connection.fileno() if connection.open else -1,
+    "pymysql": lambda connection: _descriptor(getattr(connection, "_sock", None)),
+    "asyncmy": lambda connection: _descriptor_of_transport(getattr(connection, "_transport", None)),
+    "aiomysql": lambda connection: _descriptor_of_transport(getattr(connection, "_writer", None)),
+}
+"""How to get the file descriptor of a connection, or -1 if it is closed. Only mysqlclient has a public way."""
