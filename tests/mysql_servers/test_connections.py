@@ -1,0 +1,101 @@
+"""How the stores connect to MySQL and MariaDB: logins, URLs and forks."""
+
+import asyncio
+import os
+import subprocess
+import sys
+
+import pytest
+from sqlalchemy import MetaData, create_engine
+
+import qstore
+from qstore import AsyncLocalKvRepository, BackendUnsupported, LocalKvRepository
+from tests import mysql
+from tests.systems import only_unix
+
+pytestmark = mysql.needs_server
+
+
+@pytest.fixture
+def url():
+    with mysql.temporary(mysql.database()) as url:
+        yield url
+
+
+@pytest.fixture
+def url_with_password(url):
+    """The URL of a new user. MySQL has not cached its password, so the login takes the long way."""
+    user = url.database
+    mysql.rows(url, f"CREATE USER {user} IDENTIFIED BY 'secret'")
+    mysql.rows(url, f"GRANT ALL ON {url.database}.* TO {user}")
+    yield url.set(username=user, password="secret")
+    mysql.rows(url, f"DROP USER {user}")
+
+
+def test_a_login_with_a_password(url_with_password):
+    with LocalKvRepository.open(url_with_password) as kv:
+        assert kv.increment("count") == 1
+
+
+def test_an_async_login_with_a_password(url_with_password):
+    pytest.importorskip("asyncmy")
+    url = url_with_password.set(query={"allow_public_key_retrieval": "true"})
+
+    async def increment():
+        async with await AsyncLocalKvRepository.open(url) as kv:
+            return await kv.increment("count")
+
+    assert asyncio.run(increment()) == 1
+
+
+def test_a_url_without_a_database_is_refused(url):
+    stores = qstore.mount(MetaData(), schema=url.database)
+    engine = create_engine(mysql.server())
+    with pytest.raises(BackendUnsupported, match="name of a database"):
+        stores.localqueue(engine).send("one")
+    with pytest.raises(BackendUnsupported, match="name of a database"):
+        qstore.migrate.upgrade(engine, naming=qstore.Naming("qstore_", schema=url.database))
+    engine.dispose()
+
+
+KILLED_PARENT = """
+import asyncio, os, signal, sys
+from sqlalchemy import Engine, event
+from qstore import AsyncLocalKvRepository, LocalKvRepository
+
+def fork_and_die_at_the_next_commit():
+    if os.fork() == 0:
+        sys.stdin.read()
+        os._exit(0)
+    event.listen(Engine, "commit", lambda _: os.kill(os.getpid(), signal.SIGKILL))
+
+async def increment_async():
+    kv = await AsyncLocalKvRepository.open(sys.argv[1])
+    await kv.increment("count")
+    fork_and_die_at_the_next_commit()
+    await kv.increment("count")
+
+if sys.argv[2] in ("asyncmy", "aiomysql"):
+    asyncio.run(increment_async())
+else:
+    kv = LocalKvRepository.open(sys.argv[1])
+    kv.increment("count")
+    fork_and_die_at_the_next_commit()
+    kv.increment("count")
+"""
+
+
+@only_unix("it forks")
+@pytest.mark.parametrize("driver", ["pymysql", "mysqldb", "asyncmy", "aiomysql"])
+def test_a_forked_child_does_not_keep_the_locks_of_its_killed_parent(url, driver):
+    pytest.importorskip({"mysqldb": "MySQLdb"}.get(driver, driver))
+    target = mysql.with_driver(url, driver).render_as_string(hide_password=False)
+    child_waits, ends_child = os.pipe()
+    try:
+        parent = subprocess.run([sys.executable, "-c", KILLED_PARENT, target, driver], stdin=child_waits, check=False)
+        assert parent.returncode < 0
+        with LocalKvRepository.open(url) as kv:
+            assert kv.increment("count") == 2
+    finally:
+        os.close(child_waits)
+        os.close(ends_child)
