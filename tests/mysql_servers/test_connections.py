@@ -55,6 +55,8 @@ def test_a_url_without_a_database_is_refused(url):
         stores.localqueue(engine).send("one")
     with pytest.raises(BackendUnsupported, match="name of a database"):
         qstore.migrate.upgrade(engine, naming=qstore.Naming("qstore_", schema=url.database))
+    with pytest.raises(BackendUnsupported, match="name of a database"):
+        qstore.open_view(mysql.server())
     engine.dispose()
 
 

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import URL, Connection, Engine, create_engine, event
 from sqlalchemy.exc import DBAPIError
 
-from qstore.backends.database.errors import display_name, in_one_line, is_disconnect
+from qstore.backends.database.errors import display_name, in_one_line, is_disconnect, without_passwords
 from qstore.backends.database.event_loop import renew_in_other_loops, use_running_loop
 from qstore.backends.database.fork import Sockets, renew_pool_after_fork
+from qstore.backends.mysql.server import check_database
 from qstore.backends.sql import LOCK_TIMEOUT
 from qstore.errors import BackendUnsupported, StoreBusy
 
@@ -32,6 +33,7 @@ def create(url: URL, *, read_only: bool, for_store: bool = False) -> Engine:
 
     `for_store`: only qstore uses the engine. Its sessions are then READ COMMITTED, which saves statements.
     """
+    check_database(url.database, without_passwords(url))
     engine = create_engine(_with_driver(url, SYNC_DRIVERS), **_arguments(for_store=for_store))
     _prepare(engine, read_only=read_only)
     return engine
@@ -41,6 +43,7 @@ def create_async(url: URL, *, read_only: bool, for_store: bool = False) -> Async
     """As `create`, with an async driver."""
     from sqlalchemy.ext.asyncio import create_async_engine  # noqa: PLC0415  needs the extra
 
+    check_database(url.database, without_passwords(url))
     engine = create_async_engine(_with_driver(url, ASYNC_DRIVERS), **_arguments(for_store=for_store))
     _prepare(engine.sync_engine, read_only=read_only)
     renew_in_other_loops(engine.sync_engine)

@@ -84,12 +84,17 @@ def check_version(version: str, target: str) -> tuple[int, ...]:
     return numbers
 
 
+def check_database(name: str | None, target: str) -> None:
+    """Raise BackendUnsupported without a default database. JSON_TABLE needs one, also if each table names its own."""
+    if not name:
+        raise BackendUnsupported(f"{target}: expected the name of a database in the URL, found none")
+
+
 def _inspect(connection: Connection) -> Server:
     target = display_name(connection.engine)
     version = connection.exec_driver_sql("SELECT version()").scalar_one()
     numbers = check_version(version, target)
-    if connection.dialect.default_schema_name is None:  # JSON_TABLE needs one, also if each table names its own
-        raise BackendUnsupported(f"{target}: expected the name of a database in the URL, found none")
+    check_database(connection.dialect.default_schema_name, target)
     settings = {name: value for name, value in connection.exec_driver_sql(_SETTINGS).all()}  # noqa: C416  mypy refuses rows in `dict`
     for name in ("character_set_client", "character_set_results"):
         if settings[name] not in ("utf8mb4", ""):  # without a character set, results are returned as stored
