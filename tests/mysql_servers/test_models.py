@@ -1,4 +1,4 @@
-"""The conversions of a payload's values give NULL, and no error, on MySQL."""
+"""Queries of the models on MySQL: the conversions of a payload's values, and comparisons of texts."""
 
 from decimal import Decimal
 
@@ -33,3 +33,21 @@ def test_conversions_and_exact_texts():
         assert connection.execute(select(*columns).order_by(message.id)).all() == [row for _, row in CONVERTED]
         ids = queue.send_many([{"v": text} for text in ("ada", "Ada", "ada ")])
         assert connection.scalars(select(message.id).where(value == "ada")).all() == [ids[0]]
+
+
+def test_patterns_match_the_characters_of_a_group_id():
+    stores = qstore.mount(MetaData())
+    group = stores.TransportMessage.group_id
+    conditions = [
+        group.like("Zo_"),
+        group.not_like("b%"),
+        group.ilike("zOË"),
+        ~group.icontains("BO"),
+        group.regexp_match("^Z..$"),
+        group.startswith("Zoë"),
+    ]
+    with mysql.temporary(mysql.database()) as url, create_engine(url, poolclass=NullPool).begin() as connection:
+        stores.transport(connection).publish_many((name, qstore.Event(kind="placed")) for name in ("Zoë", "bob"))
+        for condition in conditions:
+            assert connection.scalars(select(group).where(condition)).all() == ["Zoë"], condition
+        assert connection.scalars(select(group).where(group.like("zo_"))).all() == []
