@@ -42,7 +42,7 @@ def run(program: typer.Typer | None = None) -> None:
     if sys.platform == "win32" and not os.environ.get("PYTHONIOENCODING"):
         _write_utf8()
     try:
-        program()
+        program(windows_expand_args=False)  # otherwise, click changes `$$`, `%NAME%` and `*` in payloads and passwords
     except (QstoreError, OSError, UnicodeEncodeError, MemoryError, *ERRORS) as error:
         command = sys.argv[1:3] if sys.argv[1] in GROUPS else sys.argv[1:2]
         _flush_or_drop_output()
