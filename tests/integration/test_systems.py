@@ -1,10 +1,13 @@
 """The differences between operating systems: code pages, paths, event loops, clocks and file locks."""
 
+import _thread
 import asyncio
 import json
 import os
+import signal
 import subprocess
 import sys
+import threading
 import time
 from contextlib import closing
 from sqlite3 import connect
@@ -15,13 +18,14 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 import qstore
 from qstore import AsyncLocalQueueRepository, BackendUnsupported, Event, LocalKvRepository, LocalQueueRepository
+from qstore.backends.database import database
 from qstore.backends.sqlite import byte_locks
 from qstore.backends.sqlite.write_lock import WriteLock
 from qstore.common import shell
 from tests.command import lines
 from tests.concurrency.processes import children
 from tests.migration.host_revisions import Revisions
-from tests.systems import only_windows
+from tests.systems import IS_WINDOWS, only_windows
 
 NAME = "Łukasz 山田"
 
@@ -47,6 +51,25 @@ def test_redirected_output_is_utf8_unless_the_user_chooses_an_encoding(tmp_path)
     assert "Łukasz".encode() in output_of("peek", tmp_path)
     assert json.loads(output_of("peek", tmp_path, "--json"))["payload"] == "Łukasz"
     assert "Łukasz".encode("cp1250") in output_of("peek", tmp_path, PYTHONIOENCODING="cp1250")
+
+
+def test_arguments_arrive_as_they_were_passed(tmp_path):
+    payload = "100%% or $$5 for %PATH%"
+    output_of("send", tmp_path, payload, "--create")
+    with LocalQueueRepository.open(tmp_path) as queue:
+        assert [message.payload for message in queue.receive()] == [payload]
+
+
+def test_ctrl_c_ends_the_wait_for_a_message(tmp_path, monkeypatch, request):
+    usual = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores the signal
+    request.addfinalizer(lambda: signal.signal(signal.SIGINT, usual))
+    if not IS_WINDOWS:
+        monkeypatch.setattr(database, "LONGEST_SLEEP", 0.2)
+    ctrl_c = threading.Timer(0.5, _thread.interrupt_main)  # as on Windows, this does not interrupt a system call
+    with LocalQueueRepository.open(tmp_path) as queue:
+        ctrl_c.start()
+        with pytest.raises(KeyboardInterrupt):
+            queue.receive(wait=3600)
 
 
 @pytest.mark.parametrize(
