@@ -105,6 +105,11 @@ class Backend:
         self._engines: dict[str, Engine] = {}
         self._connections: dict[Path, sqlite3.Connection] = {}
 
+    @property
+    def cleans_up(self) -> bool:
+        """Whether writes delete expired keys."""
+        return True
+
     def transport(self, **arguments: Any) -> TransportRepository[Any]:
         repository: TransportRepository[Any] = self._repository("transport", TransportRepository, arguments)
         return repository
@@ -498,6 +503,11 @@ class MySQLServerBackend(Backend):
         """Return the URL of the database. The test can change everything there, so no other test uses it later."""
         self._schema_changed = True
         return mysql.with_driver(self._url, "pymysql")
+
+    @property
+    def cleans_up(self) -> bool:
+        settings = mysql.rows(mysql.server(), "SHOW VARIABLES LIKE 'innodb_snapshot_isolation'")
+        return not (self.joins and ("innodb_snapshot_isolation", "ON") in settings)
 
     def _release(self) -> None:
         self._connection.close()

@@ -34,6 +34,8 @@ def fill(kv: Any, clock: ManualClock, live: int, expired: int, value: bytes = b"
 def test_each_kind_of_write_deletes_a_portion_and_keeps_live_keys(
     backend: Backend, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if not backend.cleans_up:
+        pytest.skip("with innodb_snapshot_isolation, a cleanup could end the caller's transaction")
     monkeypatch.setattr(sweep, "INTERVAL", 1)
     kv = backend.localkv(clock=clock)
     fill(kv, clock, live=1, expired=40)
