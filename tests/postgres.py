@@ -28,7 +28,7 @@ import pytest
 from sqlalchemy import URL, NullPool, create_engine, make_url
 
 from qstore import Naming, migrate
-from tests.systems import NEW_GROUP, lock_on_unix
+from tests.systems import IS_WINDOWS, NEW_GROUP, lock_on_unix
 
 __all__ = [
     "connect",
@@ -71,10 +71,10 @@ CREATE FUNCTION test_clock.date_part(text, double precision) RETURNS double prec
 GUARD = """
 import os, shutil, subprocess, sys, time
 sys.stdin.read()
-subprocess.run([sys.argv[3], "kill", "QUIT", sys.argv[1]])
+subprocess.run(sys.argv[2:])
 for _ in range(100):
-    shutil.rmtree(sys.argv[2], ignore_errors=True)
-    if not os.path.exists(sys.argv[2]):
+    shutil.rmtree(sys.argv[1], ignore_errors=True)
+    if not os.path.exists(sys.argv[1]):
         break
     time.sleep(0.1)
 """
@@ -195,7 +195,7 @@ def restart() -> None:
     guard.kill()
     guard.communicate()
     postmaster = running.get_postmaster_info().process
-    subprocess.run([program("pg_ctl"), "kill", "QUIT", str(postmaster.pid)], check=True)
+    subprocess.run(_crashing(postmaster.pid), check=True)
     postmaster.wait(30)
     running.ensure_postgres_running()
     _running.append((process, running, directory, _guarded(running, directory)))
@@ -272,8 +272,15 @@ def _started() -> str:
     return uri
 
 
+def _crashing(pid: int) -> list[str]:
+    """Return a command that stops a server immediately. On Unix, pg_ctl refuses to run as root."""
+    if IS_WINDOWS:
+        return [str(program("pg_ctl")), "kill", "QUIT", str(pid)]
+    return ["sh", "-c", f"kill -QUIT {pid}"]
+
+
 def _guarded(running: Any, directory: Path) -> subprocess.Popen[bytes]:
-    guarding = [sys.executable, "-c", GUARD, str(running.get_pid()), str(directory), str(program("pg_ctl"))]
+    guarding = [sys.executable, "-c", GUARD, str(directory), *_crashing(running.get_pid())]
     return subprocess.Popen(guarding, stdin=subprocess.PIPE, **NEW_GROUP)
 
 
