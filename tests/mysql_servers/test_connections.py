@@ -38,7 +38,7 @@ def test_a_login_with_a_password(url_with_password):
 
 
 def test_an_async_login_with_a_password(url_with_password):
-    pytest.importorskip("asyncmy")
+    pytest.importorskip("asyncmy", reason="the extra test-all contains it")
     url = url_with_password.set(query={"allow_public_key_retrieval": "true"})
 
     async def increment():
@@ -90,7 +90,7 @@ else:
 @only_unix("it forks")
 @pytest.mark.parametrize("driver", ["pymysql", "mysqldb", "asyncmy", "aiomysql"])
 def test_a_forked_child_does_not_keep_the_locks_of_its_killed_parent(url, driver):
-    pytest.importorskip({"mysqldb": "MySQLdb"}.get(driver, driver))
+    pytest.importorskip({"mysqldb": "MySQLdb"}.get(driver, driver), reason="the extra test has only PyMySQL")
     target = mysql.with_driver(url, driver).render_as_string(hide_password=False)
     child_waits, ends_child = os.pipe()
     try:
