@@ -14,7 +14,7 @@ from pathlib import Path
 from statistics import median
 
 from tests.benchmarks import racing
-from tests.benchmarks.lines import Line, plain, slower
+from tests.benchmarks.lines import Line, at_most, plain, slower
 from tests.benchmarks.measuring import Scale
 from tests.benchmarks.racing import LAST_ACKS, Results
 from tests.benchmarks.task_queues import Application
@@ -27,6 +27,7 @@ CPU = "CPU"
 STATEMENTS = "statements"
 FOUR_WORKERS = "statements, 4 workers"
 UNITS = {LATENCY: (1000, " ms"), CPU: (1, " µs"), STATEMENTS: (1, ""), FOUR_WORKERS: (1, "")}
+LIMITS = {(LATENCY, "pgqueuer"): at_most(1.5, must=False)}
 
 
 def lines(directory: Path, scale: Scale) -> Iterator[Line]:
@@ -76,4 +77,5 @@ def _compared(database: str, results: Results) -> Iterator[Line]:
                 yield plain(f"{database}, {column}, {ours}", median(results[column][ours]), "for each task")
         for column in (LATENCY, CPU):
             for peer in (name for name in results[column] if name not in (SYNC, ASYNC)):
-                yield slower(f"{database}, {column}, {ours}", results[column], ours, peer)
+                limit = LIMITS.get((column, peer))
+                yield slower(f"{database}, {column}, {ours}", results[column], ours, peer, limit)

@@ -121,11 +121,6 @@ def latency(application: Application, calls: int) -> float:
     return median(ran - at for at, ran in zip(sent, application.times()[before:], strict=True)) * 1e6
 
 
-def warm_up(application: Application) -> None:
-    """Send calls for as long as a sender of qstore on PostgreSQL can need to notice a new worker."""
-    latency(application, 25 if application.engine.name == "postgresql" else 3)
-
-
 def warm_up_all(application: Application, workers: int) -> None:
     """Wait until this number of workers has started, and the sender knows of them."""
     latency(application, 1)
@@ -135,7 +130,8 @@ def warm_up_all(application: Application, workers: int) -> None:
             if time.monotonic() > end:
                 raise TimeoutError(f"not all {workers} workers of {type(application).__name__} have started")
             time.sleep(0.02)
-    warm_up(application)
+    # For as long as a sender of qstore on PostgreSQL can need to notice a new worker.
+    latency(application, 25 if application.engine.name == "postgresql" else 3)
 
 
 def wait_for(application: Application, worker: Child | None, calls: int, *, interval: float) -> None:

@@ -1,4 +1,4 @@
-"""Tasks against pgqueuer, procrastinate and huey: backlogs, a send in a request, and the latency of an idle worker.
+"""Tasks against pgqueuer, procrastinate and huey: backlogs, and a send in a request.
 
 Each contender has its own database, and each backlog a new worker process. The contenders take turns. CPU time is that
 of the worker and the server together, so this section needs Linux. All commits wait for the disk.
@@ -10,7 +10,6 @@ import signal
 import time
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -29,15 +28,16 @@ CONTENDERS: Contenders = {
     "SQLite": {SYNC: Qstore, ASYNC: AsyncQstore, "huey": Huey},
 }
 
-CPU, STATEMENTS, ROW, SEND, LATENCY = "empty task, CPU", "statements", "task with a row", "send", "latency"
-UNITS = {CPU: (1, " µs"), STATEMENTS: (1, ""), ROW: (1, " µs"), SEND: (1, " µs"), LATENCY: (1000, " ms")}
+CPU = "empty task, CPU"
+STATEMENTS = "statements"
+ROW = "task with a row"
+SEND = "send"
+UNITS = {CPU: (1, " µs"), STATEMENTS: (1, ""), ROW: (1, " µs"), SEND: (1, " µs")}
 """The columns of the table in docs/benchmarks.md, with the divisor and the unit of their figures."""
 
 LIMITS = {
     ("PostgreSQL", CPU, SYNC, "pgqueuer"): at_most(1),
     ("PostgreSQL", CPU, ASYNC, "pgqueuer"): at_most(1.5),
-    ("PostgreSQL", LATENCY, SYNC, "pgqueuer"): at_most(1.5, must=False),
-    ("PostgreSQL", LATENCY, ASYNC, "pgqueuer"): at_most(1.5, must=False),
     ("SQLite", CPU, SYNC, "huey"): at_most(1),
     ("SQLite", CPU, ASYNC, "huey"): at_most(3, must=False),
 }
@@ -56,25 +56,22 @@ def _race(applications: dict[str, Application], scale: Scale) -> Results:
     results: Results = defaultdict(lambda: defaultdict(list))
     for _ in range(scale.of(3, 1)):
         for name, application in applications.items():
-            with _backlog(application, "nothing", scale.of(1500, 400)) as (cpu, statements, _seconds):
-                results[CPU][name].append(cpu)
-                if application.engine.name == "postgresql":
-                    results[STATEMENTS][name].append(statements)
-                racing.warm_up(application)
-                results[LATENCY][name].append(racing.latency(application, scale.of(20, 5)))
-                time.sleep(LAST_ACKS)
-            before, calls = racing.rows(application), scale.of(300, 100)
-            with _backlog(application, "row", calls) as (_cpu, _statements, elapsed):
-                results[ROW][name].append(elapsed)
-                if (added := racing.rows(application) - before) != calls:
-                    raise RuntimeError(f"the tasks of {name} added {added} rows, expected {calls}")
+            cpu, statements, _elapsed = _backlog(application, "nothing", scale.of(1500, 400))
+            results[CPU][name].append(cpu)
+            if application.engine.name == "postgresql":
+                results[STATEMENTS][name].append(statements)
+            before = racing.rows(application)
+            calls = scale.of(300, 100)
+            _cpu, _statements, elapsed = _backlog(application, "row", calls)
+            results[ROW][name].append(elapsed)
+            if (added := racing.rows(application) - before) != calls:
+                raise RuntimeError(f"the tasks of {name} added {added} rows, expected {calls}")
     results[SEND] = _sends(applications, scale)  # last, because no worker takes these calls
     return results
 
 
-@contextmanager
-def _backlog(application: Application, task: str, calls: int) -> Iterator[tuple[float, float, float]]:
-    """Let a new worker run a backlog, and keep it. Yields CPU time, statements and elapsed time for each call."""
+def _backlog(application: Application, task: str, calls: int) -> tuple[float, float, float]:
+    """Let a new worker run a backlog. Returns CPU time, statements and elapsed time for each call."""
     before = application.calls()
     application.request(task=task, calls=calls)
     with racing.working(application) as worker:
@@ -88,7 +85,7 @@ def _backlog(application: Application, task: str, calls: int) -> Iterator[tuple[
         if len(times) != before + calls:
             raise RuntimeError(f"{type(application).__name__} ran {len(times) - before} calls, expected {calls}")
         measured = len(times) - first
-        yield (
+        return (
             (cpu_after - cpu) / measured,
             (statements_after - statements) / measured,
             (times[-1] - began) * 1e6 / measured,
@@ -109,7 +106,7 @@ def _compared(database: str, results: Results) -> Iterator[Line]:
     for name, rounds in results[STATEMENTS].items():
         limit = MOST_STATEMENTS if name in (SYNC, ASYNC) else None
         yield plain(f"{database}, empty task, {name}", median(rounds), "statements", limit)
-    for column in (CPU, ROW, SEND, LATENCY):
+    for column in (CPU, ROW, SEND):
         for ours in (SYNC, ASYNC):
             for peer in (name for name in results[column] if name not in (SYNC, ASYNC)):
                 limit = LIMITS.get((database, column, ours, peer))
