@@ -50,6 +50,7 @@ SECTIONS = {
     "activity": "the activity store after a million messages",
     "dashboard": "the pages of the dashboard with a million messages",
     "transfer": "import against export",
+    "conversion": "a localkv to localkv.v2 and back",
     "turso": "turso against sqlite3",
 }
 """What each section measures. The section's module has the same name, except for those in `MODULES`."""
