@@ -2,6 +2,7 @@
 
 import time
 from collections import defaultdict
+from collections.abc import Callable
 from importlib.util import find_spec
 from statistics import median
 
@@ -10,7 +11,7 @@ from tests import postgres
 from tests.benchmarks.lines import missing, plain
 from tests.benchmarks.measuring import LEAST_ROUNDS, short
 
-CONVERSIONS = {"localkv.v2": migrate.upgrade, "localkv.v1": migrate.downgrade}
+CONVERSIONS: dict[str, Callable[..., None]] = {"localkv.v2": migrate.upgrade, "localkv.v1": migrate.downgrade}
 
 
 def lines(directory, scale):
