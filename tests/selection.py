@@ -67,17 +67,20 @@ ON_WINDOWS = (
 """The files whose quick cases `.ci/run` runs under Wine. It adds a few slow cases of `worker/test_processes.py`."""
 
 WHOLE = re.compile(
-    r"(applications|benchmarks|fuzz|plans|unit)/|docs/test_(?!types)"
+    r"(benchmarks|fuzz|plans|unit)/|applications/test_(?!applications)|docs/test_(?!types)"
     rf"|releases/test_(programs\.py.*\[{RELEASES[-1]}]|running_worker|shared_limits)"
     rf"|releases/test_stored_data\.py.*\[{RELEASES[-1]}-(postgresql calls|sqlite workflows|sqlite pauses)]"
 )
 """Slow cases that `--ci` always runs. Of each other test, it runs a sample."""
 
 SAMPLE_SIZES = {
+    "applications/test_applications.py::test_both_ways_of_migrating_go_up_and_down_on_both_databases": 1,
+    "applications/test_applications.py::test_the_same_tests_pass_with_and_without_qstore": 2,
     "concurrency/test_harness.py::test_stores_lose_and_repeat_nothing_during_random_faults": 1,
     "docs/test_types.py::test_code_blocks_pass_mypy_strict": 5,
     "open_transactions/test_writes.py::test_an_open_transaction_holds_back_only_the_calls_that_it_has_touched": 3,
     "life_cycle/test_histories.py::test_long_histories_agree_with_the_model": 2,
+    "releases/test_stored_data.py::test_stores_of_a_release_keep_their_rows_and_work": 1,
     "setups/test_tour.py::test_each_feature_works": 8,
 }
 """Tests whose cases are too long to run them all, and how many of them `--ci` runs."""
@@ -119,13 +122,13 @@ def for_ci(items: list[pytest.Item], rotation: int) -> set[pytest.Item]:
         return _sample((item for item in cases if name_of(item) not in names), rotation)
 
     chosen = {item for item in slow if name_of(item) in named or WHOLE.match(item.nodeid.removeprefix("tests/"))}
-    chosen |= _sample((item for item in slow if name_of(item).startswith("releases/") and item not in chosen), rotation)
+    chosen |= missing((item for item in slow if name_of(item).startswith("releases/")), chosen)
     for name, size in SAMPLE_SIZES.items():
         chosen |= _sample((item for item in slow if name_of(item) == name), rotation, size)
     of_tasks = {item for item in items if name_of(item).startswith(TASKS)}
     chosen |= missing((item for item in of_tasks if is_on_postgresql(item.nodeid)), done | chosen)
-    chosen |= missing(_in_turn(slow, rotation) | of_tasks.intersection(slow), chosen)
-    return chosen | missing(filter(_is_quick, items), done | chosen)
+    chosen |= missing(_in_turn(slow, rotation), chosen)
+    return chosen | missing(of_tasks, done | chosen)
 
 
 def for_mysql(items: list[pytest.Item], rotation: int) -> set[pytest.Item]:
