@@ -46,6 +46,14 @@ def as_text(*values: Any) -> str:
     return json.dumps([*cut], sort_keys=True, default=str)
 
 
+def status_as_text(call: Any) -> str:
+    """Before 0.7.0, a dead call could finish just before its start. The corrected time counts as the same."""
+    values = {name: getattr(call, name) for name in STATUS}
+    if call.state == "dead" and call.started_at is not None:
+        values["finished_at"] = max(call.started_at, call.finished_at)
+    return as_text(*values.values())
+
+
 class WithCalls(WithActivity):
     """The release stops in the middle of each kind of workflow, and the checkout brings it to its end."""
 
@@ -123,7 +131,7 @@ class WithCalls(WithActivity):
         activity = super().rows()
         return {
             "attempts": activity["attempts"],
-            "calls": [as_text(*(getattr(call, name) for name in STATUS)) for call in calls],
+            "calls": [status_as_text(call) for call in calls],
             "parked calls": [call.ref for call in calls if call.waits_for],
             "progress": [as_text(call.ref, float(it.done), it.of, it.note) for call in calls if (it := call.progress)],
             "steps": [as_text(ref, [name for name, *_ in kept]) for ref, kept in steps.items()],
