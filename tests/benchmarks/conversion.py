@@ -1,41 +1,35 @@
 """How long the conversion of a localkv to `localkv.v2`, and back, keeps its writers waiting."""
 
-import time
-from collections import defaultdict
-from collections.abc import Callable
 from importlib.util import find_spec
 from statistics import median
 
 from qstore import LocalKvRepository, migrate, open_engine
 from tests import postgres
 from tests.benchmarks.lines import missing, plain
-from tests.benchmarks.measuring import LEAST_ROUNDS, short
-
-CONVERSIONS: dict[str, Callable[..., None]] = {"localkv.v2": migrate.upgrade, "localkv.v1": migrate.downgrade}
+from tests.benchmarks.measuring import interleaved, short
 
 
 def lines(directory, scale):
-    keys = scale.of(100_000, 10_000)
-    yield from _convert("SQLite", f"sqlite:///{directory / 'sqlite.sqlite'}", keys)
+    yield from _convert("SQLite", f"sqlite:///{directory / 'sqlite.sqlite'}", scale)
     if find_spec("turso"):
-        yield from _convert("turso", f"sqlite+turso:///{directory / 'turso.sqlite'}", keys)
+        yield from _convert("turso", f"sqlite+turso:///{directory / 'turso.sqlite'}", scale)
     else:
         yield missing("turso", "", "not installed")
     url = postgres.database()
-    yield from _convert("PostgreSQL", url, keys)
+    yield from _convert("PostgreSQL", url, scale)
     postgres.drop(url)
 
 
-def _convert(database, url, keys):
+def _convert(database, url, scale):
+    keys = scale.of(100_000, 10_000)
     with LocalKvRepository.open(url) as kv:
         kv.put_many({f"k{number:08}": b"%060d" % number for number in range(keys)})
     engine = open_engine(url)
-    durations = defaultdict(list)
-    for _ in range(LEAST_ROUNDS):
-        for marker, convert in CONVERSIONS.items():
-            began = time.perf_counter()
-            convert(engine, to=marker)
-            durations[marker].append(time.perf_counter() - began)
+    conversions = {
+        "localkv.v2": lambda _: migrate.upgrade(engine, to="localkv.v2"),
+        "localkv.v1": lambda _: migrate.downgrade(engine, to="localkv.v1"),
+    }
+    durations = interleaved(conversions, scale, times=1)
     engine.dispose()
-    for marker, seconds in durations.items():
-        yield plain(f"{database}: {short(keys)} keys to {marker}", median(seconds), "s")
+    for marker, microseconds in durations.items():
+        yield plain(f"{database}: {short(keys)} keys to {marker}", median(microseconds) / 1e6, "s")
