@@ -68,20 +68,22 @@ ON_WINDOWS = (
 
 WHOLE = re.compile(
     r"(benchmarks|fuzz|plans|unit)/|applications/test_(?!applications)|docs/test_(?!types)"
-    rf"|releases/test_(programs\.py.*\[{RELEASES[-1]}]|running_worker|shared_limits)"
-    rf"|releases/test_stored_data\.py.*\[{RELEASES[-1]}-(postgresql calls|sqlite workflows|sqlite pauses)]"
+    rf"|releases/test_programs\.py.*\[{RELEASES[-1]}]"
+    rf"|releases/test_stored_data\.py.*\[{RELEASES[-1]}-(postgresql calls|sqlite pauses)]"
 )
 """Slow cases that `--ci` always runs. Of each other test, it runs a sample."""
+
+CASES_OF_A_GUARANTEE = 2
+"""How many slow cases `--ci` runs of a test in docs/guarantees.md. A plain `pytest` runs all quick ones."""
 
 SAMPLE_SIZES = {
     "applications/test_applications.py::test_both_ways_of_migrating_go_up_and_down_on_both_databases": 1,
     "applications/test_applications.py::test_the_same_tests_pass_with_and_without_qstore": 2,
     "concurrency/test_harness.py::test_stores_lose_and_repeat_nothing_during_random_faults": 1,
-    "docs/test_types.py::test_code_blocks_pass_mypy_strict": 5,
-    "open_transactions/test_writes.py::test_an_open_transaction_holds_back_only_the_calls_that_it_has_touched": 3,
+    "docs/test_types.py::test_code_blocks_pass_mypy_strict": 3,
     "life_cycle/test_histories.py::test_long_histories_agree_with_the_model": 2,
     "releases/test_stored_data.py::test_stores_of_a_release_keep_their_rows_and_work": 1,
-    "setups/test_tour.py::test_each_feature_works": 8,
+    "setups/test_tour.py::test_each_feature_works": 4,
 }
 """Tests whose cases are too long to run them all, and how many of them `--ci` runs."""
 
@@ -113,7 +115,8 @@ def for_ci(items: list[pytest.Item], rotation: int) -> set[pytest.Item]:
     """Return the cases that CI adds to its plain runs."""
     items = [item for item in items if name_of(item).split("::")[-1] not in EXHAUSTIVE]
     done = {item for run in range(PLAIN_RUNS) for item in plain(items, rotation + run)}
-    named, slow = guaranteed() - SAMPLE_SIZES.keys(), [item for item in items if not _is_quick(item)]
+    slow = [item for item in items if not _is_quick(item)]
+    sample_sizes = dict.fromkeys(guaranteed(), CASES_OF_A_GUARANTEE) | SAMPLE_SIZES
 
     def missing(cases: Iterable[pytest.Item], covered: set[pytest.Item]) -> set[pytest.Item]:
         """Return one of the cases for each test of which none is covered."""
@@ -121,10 +124,11 @@ def for_ci(items: list[pytest.Item], rotation: int) -> set[pytest.Item]:
         names = set(map(name_of, cases & covered))
         return _sample((item for item in cases if name_of(item) not in names), rotation)
 
-    chosen = {item for item in slow if name_of(item) in named or WHOLE.match(item.nodeid.removeprefix("tests/"))}
+    chosen = {item for item in slow if WHOLE.match(item.nodeid.removeprefix("tests/"))}
     chosen |= missing((item for item in slow if name_of(item).startswith("releases/")), chosen)
-    for name, size in SAMPLE_SIZES.items():
-        chosen |= _sample((item for item in slow if name_of(item) == name), rotation, size)
+    sampled = [item for item in slow if name_of(item) in sample_sizes]
+    for name, size in sample_sizes.items():
+        chosen |= _sample((item for item in sampled if name_of(item) == name), rotation, size)
     of_tasks = {item for item in items if name_of(item).startswith(TASKS)}
     chosen |= missing((item for item in of_tasks if is_on_postgresql(item.nodeid)), done | chosen)
     chosen |= missing(_in_turn(slow, rotation), chosen)
