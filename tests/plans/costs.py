@@ -76,7 +76,7 @@ def operations(directory: str, added: str = "") -> Iterator[Operations]:
             "localkv get": lambda: kv.get("k5"),
             "localkv put, overwriting": lambda: kv.put("k5", b"%06d" % next(keys)),
             "localkv put, new key": lambda: kv.put(f"k{next(keys)}", b"new"),
-            "transport publish": lambda: transport.publish("g5", EVENT),
+            "transport publish": lambda: transport.publish("g50", EVENT),  # no claim gets this far
             "transport publish, new group": lambda: transport.publish(f"g{next(keys)}", EVENT),
             "transport claim": lambda: leases.append(transport.claim("worker", 60)),
             "transport ack": lambda: transport.ack(leases.pop()),  # type: ignore[arg-type]  # there was one
@@ -91,8 +91,17 @@ def operations(directory: str, added: str = "") -> Iterator[Operations]:
 def counted(engine: Engine, call: Callable[[], object]) -> Cost:
     """Count the cost of a call. The operation is called several times, and the lowest count is returned.
 
-    Some calls also check whether the file still exists.
+    Some calls also check whether the file still exists. Some split a page, and which ones depends on SQLite's version.
     """
+    repeats = [_counted_once(engine, call) for _ in range(REPEATS + 1)]
+    return Cost(
+        statements=min(cost.statements for cost in repeats),
+        pages=min(cost.pages for cost in repeats),
+        calls=min(cost.calls for cost in repeats),
+    )
+
+
+def _counted_once(engine: Engine, call: Callable[[], object]) -> Cost:
     with store_connection(engine) as connection:
         frame = int(connection.execute("PRAGMA page_size").fetchone()[0]) + FRAME_HEADER
     statements: list[str] = []
@@ -101,7 +110,7 @@ def counted(engine: Engine, call: Callable[[], object]) -> Cost:
     calls = _calls(call)
     connection.set_trace_callback(None)
     pages = (_log(engine) - before) // frame
-    return Cost(len(statements), pages, min(calls, *(_calls(call) for _ in range(REPEATS))))
+    return Cost(len(statements), pages, calls)
 
 
 def table(added: str = "") -> dict[str, Cost]:

@@ -122,7 +122,7 @@ def plan(connection: sqlite3.Connection, statement: Statement, store: str, namin
     values: Any = (1,) * sql.count("?") or defaultdict(lambda: 1)
     lines = [row[3] for row in connection.execute(sql, values).fetchall()]
     connection.execute("ROLLBACK")
-    return lines
+    return [line.replace(" EXISTS", "") for line in lines]  # newer versions of SQLite mark the steps of such a subquery
 
 
 def test_frequent_statements_neither_scan_nor_sort(filled: sqlite3.Connection, store: str, naming: Naming) -> None:
