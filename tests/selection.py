@@ -50,10 +50,13 @@ STORES = (
     "mysql_servers/",
     "transfer/",
 )
-"""Folders in which a test has its turn in every fourth rotation."""
+"""Folders whose tests take turns."""
 
 TASKS = ("calls/", "life_cycle/", "tasks/", "worker/")
-"""Folders in which a test has its turn in every second rotation. CI runs each on PostgreSQL, if it has such a case."""
+"""Their tests take turns too. `--ci` adds each one that the plain runs leave out, on PostgreSQL if possible."""
+
+PERIOD = 4
+"""The number of rotations in which each test has its turn once."""
 
 PLAIN_RUNS = 2
 """How often `.ci/run` runs a plain `pytest`, each time with the next rotation."""
@@ -114,25 +117,31 @@ def plain(items: list[pytest.Item], rotation: int) -> set[pytest.Item]:
 def for_ci(items: list[pytest.Item], rotation: int) -> set[pytest.Item]:
     """Return the cases that CI adds to its plain runs."""
     items = [item for item in items if name_of(item).split("::")[-1] not in EXHAUSTIVE]
-    done = {item for run in range(PLAIN_RUNS) for item in plain(items, rotation + run)}
     slow = [item for item in items if not _is_quick(item)]
-    sample_sizes = dict.fromkeys(guaranteed(), CASES_OF_A_GUARANTEE) | SAMPLE_SIZES
-
-    def missing(cases: Iterable[pytest.Item], covered: set[pytest.Item]) -> set[pytest.Item]:
-        """Return one of the cases for each test of which none is covered."""
-        cases = set(cases)
-        names = set(map(name_of, cases & covered))
-        return _sample((item for item in cases if name_of(item) not in names), rotation)
-
     chosen = {item for item in slow if WHOLE.match(item.nodeid.removeprefix("tests/"))}
-    chosen |= missing((item for item in slow if name_of(item).startswith("releases/")), chosen)
+
+    sample_sizes = dict.fromkeys(guaranteed(), CASES_OF_A_GUARANTEE) | SAMPLE_SIZES
     sampled = [item for item in slow if name_of(item) in sample_sizes]
     for name, size in sample_sizes.items():
         chosen |= _sample((item for item in sampled if name_of(item) == name), rotation, size)
-    of_tasks = {item for item in items if name_of(item).startswith(TASKS)}
-    chosen |= missing((item for item in of_tasks if is_on_postgresql(item.nodeid)), done | chosen)
-    chosen |= missing(_in_turn(slow, rotation), chosen)
-    return chosen | missing(of_tasks, done | chosen)
+
+    of_tasks = [item for item in items if name_of(item).startswith(TASKS)]
+    in_turn = _in_turn(slow, rotation).difference(of_tasks)
+    chosen |= _sample(_of_other_tests(in_turn, than=chosen), rotation)
+    return chosen | _remaining_of_tasks(of_tasks, chosen, rotation)
+
+
+def _remaining_of_tasks(items: list[pytest.Item], chosen: set[pytest.Item], rotation: int) -> set[pytest.Item]:
+    """Return one case of each test that is neither in the plain runs nor chosen, on PostgreSQL if possible.
+
+    A test in a small file has its turn in each run of CI. It also gets such a case, or it would never have one.
+    """
+    done = {item for run in range(PLAIN_RUNS) for item in plain(items, rotation + run)}
+    later = {item for run in range(PLAIN_RUNS, PERIOD) for item in plain(items, rotation + run)}
+    on_server = {item for item in items if is_on_postgresql(item.nodeid)}
+    covered = _of_other_tests(done, than=later) | (on_server & (done | chosen))
+    added = _sample(_of_other_tests(on_server, than=covered), rotation)
+    return added | _sample(_of_other_tests(items, than=done | chosen | added), rotation)
 
 
 def for_mysql(items: list[pytest.Item], rotation: int) -> set[pytest.Item]:
@@ -149,6 +158,12 @@ def _sample(items: Iterable[pytest.Item], rotation: int, size: int = 1) -> set[p
     return {item for of_test in cases.values() for item in of_test[:size]}
 
 
+def _of_other_tests(items: Iterable[pytest.Item], than: set[pytest.Item]) -> set[pytest.Item]:
+    """Return the cases of the tests that have no case in `than`."""
+    names = set(map(name_of, than))
+    return {item for item in items if name_of(item) not in names}
+
+
 def _in_turn(items: list[pytest.Item], rotation: int) -> set[pytest.Item]:
     """Return the cases of the tests that have their turn. In each file, at least one has."""
     files, names = defaultdict(set), set()
@@ -156,7 +171,8 @@ def _in_turn(items: list[pytest.Item], rotation: int) -> set[pytest.Item]:
         files[item.path].add(name_of(item))
     for of_file in files.values():
         tests = sorted(of_file, key=_hash)
-        period = min(len(tests), 4 if tests[0].startswith(STORES) else 2 if tests[0].startswith(TASKS) else 1)
+        takes_turns = tests[0].startswith(STORES + TASKS)
+        period = min(len(tests), PERIOD) if takes_turns else 1
         names.update(tests[(rotation + _hash(tests[0])) % period :: period])
     return {item for item in items if name_of(item) in names}
 

@@ -27,7 +27,7 @@ def names(cases):
     return {case.partition("[")[0] for case in cases}
 
 
-def test_ci_selects_every_guarantee_and_every_file_and_each_test_of_tasks_on_postgresql() -> None:
+def test_ci_selects_every_guarantee_and_every_file_and_each_test_of_tasks() -> None:
     """One test, because each process of a parallel run would collect again."""
     runs = [collected(rotation=each) for each in range(PLAIN_RUNS)]
     quick, slow = set[str]().union(*runs), collected("--ci")
@@ -44,7 +44,8 @@ def test_ci_selects_every_guarantee_and_every_file_and_each_test_of_tasks_on_pos
     of_tasks = collected("--all", *(f"tests/{each}" for each in TASKS))
     on_server = set(filter(is_on_postgresql, of_tasks))
     assert len(names(on_server)) > 200
-    assert {name.split("::")[-1] for name in names(on_server) - names(selected & on_server)} <= EXHAUSTIVE
+    left_out = names(on_server) - names(quick) - names(slow & on_server)
+    assert {name.split("::")[-1] for name in left_out} <= EXHAUSTIVE
 
     assert {name.split("::")[-1] for name in names(of_tasks) - names(selected)} <= EXHAUSTIVE
     assert slow & quick == set()
