@@ -11,9 +11,9 @@ from pathlib import Path
 
 from sqlalchemy import URL
 
-from tests import postgres
-from tests.concurrency.processes import CONTEXT
-from tests.programs import run
+from tests.support import postgres
+from tests.support.processes import CONTEXT
+from tests.support.programs import run
 
 __all__ = ["APPLICATIONS", "Application", "Database", "Project"]
 

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import create_engine, inspect
 
 from qstore import Naming, migrate
-from tests.programs import run
+from tests.support.programs import run
 
 APPLICATION = """
 import qstore

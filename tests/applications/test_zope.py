@@ -11,7 +11,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore import Event, InvalidInput, Worker, migrate, write_session
-from tests.worker.shop import STORES, Shop, shop_on
+from tests.support.shop import STORES, Shop, shop_on
 
 zope = pytest.importorskip("zope.sqlalchemy", reason="needs the extra `applications`")
 transaction = pytest.importorskip("transaction", reason="needs the extra `applications`")

@@ -13,9 +13,9 @@ from sqlalchemy import Engine, MetaData, create_engine, func, select
 from qstore import migrate, mount, open_engine
 from qstore.activity import Attempt, Total
 from qstore.activity.pruning import MOST_ATTEMPTS
-from tests import postgres
 from tests.benchmarks.lines import Line, at_most, plain, slower
 from tests.benchmarks.measuring import Scale, short
+from tests.support import postgres
 
 __all__ = ["lines"]
 

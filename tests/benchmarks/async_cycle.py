@@ -23,7 +23,7 @@ from tests.benchmarks.cycle import PAGES, event_of
 from tests.benchmarks.lines import Line, at_least, at_most, faster, slower
 from tests.benchmarks.measuring import Contender, Scale, interleaved, turns_per_checkpoint
 from tests.benchmarks.raw import EVENT, RawTransport
-from tests.concurrency.reference import ReferenceTransport
+from tests.support.reference import ReferenceTransport
 
 __all__ = ["lines"]
 

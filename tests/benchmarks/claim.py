@@ -17,7 +17,7 @@ from tests.benchmarks.filling import filled_transport
 from tests.benchmarks.lines import Line, at_least, at_most, faster, slower
 from tests.benchmarks.measuring import Contender, Contenders, Figures, Scale, interleaved, short, turns_per_checkpoint
 from tests.benchmarks.raw import EVENT
-from tests.concurrency.reference import ReferenceTransport
+from tests.support.reference import ReferenceTransport
 
 __all__ = ["lines"]
 

@@ -4,9 +4,9 @@ from importlib.util import find_spec
 from statistics import median
 
 from qstore import LocalKvRepository, migrate, open_engine
-from tests import postgres
 from tests.benchmarks.lines import missing, plain
 from tests.benchmarks.measuring import interleaved, short
+from tests.support import postgres
 
 
 def lines(directory, scale):

@@ -11,10 +11,10 @@ from sqlalchemy import URL, MetaData, create_engine
 from werkzeug.test import Client
 
 from qstore import dashboard, migrate, mount
-from tests import postgres
 from tests.benchmarks.filling import fill, numbers
 from tests.benchmarks.lines import Line, at_most, plain
 from tests.benchmarks.measuring import Scale, short
+from tests.support import postgres
 
 __all__ = ["filled_file", "filled_server", "lines", "pages"]
 

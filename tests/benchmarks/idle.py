@@ -14,10 +14,10 @@ from typing import Any
 
 from sqlalchemy import URL, Engine, event, make_url
 
-from tests import postgres
 from tests.benchmarks.lines import Line, at_most, missing, plain
 from tests.benchmarks.measuring import Scale
-from tests.worker.idle import create_queues, idle_worker
+from tests.support import postgres
+from tests.support.idle_workers import create_queues, idle_worker
 
 __all__ = ["lines"]
 

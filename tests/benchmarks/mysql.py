@@ -9,9 +9,9 @@ from sqlalchemy import MetaData, create_engine
 
 import qstore
 from qstore import Event, LocalQueueRepository, TransportRepository
-from tests import mysql
 from tests.benchmarks.lines import Line, at_most, missing, slower
 from tests.benchmarks.measuring import Scale, interleaved, short
+from tests.support import mysql
 
 BATCH = 10
 GROUPS = 1000

@@ -18,11 +18,11 @@ from sqlalchemy import Engine, event
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from qstore import Limit, Tasks, steps
-from tests import postgres
 from tests.benchmarks.lines import Line, at_most, missing, plain, slower
 from tests.benchmarks.measuring import Scale
 from tests.benchmarks.postgres import syncing
-from tests.databases import empty_database
+from tests.support import postgres
+from tests.support.databases import empty_database
 
 __all__ = ["lines"]
 

@@ -21,8 +21,6 @@ from typing import Any
 from sqlalchemy import URL, Engine, create_engine
 
 from qstore import Event, TransportRepository, migrate
-from tests import postgres
-from tests.backends import MOUNTED
 from tests.benchmarks.busy_group import busy_group
 from tests.benchmarks.cycle import event_of
 from tests.benchmarks.lines import Limit, Line, at_least, at_most, faster, missing, plain, slower
@@ -30,6 +28,8 @@ from tests.benchmarks.measuring import Contender, Figures, Scale, interleaved, s
 from tests.benchmarks.peers import named
 from tests.benchmarks.raw import EVENT
 from tests.benchmarks.server_peers import Client, PgQueuer, Procrastinate, Raw, RawBatches
+from tests.support import postgres
+from tests.support.backends import MOUNTED
 
 __all__ = ["cpu_time", "lines", "server_processes", "syncing"]
 

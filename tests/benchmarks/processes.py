@@ -18,7 +18,7 @@ from tests.benchmarks.cycle import event_of
 from tests.benchmarks.lines import Line, at_least, at_most, plain
 from tests.benchmarks.measuring import Scale
 from tests.benchmarks.raw import EVENT, RawTransport
-from tests.concurrency.processes import Ready, children
+from tests.support.processes import Ready, children
 
 __all__ = ["Turns", "lines", "ours", "raw"]
 

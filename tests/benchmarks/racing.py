@@ -10,14 +10,14 @@ from statistics import median
 
 from sqlalchemy import URL, func, select
 
-from tests import postgres
 from tests.benchmarks.lines import Line, missing, number
 from tests.benchmarks.peers import named
 from tests.benchmarks.postgres import cpu_time, server_processes, syncing
 from tests.benchmarks.real_work import Base, Row
 from tests.benchmarks.statements import count_sqlite_statements, count_statements, statements_in
 from tests.benchmarks.task_queues import Application
-from tests.concurrency.processes import Child, Ready, children
+from tests.support import postgres
+from tests.support.processes import Child, Ready, children
 
 LAST_ACKS = 0.2
 """The seconds after the last call of a backlog, in which the worker acks."""

@@ -1,6 +1,6 @@
 """The baseline: the statements of the reference implementation with plain sqlite3, on one connection.
 
-They are the same as in `tests.concurrency.reference`, without the code that lets tests interrupt them.
+They are the same as in `tests.support.reference`, without the code that lets tests interrupt them.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from uuid import uuid4
 
-from tests.concurrency.reference import ReferenceLocalKv, ReferenceLocalQueue, ReferenceTransport
+from tests.support.reference import ReferenceLocalKv, ReferenceLocalQueue, ReferenceTransport
 
 __all__ = ["EVENT", "RawKv", "RawQueue", "RawTransport", "connected"]
 

@@ -17,10 +17,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 import qstore
-from tests import postgres
 from tests.benchmarks.lines import Line, at_most, missing, slower
 from tests.benchmarks.measuring import LEAST_ROUNDS, Contender, Scale, interleaved
 from tests.benchmarks.postgres import syncing
+from tests.support import postgres
 
 __all__ = ["Base", "Row", "lines"]
 

@@ -16,8 +16,8 @@ from uuid import uuid4
 import psycopg
 from sqlalchemy import URL
 
-from tests import postgres
 from tests.benchmarks.raw import EVENT
+from tests.support import postgres
 
 __all__ = ["Client", "PgQueuer", "Procrastinate", "Raw", "RawBatches", "conninfo"]
 

@@ -8,9 +8,9 @@ import pytest
 from sqlalchemy import select
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from tests import postgres
 from tests.benchmarks.statements import count_sqlite_statements, count_statements, statements_in
-from tests.concurrency.processes import children
+from tests.support import postgres
+from tests.support.processes import children
 
 
 def count_ten_transactions(_ready, url, file):

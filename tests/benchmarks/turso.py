@@ -15,7 +15,7 @@ from tests.benchmarks.kv import KEYS
 from tests.benchmarks.lines import Line, plain, slower
 from tests.benchmarks.measuring import Scale, Work, interleaved
 from tests.benchmarks.raw import EVENT
-from tests.concurrency.processes import Ready, children
+from tests.support.processes import Ready, children
 
 __all__ = ["lines"]
 

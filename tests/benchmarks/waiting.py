@@ -16,12 +16,12 @@ from typing import Any
 from sqlalchemy import URL, Engine, event
 
 from qstore import Event, TransportRepository
-from tests import postgres
 from tests.benchmarks.cycle import event_of
 from tests.benchmarks.lines import Line, at_least, at_most, faster, missing, plain
 from tests.benchmarks.measuring import Scale, quartiles, seconds
 from tests.benchmarks.raw import EVENT
-from tests.concurrency.processes import Ready, children
+from tests.support import postgres
+from tests.support.processes import Ready, children
 
 __all__ = ["lines"]
 

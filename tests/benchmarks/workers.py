@@ -19,14 +19,14 @@ import psycopg
 from sqlalchemy import URL, create_engine
 
 from qstore import TransportRepository, Worker
-from tests import postgres
-from tests.backends import MOUNTED
 from tests.benchmarks.cycle import GROUPS, event_of
 from tests.benchmarks.lines import Limit, Line, at_least, faster, missing
 from tests.benchmarks.measuring import Contender, Figures, Scale, interleaved
 from tests.benchmarks.raw import EVENT
 from tests.benchmarks.server_peers import conninfo
-from tests.concurrency.processes import Ready, children
+from tests.support import postgres
+from tests.support.backends import MOUNTED
+from tests.support.processes import Ready, children
 
 __all__ = ["lines", "procrastinate_app"]
 

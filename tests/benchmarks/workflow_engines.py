@@ -14,10 +14,10 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import steps
-from tests import postgres
 from tests.benchmarks.real_work import Row
 from tests.benchmarks.server_peers import conninfo
 from tests.benchmarks.task_queues import Application
+from tests.support import postgres
 
 __all__ = ["NOTES", "Absurd", "Dbos", "Qstore"]
 

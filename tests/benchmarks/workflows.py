@@ -19,7 +19,7 @@ from tests.benchmarks.measuring import Scale
 from tests.benchmarks.racing import LAST_ACKS, Contenders, Results
 from tests.benchmarks.task_queues import Application
 from tests.benchmarks.workflow_engines import NOTES, Absurd, Dbos, Qstore
-from tests.concurrency.processes import Child
+from tests.support.processes import Child
 
 __all__ = ["lines"]
 

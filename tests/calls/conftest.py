@@ -3,7 +3,7 @@
 import pytest
 
 from tests.calls.scene import Scene
-from tests.tasks.application import BOTH_KINDS
+from tests.support.application import BOTH_KINDS
 from tests.tasks.conftest import app, each_app, each_database, new_engine, on_server, tasks_database, tasks_file
 
 __all__ = ["app", "each_app", "each_database", "new_engine", "on_server", "tasks_database", "tasks_file"]

@@ -9,7 +9,7 @@ from sqlalchemy import text
 
 from qstore.activity.records import Attempt, EndedCall
 from qstore.calls.operations import Calls
-from tests.tasks.application import Application
+from tests.support.application import Application
 
 
 class Scene:

@@ -10,8 +10,8 @@ from qstore import steps
 from qstore.calls.causes import Cause
 from tests.calls.test_recovery import run
 from tests.calls.trips import Trips
-from tests.dashboard.reading import browsing
-from tests.tasks.application import BOTH_KINDS
+from tests.support.application import BOTH_KINDS
+from tests.support.dashboard_pages import browsing
 
 WAYS = (
     "delete {id}",

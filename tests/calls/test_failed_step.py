@@ -8,7 +8,7 @@ from qstore import steps
 from qstore.calls.stored import StoredCall
 from qstore.explore.call_report import report_on
 from tests.calls.test_recovery import app, displays, run, trips
-from tests.tasks.workflows import failing, workflow
+from tests.support.workflows import failing, workflow
 
 __all__ = ["app", "trips"]
 

@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 import qstore
 from qstore import cli, steps
 from tests.calls.trips import Trips
-from tests.dashboard.reading import browsing
-from tests.tasks.application import BOTH_KINDS, Application
+from tests.support.application import BOTH_KINDS, Application
+from tests.support.dashboard_pages import browsing
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ import pytest
 
 from qstore import InvalidInput
 from tests.calls.trips import Trips
-from tests.tasks.application import BOTH_KINDS
-from tests.tasks.workflows import state_of
+from tests.support.application import BOTH_KINDS
+from tests.support.workflows import state_of
 
 
 @pytest.fixture(params=BOTH_KINDS)

@@ -8,9 +8,9 @@ from sqlalchemy import select, text
 
 import qstore
 from qstore.calls.stored import progress_key
-from tests.backends import ManualClock
 from tests.calls.scene import Scene, id_of
-from tests.tasks.application import Application
+from tests.support.application import Application
+from tests.support.backends import ManualClock
 
 
 def test_each_state(scene):

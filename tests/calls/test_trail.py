@@ -7,8 +7,8 @@ import pytest
 from sqlalchemy.exc import IntegrityError
 
 from qstore import Reject, steps
-from tests.tasks.application import BOTH_KINDS
-from tests.tasks.workflows import failing, pass_sleeps, workflow
+from tests.support.application import BOTH_KINDS
+from tests.support.workflows import failing, pass_sleeps, workflow
 
 
 def listed(app, call, bind=None):

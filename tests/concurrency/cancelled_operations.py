@@ -9,7 +9,7 @@ from typing import Any
 
 from qstore import Lease, QstoreError, ReceivedMessage, StaleLease, StaleReceipt
 from tests.concurrency.cancelled_stores import STORES, Stores
-from tests.concurrency.cancelling import CANCELLED
+from tests.support.cancelling import CANCELLED
 
 Rows = dict[Any, tuple[Any, ...]]
 """Rows by their keys."""

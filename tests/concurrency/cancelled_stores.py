@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, c
 
 from qstore import AsyncLocalKvRepository, AsyncLocalQueueRepository, AsyncTransportRepository
 from qstore.backends.sqlite.group_commit import GroupCommit
-from tests.backends import MOUNTED, Backend, HostBackend, ManualClock
+from tests.support.backends import MOUNTED, Backend, HostBackend, ManualClock
 
 KINDS = ("opened", "host", "connection", "session")
 JOINED = ("connection", "session")

@@ -17,10 +17,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from qstore import NATIVE
-from tests.backends import MOUNTED
 from tests.concurrency.hostile import Hostile
 from tests.concurrency.hostile_queue import HostileQueue
 from tests.concurrency.hostile_transport import HostileTransport
+from tests.support.backends import MOUNTED
 
 KINDS: dict[str, type[Hostile]] = {"transport": HostileTransport, "localqueue": HostileQueue}
 

@@ -14,7 +14,7 @@ from qstore import Naming
 from qstore.backends.database.transaction import StoreContext
 from qstore.backends.sqlite.group_commit import SQLiteTransaction
 from qstore.formats import FORMATS
-from tests.concurrency import histories
+from tests.support import histories
 
 CONFLICTS = ("", "", "OR IGNORE ", "OR REPLACE ", "OR REPLACE ", "OR FAIL ", "OR ABORT ", "OR ROLLBACK ")
 

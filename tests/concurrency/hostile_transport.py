@@ -11,7 +11,7 @@ from qstore.transport import Lease
 from qstore.transport import sqlite as operations
 from qstore.transport import sqlite_statements as statements
 from tests.concurrency.hostile import CONFLICTS, Command, Hostile
-from tests.concurrency.reference import FairReferenceTransport, ReferenceTransport
+from tests.support.reference import FairReferenceTransport, ReferenceTransport
 
 GROUPS: tuple[Any, ...] = ("a", "b", "c", "é", "", b"a", "g" * 300)
 INFINITY = float("inf")

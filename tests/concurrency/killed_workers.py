@@ -12,8 +12,8 @@ from typing import Any
 
 from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository
 from tests.concurrency.ledger import Ledger
-from tests.concurrency.processes import Ready
 from tests.concurrency.workers import LEASE
+from tests.support.processes import Ready
 
 BATCH = 7
 

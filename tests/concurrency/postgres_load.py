@@ -15,11 +15,11 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from qstore import AsyncTransportRepository, Lease, StaleLease, StoreBusy, TransportRepository
-from tests import postgres
-from tests.awaiting import EventLoop
-from tests.backends import MOUNTED
-from tests.concurrency.postgres_checks import Note
-from tests.concurrency.processes import Ready
+from tests.support import postgres
+from tests.support.awaiting import EventLoop
+from tests.support.backends import MOUNTED
+from tests.support.postgres_checks import Note
+from tests.support.processes import Ready
 
 HELD = 5
 """The maximum number of leases that a worker has at the same time."""

@@ -24,12 +24,12 @@ from sqlalchemy import URL, create_engine, make_url
 
 from qstore import TransportRepository
 from qstore.transport import postgresql_claims as claim_statements
-from tests import postgres
-from tests.backends import MOUNTED
 from tests.concurrency.harness.broken import NAIVE_CLAIM
-from tests.concurrency.postgres_checks import Note, deadlocks, drained, faults, wrong_states
 from tests.concurrency.postgres_load import Plan, Worker, end_a_session, engine_arguments, through_asyncpg
-from tests.concurrency.processes import Child, Ready, children
+from tests.support import postgres
+from tests.support.backends import MOUNTED
+from tests.support.postgres_checks import Note, deadlocks, drained, faults, wrong_states
+from tests.support.processes import Child, Ready, children
 
 DRIVERS = ("psycopg", "asyncpg")
 LEVELS = ("READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")

@@ -12,7 +12,7 @@ import pytest
 
 from tests.concurrency.cancelled_operations import STEP, VISIBILITY, Model, Operation, changed, result_of, rows_of
 from tests.concurrency.cancelled_stores import KINDS, stores_of
-from tests.concurrency.cancelling import (
+from tests.support.cancelling import (
     CANCELLED,
     GUARD,
     WAYS,
@@ -24,7 +24,7 @@ from tests.concurrency.cancelling import (
     wait_until,
     without_cancelling,
 )
-from tests.concurrency.histories import chosen, replayable
+from tests.support.histories import chosen, replayable
 
 CANCELS = {"opened": 400, "host": 250, "connection": 175, "session": 175}
 """The numbers of calls to cancel, 1,000 in total."""

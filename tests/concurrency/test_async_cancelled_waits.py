@@ -16,7 +16,7 @@ import pytest
 
 from qstore import AsyncTransportRepository
 from tests.concurrency.cancelled_stores import JOINED, stores_of
-from tests.concurrency.cancelling import (
+from tests.support.cancelling import (
     CANCELLED,
     GUARD,
     WAYS,

@@ -22,10 +22,10 @@ from qstore import (
     TransportRepository,
     open_async_engine,
 )
-from tests.backends import MOUNTED
 from tests.concurrency.cancelled_stores import JOINED, KINDS, Stores, made_stores, stores_of
-from tests.concurrency.cancelling import GUARD, in_use, intact, threads, wait_until
-from tests.concurrency.processes import CONTEXT
+from tests.support.backends import MOUNTED
+from tests.support.cancelling import GUARD, in_use, intact, threads, wait_until
+from tests.support.processes import CONTEXT
 
 
 async def _gathered(*calls: Awaitable[Any]) -> list[Any]:

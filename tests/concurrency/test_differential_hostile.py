@@ -19,8 +19,8 @@ from qstore.backends.sql import Statement
 from qstore.formats import FORMATS
 from qstore.localqueue import sqlite_statements as localqueue
 from qstore.transport import sqlite_statements as transport
-from tests.concurrency import histories
 from tests.concurrency.differential import KINDS, pair
+from tests.support import histories
 
 MODULES: dict[str, Any] = {"transport": transport, "localqueue": localqueue}
 

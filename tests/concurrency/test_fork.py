@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from qstore import LocalKvRepository, open_engine
-from tests.concurrency import forks
+from tests.support import forks
 
 ROOT = Path(__file__).parents[2]
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.situations import output_of
+from tests.support.situations import output_of
 
 FORK_WHILE_OPENING = """
 import os, sys, threading, warnings

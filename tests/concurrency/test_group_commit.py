@@ -20,8 +20,8 @@ import pytest
 
 from qstore import AsyncTransportRepository, LocalKvRepository, StaleLease, StoreBusy, TransportRepository
 from qstore.backends.sqlite.file import FileConnection, StoreFile
-from tests.concurrency.cancelling import lock_held
 from tests.concurrency.traced_store import Store
+from tests.support.cancelling import lock_held
 
 THREADS = 20
 

@@ -18,8 +18,8 @@ from tests.concurrency.harness.disks import not_possible
 from tests.concurrency.harness.kill_points import REVISION_POINTS
 from tests.concurrency.harness.other_programs import check_after_kill, downgrade_and_upgrade
 from tests.concurrency.harness.rounds import Round, run
-from tests.concurrency.processes import children
-from tests.integration.situations import new_store
+from tests.support.processes import children
+from tests.support.situations import new_store
 
 ROOT = Path(__file__).parent.parent.parent
 

@@ -21,9 +21,9 @@ from tests.concurrency.killed_workers import (
     put_batch,
     work_until_killed,
 )
-from tests.concurrency.processes import children
-from tests.concurrency.reference import ReferenceTransport, rows
 from tests.concurrency.workers import LEASE
+from tests.support.processes import children
+from tests.support.reference import ReferenceTransport, rows
 
 TABLES = {"transport": ("messages", "groups"), "localkv": ("kv",), "localqueue": ("messages",)}
 FILES = {store: f"{store}.sqlite" for store in TABLES}

@@ -15,11 +15,11 @@ import pytest
 from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository, migrate, open_engine
 from tests.concurrency import ledger
 from tests.concurrency.ledger import Entry, Holding
-from tests.concurrency.processes import CONTEXT, children
-from tests.concurrency.reference import ReferenceLocalKv, ReferenceLocalQueue, ReferenceTransport, rows
 from tests.concurrency.workers import ENOUGH, LEASE, put_worker, queue_worker, transport_worker
-from tests.conditions import wait_until
-from tests.integration.situations import disposed
+from tests.support.conditions import wait_until
+from tests.support.processes import CONTEXT, children
+from tests.support.reference import ReferenceLocalKv, ReferenceLocalQueue, ReferenceTransport, rows
+from tests.support.situations import disposed
 
 SECONDS = float(os.environ.get("QSTORE_TEST_SECONDS", "10"))
 KINDS = ("reference", "qstore", "reference", "qstore")

@@ -17,8 +17,8 @@ from qstore.backends.database.transaction import StoreContext
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 from qstore.localqueue.postgresql_statements import RELEASE_EXPIRED
 from qstore.transport.postgresql_claims import MAKE_AVAILABLE
-from tests import postgres
-from tests.backends import MOUNTED, ManualClock
+from tests.support import postgres
+from tests.support.backends import MOUNTED, ManualClock
 
 
 class Transport:

@@ -12,8 +12,8 @@ from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy.orm import Session
 
 from qstore import LocalKvRepository
-from tests import postgres
-from tests.backends import MOUNTED, ManualClock
+from tests.support import postgres
+from tests.support.backends import MOUNTED, ManualClock
 
 
 @pytest.mark.parametrize("read", ["get", "exists"])

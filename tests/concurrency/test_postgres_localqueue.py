@@ -20,9 +20,9 @@ from qstore import AsyncLocalQueueRepository, LocalKvRepository, LocalQueueRepos
 from qstore.backends.sql import Statement
 from qstore.localkv import postgresql as kv_statements
 from qstore.localqueue import postgresql_statements as queue_statements
-from tests import postgres
-from tests.awaiting import EventLoop
-from tests.backends import MOUNTED
+from tests.support import postgres
+from tests.support.awaiting import EventLoop
+from tests.support.backends import MOUNTED
 
 RECEIVERS = 8
 MESSAGES = 800

@@ -20,11 +20,11 @@ from typing import NamedTuple
 import pytest
 from sqlalchemy import URL
 
-from tests.concurrency.postgres_checks import Note, deadlocks, drained, faults, wrong_states
 from tests.concurrency.postgres_load import Plan
 from tests.concurrency.postgres_stress import DRIVERS, read, work
-from tests.concurrency.processes import Ready, children
-from tests.plans.proxy import start_proxy
+from tests.support.postgres_checks import Note, deadlocks, drained, faults, wrong_states
+from tests.support.processes import Ready, children
+from tests.support.proxy import start_proxy
 
 pytestmark = pytest.mark.skipif(
     getattr(os, "geteuid", lambda: 1)() != 0 or shutil.which("ip") is None,

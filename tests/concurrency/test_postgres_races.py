@@ -20,11 +20,11 @@ from qstore.backends.database.transaction import StoreContext
 from qstore.backends.postgresql.transaction import PostgreSQLTransaction
 from qstore.transport import postgresql_statements as statements
 from qstore.transport.postgresql_tidy import tidy
-from tests import postgres
-from tests.backends import MOUNTED
 from tests.concurrency.broken_statements import broken
-from tests.concurrency.postgres_checks import wrong_states
-from tests.conditions import wait_until
+from tests.support import postgres
+from tests.support.backends import MOUNTED
+from tests.support.conditions import wait_until
+from tests.support.postgres_checks import wrong_states
 
 LEVELS = ("read committed", "repeatable read", "serializable")
 

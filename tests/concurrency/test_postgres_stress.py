@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
-from tests import postgres
 from tests.concurrency.postgres_stress import LOADS, Load, run_stress_test
+from tests.support import postgres
 
 
 @pytest.mark.parametrize("load", LOADS)

@@ -18,13 +18,13 @@ from qstore import StaleLease, StoreBusy, TransportRepository
 from qstore.transport import postgresql_claims as claim_statements
 from qstore.transport import postgresql_statements as statements
 from qstore.transport.postgresql_tidy import tidy
-from tests import postgres
-from tests.backends import MOUNTED
 from tests.concurrency.broken_statements import broken
-from tests.concurrency.postgres_checks import Note, deadlocks, drained, faults, wrong_states
 from tests.concurrency.postgres_load import Plan, end_a_session, run_workers
-from tests.concurrency.processes import children
-from tests.conditions import wait_until
+from tests.support import postgres
+from tests.support.backends import MOUNTED
+from tests.support.conditions import wait_until
+from tests.support.postgres_checks import Note, deadlocks, drained, faults, wrong_states
+from tests.support.processes import children
 
 ISOLATIONS = ("repeatable read", "serializable")
 

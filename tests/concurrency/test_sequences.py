@@ -13,10 +13,10 @@ from qstore.localqueue import sqlite_statements as localqueue
 from qstore.transport import postgresql_claims as claims_on_a_server
 from qstore.transport import postgresql_statements as transport_on_a_server
 from qstore.transport import sqlite_statements as transport
-from tests.backends import CHOSEN, ON_A_SERVER, backend_of
 from tests.concurrency.broken_statements import broken
 from tests.concurrency.harness.sequences import STORES, run_sequence
-from tests.concurrency.histories import chosen
+from tests.support.backends import CHOSEN, ON_A_SERVER, backend_of
+from tests.support.histories import chosen
 
 
 @pytest.mark.parametrize("kind", CHOSEN)

@@ -12,10 +12,10 @@ from qstore import TransportRepository
 from qstore.backends.sql import Statement
 from qstore.backends.sqlite import write_lock
 from qstore.transport import sqlite_statements as statements
-from tests.backends import Backend
 from tests.concurrency import ledger
-from tests.concurrency.processes import children
 from tests.concurrency.workers import LEASE, drain, draining_worker
+from tests.support.backends import Backend
+from tests.support.processes import children
 
 MESSAGES, GROUPS = 5_000, 50
 THREADS, PROCESSES = 8, 4

@@ -16,8 +16,8 @@ import pytest
 from sqlalchemy import Engine
 
 from qstore import Lease, StaleLease, TransportRepository, migrate
-from tests.backends import MOUNTED, ManualClock
-from tests.concurrency.reference import ReferenceLease, ReferenceTransport
+from tests.support.backends import MOUNTED, ManualClock
+from tests.support.reference import ReferenceLease, ReferenceTransport
 
 GROUPS = "abc"
 

@@ -28,8 +28,8 @@ from qstore import (
     open_engine,
 )
 from tests.concurrency.harness.shim import preloaded
-from tests.concurrency.processes import children
-from tests.concurrency.turso_workers import (
+from tests.support.processes import children
+from tests.support.turso_workers import (
     hold_open,
     open_and_publish,
     publish_until_killed,

@@ -15,7 +15,7 @@ import pytest
 from qstore import LocalKvRepository
 from qstore.backends.sqlite import write_lock
 from qstore.backends.sqlite.write_lock import WriteLock
-from tests.concurrency.cancelling import lock_held
+from tests.support.cancelling import lock_held
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from typing import Any
 
 from qstore import open_engine
 from qstore.backends.sqlite.file import StoreFile
-from tests.concurrency.cancelling import lock_held
-from tests.made_files import made
+from tests.support.cancelling import lock_held
+from tests.support.made_files import made
 
 
 class Store:

@@ -14,8 +14,8 @@ from typing import Any, TypeVar
 
 from qstore import LocalKvRepository, LocalQueueRepository, StaleLease, StoreBusy, TransportRepository
 from tests.concurrency.ledger import Ledger
-from tests.concurrency.processes import Ready
-from tests.concurrency.reference import ReferenceLocalKv, ReferenceLocalQueue, ReferenceTransport
+from tests.support.processes import Ready
+from tests.support.reference import ReferenceLocalKv, ReferenceLocalQueue, ReferenceTransport
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from qstore import Event, migrate
 from qstore.activity import Attempt
 from qstore.formats import ALL_FORMATS
 from qstore.formats.activity import V1_1
-from tests.backends import AsyncBackend, Backend, ManualClock, MySQLServerBackend, ServerBackend
+from tests.support.backends import AsyncBackend, Backend, ManualClock, MySQLServerBackend, ServerBackend
 
 DAY = 86_400
 

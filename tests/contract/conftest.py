@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.backends import Backend, parameters
 from tests.contract.filled import READS, WRITES
 from tests.contract.formats import V1, V2
-from tests.contract.hosts import ASYNC_HOSTS, SYNC_HOSTS, Host, host_of
 from tests.contract.locks import IMPATIENT
+from tests.support.backends import Backend, parameters
+from tests.support.hosts import ASYNC_HOSTS, SYNC_HOSTS, Host, host_of
 
 
 @pytest.fixture(params=[V1, pytest.param(V2, marks=pytest.mark.slow)])

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from qstore import Lease
-from tests.backends import Backend, ManualClock
-from tests.contract.events import claim, event
+from tests.support.backends import Backend, ManualClock
+from tests.support.events import claim, event
 
 
 @dataclass(frozen=True)

@@ -14,8 +14,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from qstore import open_async_engine, open_engine
 from qstore.backends.sqlite.file import StoreFile
-from tests import mysql, postgres, turso, write_lock
-from tests.backends import (
+from tests.contract.contents import TABLES
+from tests.support import mysql, postgres, turso, write_lock
+from tests.support.backends import (
     CHOSEN,
     AsyncBackend,
     AsyncConnectionBackend,
@@ -31,7 +32,6 @@ from tests.backends import (
     TursoBackend,
     WatchedBackend,
 )
-from tests.contract.contents import TABLES
 
 PATIENCE = 0.1
 """The short lock timeout, in seconds."""

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from qstore import InvalidType, StaleLease, StaleReceipt
-from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
-from tests.contract.events import claim, drained, event, received_twice
+from tests.support.backends import Backend, ManualClock
+from tests.support.events import claim, drained, event, received_twice
 
 
 def test_ack_many_acks_all_leases_and_nothing_else(backend: Backend) -> None:

@@ -15,9 +15,9 @@ from sqlalchemy.orm import Session
 
 from qstore import FormatError, InvalidInput, LocalQueueRepository, QstoreError, migrate, mount
 from qstore.activity import Attempt, Pause, Presence, RunningMessage, Total
-from tests import postgres
-from tests.backends import Backend, backend_of, parameters
 from tests.contract.activity import Watched
+from tests.support import postgres
+from tests.support.backends import Backend, backend_of, parameters
 
 FAILURE = Attempt("mail", 7, None, None, 1, "failed", "w", 0.5, "KeyError: 'x'", "Traceback")
 

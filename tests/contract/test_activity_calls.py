@@ -14,9 +14,9 @@ from qstore import FormatError, InvalidInput, LocalQueueRepository, migrate, mou
 from qstore.activity import Attempt, EndedCall, revision
 from qstore.common.clock import utc
 from qstore.mounting import MountedStores
-from tests.backends import Backend
 from tests.contract.activity import Watched
-from tests.integration.situations import disposed
+from tests.support.backends import Backend
+from tests.support.situations import disposed
 
 SENT_AT = 1_700_000_000.25
 DATA = '{"text": "é\\u0000", "long": "%s"}' % ("x" * 5000)

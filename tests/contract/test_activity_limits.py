@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from qstore.activity import Presence, Total, pruning
-from tests.backends import Backend
 from tests.contract.activity import DAY, Watched
+from tests.support.backends import Backend
 
 
 def test_successes_are_kept_for_the_history_and_limited_in_number(

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from qstore import InvalidInput, InvalidType
-from tests.backends import STORES, Backend, ManualClock
 from tests.contract.contents import unchanged
-from tests.contract.events import event
 from tests.contract.filled import Filled, fill
+from tests.support.backends import STORES, Backend, ManualClock
+from tests.support.events import event
 
 Calls = dict[str, tuple[str, str, Callable[[Any, Any, Filled], Any]]]
 """The store, the name of the argument, and a call with a value for this argument."""

@@ -18,12 +18,12 @@ import pytest
 
 from qstore import QstoreError
 from qstore.errors import short_repr
-from tests.backends import STORES, Backend, ManualClock, backend_of
 from tests.contract.contents import TABLES, contents
-from tests.contract.events import event
 from tests.contract.filled import Filled, fill
-from tests.contract.twins import KINDS
 from tests.contract.unusual_values import FLAGS, UNUSUAL_VALUES, has_bool, with_numpy
+from tests.support.backends import STORES, Backend, ManualClock, backend_of
+from tests.support.events import event
+from tests.support.twins import KINDS
 
 
 def _valid(filled: Filled) -> dict[str, Any]:

@@ -16,9 +16,9 @@ from sqlalchemy.util import await_only
 
 from qstore import AsyncLocalQueueRepository, AsyncTransportRepository, Event, Naming, migrate, open_async_engine
 from qstore.backends.database.cancellation import raise_if_cancelled, run_cancellable
-from tests import postgres
-from tests.backends import HostBackend, backend_of
-from tests.concurrency.cancelling import Tracing
+from tests.support import postgres
+from tests.support.backends import HostBackend, backend_of
+from tests.support.cancelling import Tracing
 
 
 async def until(call: Any) -> Any:

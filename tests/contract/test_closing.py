@@ -18,9 +18,9 @@ from qstore.backends.mysql.database import MySQLDatabase
 from qstore.backends.postgresql.database import PostgreSQLDatabase
 from qstore.backends.sqlite.database import SQLiteDatabase
 from qstore.backends.sqlite.host_engine import HostEngineDatabase
-from tests.backends import Backend, MySQLServerBackend, ServerBackend, backend_of, parameters
 from tests.contract.waiting import Queue, waits
-from tests.systems import only_linux
+from tests.support.backends import Backend, MySQLServerBackend, ServerBackend, backend_of, parameters
+from tests.support.systems import only_linux
 
 DESCRIPTORS = Path("/proc/self/fd")
 OPENED = ("opened", "async", "turso", "async turso", "opened on a server", "asyncpg opened on a server")

@@ -30,12 +30,12 @@ from qstore import (
     UndecodablePayload,
 )
 from qstore.backends.sqlite.file import StoreFile
-from tests.backends import Backend, ManualClock
-from tests.concurrency.processes import CONTEXT
 from tests.contract.contents import contents, unchanged
-from tests.contract.events import claim, event
-from tests.contract.hosts import Host
-from tests.contract.twins import each_twin, on_engine, opened, store_connection
+from tests.support.backends import Backend, ManualClock
+from tests.support.events import claim, event
+from tests.support.hosts import Host
+from tests.support.processes import CONTEXT
+from tests.support.twins import each_twin, on_engine, opened, store_connection
 
 TREE: dict[type[QstoreError], tuple[type[Exception], ...]] = {
     QstoreError: (Exception,),

@@ -15,8 +15,8 @@ import qstore
 from qstore import Naming, QstoreError, migrate
 from qstore.errors import short_repr
 from qstore.transfer import copy
-from tests.contract.twins import KINDS
 from tests.contract.unusual_values import FLAGS, UNUSUAL_VALUES, has_bool, with_numpy
+from tests.support.twins import KINDS
 
 FUNCTIONS: dict[tuple[str, str], Callable[[Any, Engine, Path], Any]] = {
     **{

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from qstore import Event, InvalidType
-from tests.backends import Backend
+from tests.support.backends import Backend
 
 
 class Queue:

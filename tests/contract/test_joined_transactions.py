@@ -9,12 +9,12 @@ from sqlalchemy import Connection
 from sqlalchemy import event as listening
 
 from qstore import QstoreError, StoreBusy
-from tests.backends import STORES, ManualClock
 from tests.contract.contents import contents, unchanged
 from tests.contract.filled import MULTI_STATEMENT_WRITES, READS, WRITES, fill
 from tests.contract.formats import each_format
-from tests.contract.hosts import OPENED, PLAIN, Host
 from tests.contract.locks import lock_is_free
+from tests.support.backends import STORES, ManualClock
+from tests.support.hosts import OPENED, PLAIN, Host
 
 each_write = pytest.mark.parametrize("write", WRITES)
 

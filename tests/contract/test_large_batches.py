@@ -11,9 +11,9 @@ from sqlalchemy import event as events
 from qstore import StaleReceipt
 from qstore.backends.sql import BATCH_ROWS
 from qstore.repository import engine_behind
-from tests.backends import HostBackend
 from tests.contract.contents import unchanged
-from tests.contract.events import event
+from tests.support.backends import HostBackend
+from tests.support.events import event
 
 COUNT = 2 * BATCH_ROWS + 1
 

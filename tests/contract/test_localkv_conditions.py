@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from qstore import InvalidInput, InvalidType
-from tests.backends import Backend, ManualClock
 from tests.contract.formats import each_format
+from tests.support.backends import Backend, ManualClock
 
 pytestmark = each_format
 

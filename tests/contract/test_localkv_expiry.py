@@ -7,9 +7,9 @@ from datetime import timedelta
 import pytest
 
 from qstore import LocalKvRepository
-from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
 from tests.contract.formats import each_format
+from tests.support.backends import Backend, ManualClock
 
 pytestmark = each_format
 

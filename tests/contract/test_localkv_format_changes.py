@@ -15,9 +15,9 @@ from sqlalchemy.orm import DeclarativeBase, Session
 
 from qstore import FormatError, LocalKvRepository, StoreBusy, migrate, mount, open_engine
 from qstore.models import KvEntryV2
-from tests.backends import MOUNTED, Backend, MySQLServerBackend, ServerBackend, TursoBackend
 from tests.contract.formats import V1, V2
-from tests.databases import empty_database
+from tests.support.backends import MOUNTED, Backend, MySQLServerBackend, ServerBackend, TursoBackend
+from tests.support.databases import empty_database
 
 WRITES: dict[str, Callable[[Any], object]] = {
     "put": lambda kv: kv.put("k", b"2"),

@@ -12,10 +12,10 @@ import pytest
 
 from qstore import LocalKvRepository
 from qstore.localkv import sqlite as localkv_on_sqlite
-from tests.backends import ManualClock
-from tests.concurrency import histories
-from tests.contract.twins import on_engine
-from tests.made_files import made
+from tests.support import histories
+from tests.support.backends import ManualClock
+from tests.support.made_files import made
+from tests.support.twins import on_engine
 
 PLAIN = """
 SELECT key, CAST(value AS BLOB) FROM kv

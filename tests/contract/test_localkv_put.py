@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from qstore import PayloadTooLarge
-from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
 from tests.contract.formats import each_format
+from tests.support.backends import Backend, ManualClock
 
 pytestmark = each_format
 

@@ -6,9 +6,9 @@ import pytest
 
 from qstore import InvalidInput
 from qstore.localkv.tokens import make_cursor
-from tests.backends import Backend, ManualClock, MySQLServerBackend
 from tests.contract.formats import each_format, only_v1
 from tests.contract.locks import lock_is_free
+from tests.support.backends import Backend, ManualClock, MySQLServerBackend
 
 pytestmark = each_format
 

@@ -11,8 +11,8 @@ import pytest
 
 from qstore import LocalKvRepository
 from qstore.localkv import sweep
-from tests.backends import Backend, ManualClock
 from tests.contract.formats import each_format
+from tests.support.backends import Backend, ManualClock
 
 WRITES: dict[str, Callable[[Any, int], object]] = {
     "put": lambda kv, _: kv.put("same", b""),

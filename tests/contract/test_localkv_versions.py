@@ -13,9 +13,9 @@ from uuid import UUID
 import pytest
 
 from qstore import FormatError, InvalidInput, InvalidType, KeyEntry
-from tests.backends import Backend, ManualClock
 from tests.contract.formats import V1, V2, each_format, only_v1, only_v2
-from tests.contract.twins import each_twin, opened
+from tests.support.backends import Backend, ManualClock
+from tests.support.twins import each_twin, opened
 
 pytestmark = each_format
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from qstore import InvalidInput, StaleReceipt
-from tests.backends import Backend, ManualClock
-from tests.contract.events import received_twice
+from tests.support.backends import Backend, ManualClock
+from tests.support.events import received_twice
 
 ROWS = "SELECT id, payload_type, payload_data, enqueued_at, attempts, reason, dead_at FROM {dead_letters} ORDER BY id"
 

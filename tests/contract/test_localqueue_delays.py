@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from qstore import InvalidInput, StaleReceipt
-from tests.backends import Backend, ManualClock
-from tests.contract.events import received_twice
+from tests.support.backends import Backend, ManualClock
+from tests.support.events import received_twice
 
 
 def test_delayed_message_is_received_after_its_delay_and_then_has_its_old_place(

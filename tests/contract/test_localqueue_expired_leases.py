@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from qstore import LocalQueueRepository, ReceivedMessage
-from tests.backends import Backend, ManualClock
+from tests.support.backends import Backend, ManualClock
 
 
 def received(queue: LocalQueueRepository) -> ReceivedMessage:

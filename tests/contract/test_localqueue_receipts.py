@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from qstore import LocalQueueRepository, ReceivedMessage, StaleReceipt
-from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
+from tests.support.backends import Backend, ManualClock
 
 settle_each = pytest.mark.parametrize("settle", ["ack", "nack"])
 

@@ -8,8 +8,8 @@ from uuid import UUID
 
 import pytest
 
-from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
+from tests.support.backends import Backend, ManualClock
 
 
 def test_a_receive_from_an_empty_queue_returns_an_empty_list_and_changes_nothing(backend: Backend) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from qstore import InvalidInput, StaleReceipt
-from tests.backends import Backend
+from tests.support.backends import Backend
 
 
 def test_release_makes_a_hidden_message_available_at_once(backend: Backend) -> None:

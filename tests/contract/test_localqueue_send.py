@@ -11,8 +11,8 @@ import pytest
 from pydantic import BaseModel
 
 from qstore import InvalidInput, PayloadTooLarge
-from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
+from tests.support.backends import Backend, ManualClock
 
 STORED = "SELECT payload_type, payload_data FROM {messages} ORDER BY id"
 

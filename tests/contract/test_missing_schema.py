@@ -9,9 +9,9 @@ import pytest
 from sqlalchemy import Connection, create_engine, text
 
 from qstore import AsyncLocalKvRepository, FormatError, TransportRepository, migrate, open_async_engine
-from tests.backends import MOUNTED, Backend
-from tests.contract.events import event
-from tests.contract.hosts import Host
+from tests.support.backends import MOUNTED, Backend
+from tests.support.events import event
+from tests.support.hosts import Host
 
 LOST = ["TRIGGER {schedule_message_lock}", "INDEX {idx_messages_group}", "TABLE {group_schedule}"]
 

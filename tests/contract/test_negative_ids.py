@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from qstore import StaleReceipt
-from tests.backends import Backend
-from tests.contract.events import claim, event
+from tests.support.backends import Backend
+from tests.support.events import claim, event
 
 
 def test_localqueue_takes_a_message_with_a_negative_id(backend: Backend) -> None:

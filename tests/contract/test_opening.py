@@ -14,11 +14,11 @@ from sqlalchemy import Connection, text
 from qstore import FormatError, open_async_engine, open_engine
 from qstore.formats import FORMATS
 from qstore.formats.naming import NATIVE
-from tests.awaiting import EventLoop
-from tests.backends import STORES
-from tests.concurrency.processes import CONTEXT
-from tests.contract.events import drained, event
-from tests.contract.twins import each_twin, opened
+from tests.support.awaiting import EventLoop
+from tests.support.backends import STORES
+from tests.support.events import drained, event
+from tests.support.processes import CONTEXT
+from tests.support.twins import each_twin, opened
 
 each_store = pytest.mark.parametrize("store", STORES)
 

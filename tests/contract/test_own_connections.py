@@ -20,11 +20,11 @@ from qstore import AsyncLocalQueueRepository, LocalQueueRepository
 from qstore.backends.database.fork import socket_fd
 from qstore.backends.postgresql.listener import Listener
 from qstore.repository import end_silent_calls, engine_behind, with_dedicated_pool
-from tests import postgres
-from tests.awaiting import EventLoop
-from tests.backends import MOUNTED, HostBackend
-from tests.conditions import wait_until
-from tests.plans.proxy import Proxy, start_proxy
+from tests.support import postgres
+from tests.support.awaiting import EventLoop
+from tests.support.backends import MOUNTED, HostBackend
+from tests.support.conditions import wait_until
+from tests.support.proxy import Proxy, start_proxy
 
 ONE_CONNECTION = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.1}
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from qstore import FormatError
-from tests.backends import STORES
-from tests.command import qstore, refused
-from tests.contract.twins import each_twin, opened
+from tests.support.backends import STORES
+from tests.support.command import qstore, refused
+from tests.support.twins import each_twin, opened
 
 each_store = pytest.mark.parametrize("store", STORES)
 

@@ -11,9 +11,9 @@ import pytest
 from pydantic import BaseModel, Field, PlainSerializer, TypeAdapter
 
 from qstore import Event, InvalidInput, InvalidType
-from tests.backends import Backend
 from tests.contract.contents import unchanged
-from tests.contract.events import claim, event
+from tests.support.backends import Backend
+from tests.support.events import claim, event
 
 
 class Opened(BaseModel):

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from qstore import BackendUnsupported, LocalKvRepository
-from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
-from tests.contract.twins import on_engine
+from tests.support.backends import Backend, ManualClock
+from tests.support.twins import on_engine
 
 
 @pytest.fixture(params=["sync", "async"])

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from qstore import Event, LocalKvRepository, ScanPage
-from tests.backends import Backend
-from tests.contract.events import claim, event
+from tests.support.backends import Backend
+from tests.support.events import claim, event
 
 
 def _records(backend: Backend) -> dict[str, Any]:

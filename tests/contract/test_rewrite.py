@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from qstore import Event, InvalidInput
-from tests.backends import Backend
 from tests.contract.test_give_back import Queue
+from tests.support.backends import Backend
 
 
 @pytest.mark.parametrize("store", ["transport", "localqueue"])

@@ -14,9 +14,9 @@ import pytest
 
 from qstore import LocalQueueRepository, StaleLease, UndecodablePayload
 from qstore.localqueue.sqlite import count_available
-from tests.backends import Backend
-from tests.contract.events import event
 from tests.contract.formats import each_format
+from tests.support.backends import Backend
+from tests.support.events import event
 
 VALUES = (
     *("'text'", "''", "x'00ff'", "CAST(x'61FF' AS TEXT)", "NULL", "1.5", "-5", "0", "1e300", "9e999", "-9e999"),

@@ -11,7 +11,9 @@ import pytest
 from qstore import BackendUnsupported, InvalidInput
 from qstore.formats import FORMATS
 from qstore.localkv.postgresql import delete_expired
-from tests.backends import (
+from tests.contract.contents import unchanged
+from tests.contract.filled import WRITES, fill
+from tests.support.backends import (
     BACKENDS,
     ON_A_SERVER,
     STORES,
@@ -21,9 +23,7 @@ from tests.backends import (
     ServerBackend,
     parameters,
 )
-from tests.contract.contents import unchanged
-from tests.contract.events import claim, event
-from tests.contract.filled import WRITES, fill
+from tests.support.events import claim, event
 
 
 @pytest.mark.parametrize("write", [write for write, (store, _) in WRITES.items() if store == "transport"])

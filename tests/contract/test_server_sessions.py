@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 
 from qstore import FormatError, LocalQueueRepository, TransportRepository
 from qstore.transport import postgresql_tidy
-from tests.backends import MOUNTED
+from tests.support.backends import MOUNTED
 
 
 @pytest.mark.parametrize("in_session", ["claim", "ack", "nothing"])

@@ -21,9 +21,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from qstore import AsyncLocalQueueRepository, LocalQueueRepository, migrate
 from qstore.backends.database.watcher import EndableWait, Watcher
 from qstore.backends.sqlite.watcher import DataVersionWatcher
-from tests.backends import MOUNTED
-from tests.concurrency.cancelling import GUARD, Tracing
-from tests.conditions import wait_until
+from tests.support.backends import MOUNTED
+from tests.support.cancelling import GUARD, Tracing
+from tests.support.conditions import wait_until
 
 each_driver = pytest.mark.parametrize("driver", ["pysqlite", "aiosqlite"])
 

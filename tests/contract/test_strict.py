@@ -10,8 +10,8 @@ from sqlalchemy import Engine, event
 from sqlalchemy.orm import Session
 
 from qstore import InvalidInput, LocalQueueRepository, StaleLease, StaleReceipt
-from tests.backends import MOUNTED, Backend, ManualClock
-from tests.contract.hosts import Host
+from tests.support.backends import MOUNTED, Backend, ManualClock
+from tests.support.hosts import Host
 
 STALE: Any = (StaleLease, StaleReceipt)
 both_queues = pytest.mark.parametrize("store", ["transport", "localqueue"])

@@ -14,12 +14,12 @@ import pytest
 
 from qstore import QstoreError, StoreBusy
 from qstore.backends.sqlite.group_commit import GroupCommit, PendingWrite
-from tests.backends import STORES, Backend, ManualClock, backend_of
 from tests.contract.contents import contents, unchanged
-from tests.contract.events import drained, event
 from tests.contract.filled import MULTI_STATEMENT_WRITES, READS, WRITES, WRITES_WITHOUT_CLOCK, fill
 from tests.contract.formats import each_format
 from tests.contract.locks import lock_is_free, write_locked
+from tests.support.backends import STORES, Backend, ManualClock, backend_of
+from tests.support.events import drained, event
 
 R = TypeVar("R")
 

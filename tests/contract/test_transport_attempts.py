@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.backends import Backend, ManualClock
-from tests.contract.events import claim, event
+from tests.support.backends import Backend, ManualClock
+from tests.support.events import claim, event
 
 
 def test_attempt_is_one_for_the_first_delivery(backend: Backend) -> None:

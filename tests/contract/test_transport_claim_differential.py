@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.backends import Backend, ManualClock
-from tests.contract.events import event
+from tests.support.backends import Backend, ManualClock
+from tests.support.events import event
 
 REFERENCE_CLAIM = """
 SELECT m.seq, m.group_id, m.event

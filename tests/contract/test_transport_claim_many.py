@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from qstore import InvalidInput, Lease, TransportRepository
-from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
-from tests.contract.events import claim, event
+from tests.support.backends import Backend, ManualClock
+from tests.support.events import claim, event
 
 
 def kinds(leases: list[Lease]) -> list[str]:

@@ -6,9 +6,9 @@ from math import inf, nextafter
 
 import pytest
 
-from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
-from tests.contract.events import claim, drained, event
+from tests.support.backends import Backend, ManualClock
+from tests.support.events import claim, drained, event
 
 
 def test_a_claim_of_an_empty_store_returns_none(backend: Backend) -> None:

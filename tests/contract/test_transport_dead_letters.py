@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from qstore import InvalidInput, StaleLease
-from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
-from tests.contract.events import claim, drained, event
+from tests.support.backends import Backend, ManualClock
+from tests.support.events import claim, drained, event
 
 LETTERS = "SELECT seq, group_id, priority, attempts, reason, dead_at FROM {dead_letters} ORDER BY seq"
 

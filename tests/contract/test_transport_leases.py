@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from qstore import Lease, StaleLease, TransportRepository
-from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
-from tests.contract.events import claim, drained, event
+from tests.support.backends import Backend, ManualClock
+from tests.support.events import claim, drained, event
 
 Settle = Callable[[TransportRepository, Lease], Any]
 

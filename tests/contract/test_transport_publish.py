@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from qstore import Event
-from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
-from tests.contract.events import claim, drained, event
+from tests.support.backends import Backend, ManualClock
+from tests.support.events import claim, drained, event
 
 
 def test_publish_writes_a_free_message_and_its_group(backend: Backend) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from qstore import StaleLease
-from tests.backends import Backend, ManualClock
 from tests.contract.contents import unchanged
-from tests.contract.events import claim, drained, event
+from tests.support.backends import Backend, ManualClock
+from tests.support.events import claim, drained, event
 
 
 def test_release_frees_a_message_whichever_worker_has_it(backend: Backend) -> None:

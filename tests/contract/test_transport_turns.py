@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from qstore import TransportRepository
-from tests.backends import Backend, ManualClock
-from tests.contract.events import claim, event
+from tests.support.backends import Backend, ManualClock
+from tests.support.events import claim, event
 
 
 def turn(backend: Backend, group_id: str) -> float:

@@ -11,7 +11,7 @@ import pytest
 
 import qstore
 from qstore import migrate
-from tests.backends import TWINS
+from tests.support.backends import TWINS
 
 ENTERED = {"__enter__": "__aenter__", "__exit__": "__aexit__"}
 NOT_COROUTINES = {"__init__", "open", "iter_prefix", "within", "name", "activity"}

@@ -13,8 +13,8 @@ import pytest
 from sqlalchemy import create_engine
 
 from qstore import NATIVE, FormatError, Naming, UndecodablePayload, migrate
-from tests.backends import MOUNTED, STORES, Backend
-from tests.contract.events import claim, drained, event
+from tests.support.backends import MOUNTED, STORES, Backend
+from tests.support.events import claim, drained, event
 
 BROKEN = ["", "{", "null", '"text"', "[]", '{"kind": NaN}', '{"kind": 1}', "\u2028", "{} {}"]
 

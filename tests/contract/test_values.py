@@ -32,7 +32,7 @@ from pydantic import (
 
 from qstore import Event, InvalidInput, InvalidType, LocalQueueRepository, PayloadTooLarge, TransportRepository
 from qstore.common.validation import seconds
-from tests.contract.events import claim
+from tests.support.events import claim
 
 
 class Paid(BaseModel):

@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from qstore import Event, InvalidInput
-from tests.backends import Backend, ManualClock
-from tests.contract.hosts import Host
 from tests.contract.waiting import Queue, each_queue, waits
+from tests.support.backends import Backend, ManualClock
+from tests.support.hosts import Host
 
 
 @pytest.fixture

@@ -20,11 +20,11 @@ from sqlalchemy.orm import Session
 
 from qstore import AsyncTransportRepository, Event, FormatError, TransportRepository
 from qstore.backends.database.watcher import WaitingCall, Watcher
-from tests import postgres
-from tests.backends import MOUNTED, Backend, HostBackend, backend_of, parameters
-from tests.conditions import wait_until
 from tests.contract.waiting import LONG, Queue, each_queue, waits
-from tests.systems import only_unix
+from tests.support import postgres
+from tests.support.backends import MOUNTED, Backend, HostBackend, backend_of, parameters
+from tests.support.conditions import wait_until
+from tests.support.systems import only_unix
 
 EVENT = Event(kind="placed")
 

@@ -13,7 +13,7 @@ from sqlalchemy import Engine, create_engine, text
 
 from qstore import Event, LocalQueueRepository, Naming, TransportRepository, migrate, open_engine
 from qstore.backends.database.watcher import EndableWait
-from tests import postgres
+from tests.support import postgres
 
 NAMING = Naming("qstore_")
 

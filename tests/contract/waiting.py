@@ -11,8 +11,8 @@ import pytest
 
 from qstore import Event
 from qstore.backends.database.watcher import WaitingCall, Watcher
-from tests.backends import Backend
-from tests.conditions import wait_until
+from tests.support.backends import Backend
+from tests.support.conditions import wait_until
 
 LONG = 60
 """Seconds that a call waits in tests where a message ends the wait. A test that fails reaches its time limit first."""

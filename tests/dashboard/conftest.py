@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from qstore import LocalQueueRepository, dashboard, open_engine
-from tests.dashboard.reading import Shop
+from tests.support.dashboard_pages import Shop
 
 
 @pytest.fixture

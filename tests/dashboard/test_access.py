@@ -15,7 +15,7 @@ from starlette.applications import Starlette
 from starlette.responses import RedirectResponse
 
 from qstore import InvalidType, LocalQueueRepository, dashboard
-from tests.dashboard.calling import FORM, SAME_ORIGIN, act, add, call, contents, text_of
+from tests.support.dashboard_calls import FORM, SAME_ORIGIN, act, add, call, contents, text_of
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
 

@@ -12,7 +12,7 @@ from sqlalchemy import Engine, MetaData, create_engine
 from qstore import LocalQueueRepository, StoreBusy, TransportRepository, migrate, mount
 from qstore.dashboard import actions
 from qstore.queues.internals import QueueInternals
-from tests.dashboard.calling import FORM, SAME_ORIGIN, act, add, call, contents, text_of
+from tests.support.dashboard_calls import FORM, SAME_ORIGIN, act, add, call, contents, text_of
 
 
 def try_each_action(app: Any, queue: Any, target: Any, *, has_tasks: bool = False) -> None:

@@ -20,8 +20,8 @@ from qstore import InvalidInput
 from qstore.cli import app as command_line
 from qstore.cli import web
 from qstore.dashboard import AsgiDashboard
-from tests.command import refused
-from tests.dashboard.calling import SAME_ORIGIN, act, call
+from tests.support.command import refused
+from tests.support.dashboard_calls import SAME_ORIGIN, act, call
 
 pytestmark = pytest.mark.usefixtures("queue", "without_doctor")
 

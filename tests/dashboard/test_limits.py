@@ -13,7 +13,7 @@ from qstore import Limit, steps
 from qstore.dashboard.pages import PAGES
 from qstore.dashboard.request_context import Checkup, RequestContext
 from qstore.explore.doctor import examine
-from tests.dashboard.reading import Html, Shop, browsing
+from tests.support.dashboard_pages import Html, Shop, browsing
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
 

@@ -12,7 +12,7 @@ from starlette.applications import Starlette
 from werkzeug.exceptions import NotFound
 from werkzeug.middleware.dispatcher import DispatcherMiddleware
 
-from tests.dashboard.calling import SAME_ORIGIN, call, text_of
+from tests.support.dashboard_calls import SAME_ORIGIN, call, text_of
 
 pytestmark = pytest.mark.usefixtures("queue", "without_doctor")
 

@@ -9,7 +9,7 @@ from sqlalchemy import MetaData
 
 from qstore import Event, LocalQueueRepository, migrate, mount
 from qstore.explore.browse.dead_letters import DeadLetters
-from tests.dashboard.calling import SAME_ORIGIN, add, call, contents, text_of
+from tests.support.dashboard_calls import SAME_ORIGIN, add, call, contents, text_of
 
 
 @pytest.fixture(params=["localqueue", "transport"])

@@ -12,7 +12,7 @@ from qstore.dashboard.pages.payloads import indented
 from qstore.explore.doctor import examine
 from qstore.explore.rows import limits
 from qstore.explore.rules.records import Problem
-from tests.dashboard.reading import Shop, browsing, crawl
+from tests.support.dashboard_pages import Shop, browsing, crawl
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
 

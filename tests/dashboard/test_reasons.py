@@ -6,7 +6,7 @@ import pytest
 
 from qstore.activity.records import Attempt
 from qstore.explore.rows import limits
-from tests.dashboard.reading import browsing
+from tests.support.dashboard_pages import browsing
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
 

@@ -9,7 +9,7 @@ from sqlalchemy import MetaData
 from sqlalchemy.orm import sessionmaker
 
 import qstore
-from tests.dashboard.reading import browsing
+from tests.support.dashboard_pages import browsing
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
 

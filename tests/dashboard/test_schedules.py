@@ -4,8 +4,8 @@ from importlib import import_module
 
 import pytest
 
-from tests.dashboard.reading import browsing, crawl
-from tests.explore.reports import Reports
+from tests.support.dashboard_pages import browsing, crawl
+from tests.support.reports import Reports
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
 

@@ -7,7 +7,7 @@ from sqlalchemy import Engine, MetaData, event
 
 import qstore
 from qstore.dashboard.pages import PAGES
-from tests.dashboard.reading import Shop, browsing
+from tests.support.dashboard_pages import Shop, browsing
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
 

@@ -19,8 +19,8 @@ from sqlalchemy.orm import Session, sessionmaker
 from qstore import InvalidType, LocalQueueRepository, migrate, mount
 from qstore.dashboard import checkup, pages
 from qstore.dashboard.request_context import RequestContext
-from tests.dashboard.calling import SAME_ORIGIN, add, call, call_asgi, contents, text_of
-from tests.databases import empty_database
+from tests.support.dashboard_calls import SAME_ORIGIN, add, call, call_asgi, contents, text_of
+from tests.support.databases import empty_database
 
 
 @pytest.fixture

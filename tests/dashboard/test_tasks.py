@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import text
 
 from qstore.activity.records import Attempt, Presence, Total
-from tests.dashboard.reading import Shop, browsing
+from tests.support.dashboard_pages import Shop, browsing
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
 

@@ -14,7 +14,7 @@ from qstore import steps
 from qstore.calls.steps.recovery import Recovery
 from qstore.dashboard.pages.timeline import timeline
 from qstore.explore import doctor
-from tests.dashboard.reading import browsing
+from tests.support.dashboard_pages import browsing
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
 

@@ -14,8 +14,8 @@ import qstore
 from qstore import Limit, steps
 from qstore.cli import app
 from qstore.explore import doctor
-from tests.conditions import wait_until
-from tests.dashboard.reading import browsing
+from tests.support.conditions import wait_until
+from tests.support.dashboard_pages import browsing
 
 pytestmark = pytest.mark.usefixtures("without_doctor")
 

@@ -25,7 +25,7 @@ from PIL import Image
 from playwright.sync_api import Page, Route, sync_playwright
 
 from tests.dashboard.test_browser import CHROMIUM, OFFLINE
-from tests.docs.pages import DOCS, ROOT
+from tests.support.manual import DOCS, ROOT
 
 CHARTS = {"view.plot_depth(": "plot-depth.png", "view.plot_groups(": "plot-groups.png"}
 """The file for each chart, by the start of its cell in the notebook."""

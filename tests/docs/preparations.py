@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository
-from tests import mysql, postgres
-from tests.programs import run
+from tests.support import mysql, postgres
+from tests.support.programs import run
 
 ENVIRONMENT = """
 import os

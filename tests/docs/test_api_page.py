@@ -7,8 +7,8 @@ from importlib import import_module
 from inspect import isclass, ismodule
 from pkgutil import resolve_name
 
-from tests.docs.pages import DOCS, text_of
 from tests.releases.programs.names import PLUMBING
+from tests.support.manual import DOCS, text_of
 
 PAGE = text_of(DOCS / "api.md")
 ENTRY = re.compile(r"(?m)^::: (\S+)\n((?: +.*\n)*)")

@@ -8,7 +8,7 @@ from sqlalchemy import Engine, MetaData
 from sqlalchemy.orm import sessionmaker
 
 from qstore import Tasks
-from tests.docs.pages import DOCS, blocks_of
+from tests.support.manual import DOCS, blocks_of
 
 
 def insert_for(engine: Engine) -> str:

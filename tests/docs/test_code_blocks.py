@@ -25,10 +25,10 @@ from sqlalchemy import Engine
 
 from qstore.__main__ import main
 from qstore.repository import Repository
-from tests.docs.dashboards import check_mounts, one_visit
-from tests.docs.pages import ROOT, RUNNABLE, Block, blocks_to_run
 from tests.docs.preparations import PREPARATIONS
-from tests.programs import run
+from tests.support.dashboard_requests import check_mounts, one_visit
+from tests.support.manual import ROOT, RUNNABLE, Block, blocks_to_run
+from tests.support.programs import run
 
 INSTALLATION = ("git clone ", "pip ", "python3 -m venv ", ".venv/bin/")
 """Commands that need a network or a clone. CI runs them."""

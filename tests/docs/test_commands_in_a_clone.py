@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import DOCS, README, ROOT, blocks_of, text_of
-from tests.programs import run
+from tests.support.manual import DOCS, README, ROOT, blocks_of, text_of
+from tests.support.programs import run
 
 
 def commands_of(page: Path) -> list[str]:

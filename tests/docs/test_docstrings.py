@@ -29,8 +29,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 
 import qstore
 from qstore.repository import Repository
-from tests.docs.pages import ROOT, Block, blocks_of
 from tests.docs.test_api_page import ENTRY, PAGE, shown_members
+from tests.support.manual import ROOT, Block, blocks_of
 
 EXAMPLES = [
     block for path in sorted((ROOT / "qstore").rglob("*.py")) for block in blocks_of(path) if block.language == "python"

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository, migrate, open_engine
-from tests.docs.pages import DOCS, README, blocks_of, text_of
+from tests.support.manual import DOCS, README, blocks_of, text_of
 
 REPOSITORIES: dict[str, Any] = {
     "transport": TransportRepository,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import DOCS, PAGES, README, ROOT, blocks_of, text_of
+from tests.support.manual import DOCS, PAGES, README, ROOT, blocks_of, text_of
 
 WIDTH = 88
 """Characters of a line of code that the site shows beside its menus."""

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import ROOT, RUNNABLE, blocks_of, blocks_to_run
-from tests.systems import lock_on_unix
+from tests.support.manual import ROOT, RUNNABLE, blocks_of, blocks_to_run
+from tests.support.systems import lock_on_unix
 
 WITH_PYTHON = [page for page in RUNNABLE if any(block.language == "python" for block in blocks_of(page))]
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from qstore import View
-from tests.backends import ManualClock, parameters
-from tests.explore.looking import PLACES, filled, view_of
+from tests.support.backends import ManualClock, parameters
+from tests.support.looking import PLACES, filled, view_of
 
 
 @pytest.fixture(params=parameters(PLACES))

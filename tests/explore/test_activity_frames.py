@@ -20,9 +20,9 @@ from qstore import InvalidInput, LocalQueueRepository, View, mount, open_view
 from qstore.explore import activity
 from qstore.explore.frames import LIBRARIES
 from qstore.models import ActivityAttempt, ActivityTotal, ActivityWorker
-from tests import postgres
-from tests.backends import parameters
-from tests.explore.reports import Reports
+from tests.support import postgres
+from tests.support.backends import parameters
+from tests.support.reports import Reports
 
 NOW = datetime.fromtimestamp(time.time() // 60 * 60, UTC)
 ODD = r"_$\frac{$ 100%"

@@ -11,9 +11,9 @@ import pytest
 from sqlalchemy import create_engine
 
 from qstore import LocalQueueRepository, migrate
-from tests.backends import MOUNTED
 from tests.explore.test_operators import run
-from tests.migration.reference_files import NEWEST
+from tests.support.backends import MOUNTED
+from tests.support.reference_files import NEWEST
 
 
 @pytest.fixture

@@ -19,9 +19,9 @@ from qstore.explore.browse import Page
 from qstore.explore.rows import limits
 from qstore.formats import TRANSPORT
 from qstore.formats.naming import NATIVE
-from tests import postgres
-from tests.backends import ManualClock, parameters
-from tests.explore.looking import NOW, filled, view_of
+from tests.support import postgres
+from tests.support.backends import ManualClock, parameters
+from tests.support.looking import NOW, filled, view_of
 
 Shop = tuple[Engine, MountedStores, View]
 

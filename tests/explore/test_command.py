@@ -14,11 +14,11 @@ import pytest
 from sqlalchemy import create_engine
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, Naming, TransportRepository, migrate
-from tests import postgres
-from tests.backends import Backend, ManualClock
-from tests.command import lines, qstore, refused
-from tests.explore.looking import fill
-from tests.migration.reference_files import NEWEST
+from tests.support import postgres
+from tests.support.backends import Backend, ManualClock
+from tests.support.command import lines, qstore, refused
+from tests.support.looking import fill
+from tests.support.reference_files import NEWEST
 
 
 def test_messages_are_sent_received_and_acked(tmp_path: Path) -> None:

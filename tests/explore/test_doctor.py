@@ -12,12 +12,12 @@ from threading import Event as Flag
 import pytest
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository, doctor
-from tests.backends import Backend, ManualClock
-from tests.explore.findings import by_hand, kinds
-from tests.explore.looking import fill
-from tests.made_files import made
-from tests.migration.opening import open_store
-from tests.migration.reference_files import STORES, make
+from tests.support.backends import Backend, ManualClock
+from tests.support.findings import by_hand, kinds
+from tests.support.looking import fill
+from tests.support.made_files import made
+from tests.support.opening import open_store
+from tests.support.reference_files import STORES, make
 
 
 def test_doctor_finds_nothing_in_healthy_stores_and_changes_nothing(tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ from sqlalchemy import create_engine
 
 from qstore import Naming, migrate
 from qstore.explore.doctor import server
-from tests import postgres
-from tests.explore.findings import kinds
+from tests.support import postgres
+from tests.support.findings import kinds
 
 
 def test_doctor_checks_the_settings_of_a_server() -> None:

@@ -15,9 +15,9 @@ from sqlalchemy import Engine, StaticPool, create_engine, event
 
 from qstore import LocalKvRepository, doctor
 from qstore.explore.doctor import sqlite
-from tests.explore.findings import by_hand, kinds
-from tests.integration.situations import mounted_disk
-from tests.made_files import made
+from tests.support.findings import by_hand, kinds
+from tests.support.made_files import made
+from tests.support.situations import mounted_disk
 
 
 @pytest.fixture

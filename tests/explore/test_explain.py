@@ -19,11 +19,11 @@ from qstore import (
     doctor,
     open_view,
 )
-from tests import postgres
-from tests.backends import ManualClock, backend_of, parameters
-from tests.command import lines, qstore
-from tests.explore.looking import NOW, view_of
 from tests.explore.test_operators import run
+from tests.support import postgres
+from tests.support.backends import ManualClock, backend_of, parameters
+from tests.support.command import lines, qstore
+from tests.support.looking import NOW, view_of
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from werkzeug.test import Client
 from qstore import LocalKvRepository, Naming, View, cli, dashboard, doctor, migrate, open_view
 from qstore.backends.engines import open_engine
 from qstore.backends.urls import of_file
-from tests.transfer.stores import new_server, run_on_file
+from tests.support.filled_stores import new_server, run_on_file
 
 V1, V2 = "localkv.v1", "localkv.v2"
 

@@ -26,7 +26,7 @@ from qstore import (
     open_view,
 )
 from qstore.explore.frames import Library
-from tests.explore.looking import NOW
+from tests.support.looking import NOW
 
 LIBRARIES: tuple[Library, ...] = ("pandas", "polars")
 

@@ -13,8 +13,8 @@ import pytest
 
 from qstore import Event, LocalQueueRepository, View, doctor, open_view
 from qstore.explore.rows import statements
-from tests.backends import backend_of, parameters
-from tests.explore.looking import view_of
+from tests.support.backends import backend_of, parameters
+from tests.support.looking import view_of
 
 
 def peak(call: Callable[[], object]) -> int:

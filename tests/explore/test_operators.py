@@ -23,8 +23,8 @@ from qstore import (
     open_view,
 )
 from qstore.cli import app
-from tests import postgres
-from tests.backends import MOUNTED
+from tests.support import postgres
+from tests.support.backends import MOUNTED
 
 PLACES = ("directory", "application")
 

@@ -6,7 +6,7 @@ from typer.testing import CliRunner
 
 import qstore
 from qstore.cli import app
-from tests.databases import empty_database
+from tests.support.databases import empty_database
 
 
 @pytest.fixture

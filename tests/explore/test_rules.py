@@ -15,9 +15,9 @@ from qstore.dashboard.pages.overview import find_concerns
 from qstore.dashboard.pages.status import read_statuses
 from qstore.dashboard.request_context import Checkup, RequestContext
 from qstore.explore.doctor import examine
-from tests import postgres
-from tests.conditions import wait_until
-from tests.explore.findings import USUAL_HINTS
+from tests.support import postgres
+from tests.support.conditions import wait_until
+from tests.support.findings import USUAL_HINTS
 
 HOUR = 3600
 

@@ -7,8 +7,8 @@ from sqlalchemy.orm import DeclarativeBase, sessionmaker
 
 import qstore
 from qstore.explore.rows.similar import shape_of
-from tests.dashboard.reading import browsing
 from tests.explore.test_operators import run
+from tests.support.dashboard_pages import browsing
 
 
 @pytest.mark.parametrize(

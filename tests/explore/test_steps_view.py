@@ -14,7 +14,7 @@ from sqlalchemy.orm import sessionmaker
 
 import qstore
 from qstore import steps
-from tests.conditions import wait_until
+from tests.support.conditions import wait_until
 
 RESULTS = [None, True, 0.1 + 0.2, 2**62, "null", "é'%\"", [1, "a"], {"return": {"a": None}}]
 

@@ -15,8 +15,8 @@ import pandas as pd
 import polars as pl
 import pytest
 
-from tests.backends import ManualClock, parameters
-from tests.explore.looking import PLACES, filled, view_of
+from tests.support.backends import ManualClock, parameters
+from tests.support.looking import PLACES, filled, view_of
 
 VIEWS = {"messages": "transport", "groups": "transport", "queue": "localqueue", "keys": "localkv"}
 

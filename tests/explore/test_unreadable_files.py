@@ -12,8 +12,8 @@ import pytest
 from sqlalchemy.exc import OperationalError
 
 from qstore import Event, FormatError, LocalKvRepository, LocalQueueRepository, TransportRepository, doctor, open_view
-from tests.command import qstore
-from tests.dashboard.reading import browsing
+from tests.support.command import qstore
+from tests.support.dashboard_pages import browsing
 
 
 def replace(path: Path) -> None:

@@ -12,8 +12,8 @@ import pytest
 
 from qstore import Event, LocalQueueRepository, TransportRepository, doctor, open_view
 from qstore.explore.doctor import Finding
-from tests.backends import backend_of, parameters
-from tests.explore.looking import view_of
+from tests.support.backends import backend_of, parameters
+from tests.support.looking import view_of
 
 
 @pytest.mark.parametrize("kind", parameters(("opened", "host", "postgres")))

@@ -30,9 +30,9 @@ from qstore import (
     mount,
     open_view,
 )
-from tests.backends import Backend, ManualClock
-from tests.explore.looking import fill
-from tests.migration import reference_files
+from tests.support import reference_files
+from tests.support.backends import Backend, ManualClock
+from tests.support.looking import fill
 
 STORES = ("transport", "localkv", "localqueue")
 

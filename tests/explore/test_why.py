@@ -17,9 +17,9 @@ from qstore import Event, LocalQueueRepository, TransportRepository, doctor, mig
 from qstore.explore import Finding
 from qstore.explore.explain.explanation import Explanation
 from qstore.explore.rows import message_kinds
-from tests import postgres
-from tests.explore.findings import by_hand, kinds
 from tests.explore.test_operators import run, run_last_line
+from tests.support import postgres
+from tests.support.findings import by_hand, kinds
 
 DAY = 86_400
 

@@ -17,7 +17,7 @@ from qstore import Event, LocalKvRepository, LocalQueueRepository, QstoreError, 
 from qstore.backends.urls import of_file, of_store
 from qstore.serialization import as_text, decode, decode_json
 from qstore.transfer import export, import_
-from tests.made_files import made
+from tests.support.made_files import made
 
 __all__ = ["TARGETS", "Target"]
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.concurrency.histories import chosen, replayable
 from tests.fuzz.mutations import mutate
 from tests.fuzz.targets import TARGETS
+from tests.support.histories import chosen, replayable
 
 
 @pytest.mark.parametrize("target", TARGETS)

@@ -12,7 +12,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from tests.concurrency.processes import CONTEXT
+from tests.support.processes import CONTEXT
 
 INCREMENTS = 120
 """Both sides go on until the counter has this value."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from threading import Event
 from typing import Any, Self
 
-from tests.integration.situations import ROOT
+from tests.support.situations import ROOT
 
 EXAMPLE = Path(ROOT) / "examples" / "orders"
 

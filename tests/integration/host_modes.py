@@ -24,8 +24,8 @@ from qstore import (
     mount,
     open_engine,
 )
-from tests.backends import ManualClock
-from tests.integration.situations import host_engine, recipe_engine, waiting_at_most
+from tests.support.backends import ManualClock
+from tests.support.situations import host_engine, recipe_engine, waiting_at_most
 
 
 class Base(DeclarativeBase):

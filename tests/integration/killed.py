@@ -12,7 +12,7 @@ import time
 from typing import Any
 
 from qstore import Event, LocalQueueRepository, TransportRepository, open_engine
-from tests.integration.situations import on_each_connection
+from tests.support.situations import on_each_connection
 
 
 def main(store: str, path: str, act: str, statement: str) -> None:

@@ -11,7 +11,7 @@ from sqlalchemy import URL, Engine, create_engine, insert, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from qstore import Event, Lease, mount
-from tests import postgres
+from tests.support import postgres
 
 __all__ = ["BINDS", "OPERATIONS", "STORES", "Order", "PostgresHost", "host_on", "postgres_host"]
 

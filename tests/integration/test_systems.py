@@ -22,10 +22,10 @@ from qstore.backends.database import database
 from qstore.backends.sqlite import byte_locks
 from qstore.backends.sqlite.write_lock import WriteLock
 from qstore.common import shell
-from tests.command import lines
-from tests.concurrency.processes import children
-from tests.migration.host_revisions import Revisions
-from tests.systems import IS_WINDOWS, only_windows
+from tests.support.command import lines
+from tests.support.host_revisions import Revisions
+from tests.support.processes import children
+from tests.support.systems import IS_WINDOWS, only_windows
 
 NAME = "Łukasz 山田"
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from qstore import BackendUnsupported, LocalKvRepository
-from tests.concurrency.forks import in_child, waiting_child
+from tests.support.forks import in_child, waiting_child
 
 
 def a_child_is_refused(directory: Path, end: str) -> None:

@@ -11,9 +11,9 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 import qstore
-from tests import postgres
-from tests.awaiting import EventLoop
-from tests.backends import ManualClock
+from tests.support import postgres
+from tests.support.awaiting import EventLoop
+from tests.support.backends import ManualClock
 
 QUEUES = ("default", "reports", "orders")
 ORDERED = "orders"

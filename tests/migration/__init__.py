@@ -2,4 +2,4 @@
 
 import pytest
 
-pytest.register_assert_rewrite("tests.migration.file_state", "tests.migration.alembic_command")
+pytest.register_assert_rewrite("tests.support.file_state", "tests.support.alembic_command")

@@ -9,8 +9,8 @@ from uuid import RFC_4122, UUID
 from sqlalchemy import Engine, inspect
 
 from qstore import Naming
-from tests.backends import MOUNTED
-from tests.migration.file_state import opened
+from tests.support.backends import MOUNTED
+from tests.support.file_state import opened
 
 __all__ = ["V1", "V2", "assert_format", "file_of_another_program", "fill", "rows", "run"]
 

@@ -9,7 +9,7 @@ from typing import Any
 from sqlalchemy import URL, Engine, create_engine
 
 from qstore.formats import FORMATS, newest
-from tests import postgres
+from tests.support import postgres
 
 __all__ = ["ALL", "BARE", "TABLES", "Schema", "catalog", "engine_on", "execute", "tables"]
 

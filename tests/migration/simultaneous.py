@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from typing import Any
 
-from tests.concurrency.processes import CONTEXT
+from tests.support.processes import CONTEXT
 
 __all__ = ["SimultaneousProcesses", "start_processes"]
 

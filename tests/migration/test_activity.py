@@ -28,8 +28,8 @@ from qstore.discovery import find_stores
 from qstore.discovery.queue_names import mounts_of
 from qstore.formats import ACTIVITY
 from qstore.models import ActivityPause
-from tests.integration.situations import disposed
-from tests.migration.file_state import opened, table_names
+from tests.support.file_state import opened, table_names
+from tests.support.situations import disposed
 
 TABLES = {*ACTIVITY.tables, "calls", "parked", "starts", "steps", "signals"}
 MOUNTED = {f"qstore_activity_{table}" for table in TABLES}

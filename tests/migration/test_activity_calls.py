@@ -13,9 +13,9 @@ import qstore
 from qstore import InvalidInput, LocalQueueRepository, migrate, mount
 from qstore.activity import Attempt, EndedCall
 from qstore.formats.activity import V1_1
-from tests.migration.file_state import table_names
-from tests.migration.host_revisions import Revisions, run_script
 from tests.migration.test_activity import command
+from tests.support.file_state import table_names
+from tests.support.host_revisions import Revisions, run_script
 
 CALL = EndedCall("mails", 1, "send", None, "cancelled", "{}", 0, None, keep=60)
 ATTEMPT = Attempt("mails", 2, None, "send", 1, "succeeded", "w", 0.5, data="{}")

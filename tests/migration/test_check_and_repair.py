@@ -11,12 +11,12 @@ import pytest
 from sqlalchemy import text
 
 from qstore import NATIVE, FormatError, Naming, TransportRepository, migrate
-from tests.awaiting import EventLoop
-from tests.backends import MOUNTED
-from tests.migration.file_state import dump, unchanged
-from tests.migration.opening import host_engine, qstore_engine
-from tests.migration.reference_files import run
 from tests.migration.used_files import WITH_SIDE_TABLES, filled
+from tests.support.awaiting import EventLoop
+from tests.support.backends import MOUNTED
+from tests.support.file_state import dump, unchanged
+from tests.support.opening import host_engine, qstore_engine
+from tests.support.reference_files import run
 
 DAMAGE = {
     "transport": (

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from qstore import migrate
-from tests.backends import MOUNTED
-from tests.migration.alembic_command import ROOT, alembic, refusal
-from tests.migration.file_state import dump, opened, schema, table_names, unchanged
-from tests.migration.opening import host_engine, open_store, qstore_engine
-from tests.migration.reference_files import NEWEST, SIDE_TABLES, STORES, make, make_complete, run
+from tests.support.alembic_command import ROOT, alembic, refusal
+from tests.support.backends import MOUNTED
+from tests.support.file_state import dump, opened, schema, table_names, unchanged
+from tests.support.opening import host_engine, open_store, qstore_engine
+from tests.support.reference_files import NEWEST, SIDE_TABLES, STORES, make, make_complete, run
 
 
 def succeed(*arguments: str, cwd: Path) -> str:

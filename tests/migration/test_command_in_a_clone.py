@@ -4,9 +4,9 @@ import shutil
 
 import pytest
 
-from tests import postgres
-from tests.migration.alembic_command import ROOT, alembic, refusal
-from tests.migration.reference_files import NEWEST, STORES
+from tests.support import postgres
+from tests.support.alembic_command import ROOT, alembic, refusal
+from tests.support.reference_files import NEWEST, STORES
 
 
 @pytest.fixture

@@ -8,10 +8,10 @@ import pytest
 from sqlalchemy import text
 
 from qstore import FormatError, InvalidInput, LocalQueueRepository, migrate
-from tests.backends import MOUNTED
-from tests.migration.file_state import dump, opened, schema, table_names, unchanged
-from tests.migration.opening import host_engine, open_store, qstore_engine
-from tests.migration.reference_files import NEWEST, STORES, make, make_complete, rows, run
+from tests.support.backends import MOUNTED
+from tests.support.file_state import dump, opened, schema, table_names, unchanged
+from tests.support.opening import host_engine, open_store, qstore_engine
+from tests.support.reference_files import NEWEST, STORES, make, make_complete, rows, run
 
 
 @pytest.mark.parametrize("store", STORES)

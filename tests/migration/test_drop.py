@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import MetaData, inspect
 
 from qstore import Event, InvalidInput, migrate, mount
-from tests.migration.host_revisions import Revisions
+from tests.support.host_revisions import Revisions
 
 
 @pytest.fixture

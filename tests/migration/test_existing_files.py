@@ -15,10 +15,11 @@ from sqlalchemy.orm import Session
 
 from qstore import Event, FormatError, migrate
 from qstore.models import KvEntry, KvMeta, TransportMessage
-from tests.migration.alembic_command import alembic
-from tests.migration.file_state import opened, schema, unchanged
-from tests.migration.opening import WAYS, Way, host_engine, open_store, qstore_engine
-from tests.migration.reference_files import (
+from tests.migration.test_formats_agree import METADATA
+from tests.support.alembic_command import alembic
+from tests.support.file_state import opened, schema, unchanged
+from tests.support.opening import WAYS, Way, host_engine, open_store, qstore_engine
+from tests.support.reference_files import (
     FILLING,
     IN_FILE,
     NOW,
@@ -31,7 +32,6 @@ from tests.migration.reference_files import (
     run,
     statements,
 )
-from tests.migration.test_formats_agree import METADATA
 
 
 def by_the_command(path: Path, store: str) -> None:

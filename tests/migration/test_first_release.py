@@ -13,15 +13,15 @@ from sqlalchemy import URL, Engine, MetaData, inspect
 import qstore
 from qstore import NATIVE, FormatError, InvalidInput, LocalKvRepository, Naming, migrate, mount
 from qstore.formats import FORMATS
-from tests.backends import MOUNTED
 from tests.migration import first_release
-from tests.migration.alembic_command import alembic
 from tests.migration.first_release import QUEUES
-from tests.migration.host_revisions import Revisions, run_script
-from tests.migration.opening import open_store, qstore_engine
 from tests.migration.postgres_schema import Schema, catalog, execute, tables
-from tests.migration.reference_files import IN_FILE, NEWEST
-from tests.programs import run
+from tests.support.alembic_command import alembic
+from tests.support.backends import MOUNTED
+from tests.support.host_revisions import Revisions, run_script
+from tests.support.opening import open_store, qstore_engine
+from tests.support.programs import run
+from tests.support.reference_files import IN_FILE, NEWEST
 
 pytestmark = pytest.mark.slow
 

@@ -16,10 +16,10 @@ from qstore.formats.naming import NATIVE
 from qstore.localkv.models import KvBase
 from qstore.localqueue.models import QueueBase
 from qstore.transport.models import TransportBase
-from tests.backends import MOUNTED
-from tests.migration.file_state import Schema, opened, schema, table_names
-from tests.migration.opening import host_engine, open_store, qstore_engine
-from tests.migration.reference_files import (
+from tests.support.backends import MOUNTED
+from tests.support.file_state import Schema, opened, schema, table_names
+from tests.support.opening import host_engine, open_store, qstore_engine
+from tests.support.reference_files import (
     ACTIVITY_TABLES,
     IN_FILE,
     MARKERS,

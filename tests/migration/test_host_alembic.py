@@ -10,11 +10,11 @@ import pytest
 from sqlalchemy import text
 
 from qstore import migrate
-from tests.backends import MOUNTED
-from tests.migration.alembic_command import ROOT, alembic
-from tests.migration.file_state import opened, table_names
-from tests.migration.opening import host_engine
-from tests.migration.reference_files import NEWEST
+from tests.support.alembic_command import ROOT, alembic
+from tests.support.backends import MOUNTED
+from tests.support.file_state import opened, table_names
+from tests.support.opening import host_engine
+from tests.support.reference_files import NEWEST
 
 ENV = """
 from alembic import context

@@ -12,7 +12,7 @@ import alembic
 import pytest
 
 from qstore.formats import FORMATS
-from tests.migration.host_project import NAMING, HostProject
+from tests.support.host_project import NAMING, HostProject
 
 VERSION = "qstore_alembic_version"
 OURS = {

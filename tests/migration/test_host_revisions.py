@@ -28,9 +28,9 @@ from qstore import (
     mount,
 )
 from qstore.errors import InvalidInput
-from tests.databases import empty_database
-from tests.migration.host_revisions import Revisions, run_script
-from tests.migration.reference_files import NEWEST
+from tests.support.databases import empty_database
+from tests.support.host_revisions import Revisions, run_script
+from tests.support.reference_files import NEWEST
 
 NAMING = Naming("qstore_")
 CREATE = f"op.create_qstore({NEWEST['transport']!r}, 'localkv.v1', {NEWEST['localqueue']!r}, prefix='qstore_')"

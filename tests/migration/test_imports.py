@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.migration.opening import REPOSITORIES, open_store
-from tests.systems import IS_WINE
+from tests.support.opening import REPOSITORIES, open_store
+from tests.support.systems import IS_WINE
 
 FORBIDDEN = {
     *("alembic", "mako", "asyncio", "aiosqlite", "psycopg", "psycopg2", "asyncpg", "turso", "pyturso"),

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from qstore import FormatError, LocalKvRepository, LocalQueueRepository, TransportRepository, migrate
-from tests.backends import MOUNTED
-from tests.migration.file_state import opened, schema, table_names, unchanged
-from tests.migration.opening import WAYS, host_engine, open_store
-from tests.migration.reference_files import (
+from tests.support.backends import MOUNTED
+from tests.support.file_state import opened, schema, table_names, unchanged
+from tests.support.opening import WAYS, host_engine, open_store
+from tests.support.reference_files import (
     FILLING,
     MARKERS,
     STORES,

@@ -13,11 +13,11 @@ import pytest
 from sqlalchemy import Engine, event
 
 from qstore import migrate
-from tests.backends import MOUNTED
-from tests.concurrency.processes import CONTEXT
-from tests.migration.file_state import dump, schema, table_names
-from tests.migration.opening import host_engine, open_store, qstore_engine
-from tests.migration.reference_files import STORES, make, make_complete, rows, run, statements
+from tests.support.backends import MOUNTED
+from tests.support.file_state import dump, schema, table_names
+from tests.support.opening import host_engine, open_store, qstore_engine
+from tests.support.processes import CONTEXT
+from tests.support.reference_files import STORES, make, make_complete, rows, run, statements
 
 # Each test starts dozens of processes, one after the other.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -12,11 +12,11 @@ import pytest
 from sqlalchemy import Engine, MetaData, NullPool, create_engine, event
 
 from qstore import NATIVE, Naming, TransportRepository, migrate, mount
-from tests.backends import MOUNTED
-from tests.concurrency.processes import CONTEXT
 from tests.migration import first_release
 from tests.migration.first_release import QUEUES
-from tests.migration.host_revisions import Revisions
+from tests.support.backends import MOUNTED
+from tests.support.host_revisions import Revisions
+from tests.support.processes import CONTEXT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

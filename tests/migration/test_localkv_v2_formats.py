@@ -14,12 +14,12 @@ from typer.testing import CliRunner
 
 from qstore import NATIVE, FormatError, InvalidInput, LocalKvRepository, migrate, mount
 from qstore.cli import app
-from tests.backends import MOUNTED
-from tests.migration.alembic_command import ROOT
-from tests.migration.file_state import opened, table_names, unchanged
-from tests.migration.host_revisions import Revisions, run_script
 from tests.migration.key_versions import V1, V2, assert_format, file_of_another_program, fill, run
-from tests.migration.opening import host_engine, qstore_engine
+from tests.support.alembic_command import ROOT
+from tests.support.backends import MOUNTED
+from tests.support.file_state import opened, table_names, unchanged
+from tests.support.host_revisions import Revisions, run_script
+from tests.support.opening import host_engine, qstore_engine
 
 
 @pytest.mark.parametrize("marker", [V1, V2])

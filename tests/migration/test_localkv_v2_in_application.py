@@ -15,10 +15,10 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from qstore import LocalKvRepository, Tasks, migrate, models, mount
 from qstore.errors import InvalidInput, InvalidType
-from tests.backends import ManualClock
-from tests.migration.host_revisions import Revisions, run_script
-from tests.migration.opening import host_engine
-from tests.tasks.application import new_base
+from tests.support.application import new_base
+from tests.support.backends import ManualClock
+from tests.support.host_revisions import Revisions, run_script
+from tests.support.opening import host_engine
 
 V1, V2 = "localkv.v1", "localkv.v2"
 

@@ -19,9 +19,9 @@ from sqlalchemy import MetaData, create_engine, event, text
 from qstore import LocalKvRepository, migrate, mount, open_engine
 from qstore.formats import REVISIONS
 from qstore.migrate.runner import script_of
-from tests import postgres
-from tests.concurrency.processes import Ready, children
-from tests.migration.host_revisions import Revisions
+from tests.support import postgres
+from tests.support.host_revisions import Revisions
+from tests.support.processes import Ready, children
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -11,11 +11,11 @@ import pytest
 from sqlalchemy import Engine, MetaData, inspect
 
 from qstore import FormatError, migrate
-from tests.backends import MOUNTED
-from tests.migration.file_state import opened
-from tests.migration.host_revisions import Revisions, run_script
 from tests.migration.key_versions import V1, V2, assert_format, fill, rows, run
-from tests.migration.opening import host_engine
+from tests.support.backends import MOUNTED
+from tests.support.file_state import opened
+from tests.support.host_revisions import Revisions, run_script
+from tests.support.opening import host_engine
 
 TRIGGER = "CREATE TRIGGER \"a log\" AFTER DELETE ON {kv} BEGIN INSERT INTO log VALUES (':gone ' || old.key); END"
 REFERRING = ("CREATE TABLE notes (key REFERENCES {kv} (key) ON DELETE CASCADE)", "INSERT INTO notes VALUES ('a')")

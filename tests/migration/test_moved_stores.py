@@ -8,7 +8,7 @@ from sqlalchemy import MetaData, text
 from sqlalchemy.orm import sessionmaker
 
 from qstore import Tasks, migrate, mount
-from tests.migration.host_revisions import Revisions, run_script
+from tests.support.host_revisions import Revisions, run_script
 
 PAGE = Path(__file__).parents[2] / "docs" / "migration-details.md"
 

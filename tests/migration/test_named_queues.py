@@ -11,10 +11,10 @@ from sqlalchemy import Engine, MetaData, inspect
 
 from qstore import InvalidInput, MountedStores, Naming, migrate, mount, open_engine
 from qstore.activity.records import Attempt, Total
-from tests.command import qstore, refused
-from tests.integration.situations import disposed
-from tests.migration.host_revisions import Revisions, run_script
-from tests.migration.reference_files import NEWEST
+from tests.support.command import qstore, refused
+from tests.support.host_revisions import Revisions, run_script
+from tests.support.reference_files import NEWEST
+from tests.support.situations import disposed
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from qstore.formats import revisions_by_id
-from tests.migration.alembic_command import ROOT
-from tests.migration.file_state import schema, table_names
-from tests.migration.reference_files import IN_FILE, STORES, make_complete
+from tests.support.alembic_command import ROOT
+from tests.support.file_state import schema, table_names
+from tests.support.reference_files import IN_FILE, STORES, make_complete
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 

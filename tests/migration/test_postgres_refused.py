@@ -8,8 +8,8 @@ import pytest
 from sqlalchemy import URL, Engine
 
 from qstore import FormatError, TransportRepository, migrate
-from tests.backends import MOUNTED
 from tests.migration.postgres_schema import BARE, catalog, execute, tables
+from tests.support.backends import MOUNTED
 
 FOREIGN = {
     "other columns": ("CREATE TABLE qstore_localkv_kv (key TEXT PRIMARY KEY, data BYTEA)", "data"),

@@ -14,9 +14,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from qstore import InvalidInput, LocalKvRepository, LocalQueueRepository, TransportRepository, migrate
-from tests import postgres
-from tests.backends import MOUNTED
 from tests.migration.postgres_schema import ALL, Schema, catalog, engine_on, execute, tables
+from tests.support import postgres
+from tests.support.backends import MOUNTED
 
 DRIVERS = ("psycopg", "asyncpg")
 

@@ -14,8 +14,8 @@ from sqlalchemy import Connection
 
 from qstore import LocalKvRepository
 from qstore.backends.sqlite.probe import probe
-from tests.integration.situations import output_of
-from tests.migration.opening import host_engine
+from tests.support.opening import host_engine
+from tests.support.situations import output_of
 
 PUT_AND_CRASH = """
 import os, sqlite3, sys

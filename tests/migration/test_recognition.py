@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from qstore import FormatError, LocalKvRepository, migrate, open_engine
-from tests.integration.situations import disposed
-from tests.made_files import made
-from tests.migration.file_state import bytes_of, opened, unchanged
-from tests.migration.foreign_files import FOREIGN, in_state
-from tests.migration.opening import REPOSITORIES, WAYS, host_engine, open_store, qstore_engine
-from tests.migration.reference_files import STORES, SUPPORTED, crash_in_commit, make, rows, run
+from tests.support.file_state import bytes_of, opened, unchanged
+from tests.support.foreign_files import FOREIGN, in_state
+from tests.support.made_files import made
+from tests.support.opening import REPOSITORIES, WAYS, host_engine, open_store, qstore_engine
+from tests.support.reference_files import STORES, SUPPORTED, crash_in_commit, make, rows, run
+from tests.support.situations import disposed
 
 SOME = ("a later format", "another application's messages", "another application's tables")
 

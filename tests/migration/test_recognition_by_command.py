@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.migration.alembic_command import alembic, refusal
-from tests.migration.file_state import unchanged
-from tests.migration.foreign_files import FOREIGN, in_state
-from tests.migration.reference_files import run
+from tests.support.alembic_command import alembic, refusal
+from tests.support.file_state import unchanged
+from tests.support.foreign_files import FOREIGN, in_state
+from tests.support.reference_files import run
 
 
 @pytest.mark.parametrize(

@@ -21,9 +21,9 @@ from qstore import (
     migrate,
 )
 from qstore.formats import FORMATS
-from tests.awaiting import EventLoop
-from tests.backends import MOUNTED
-from tests.migration.opening import host_engine, open_store
+from tests.support.awaiting import EventLoop
+from tests.support.backends import MOUNTED
+from tests.support.opening import host_engine, open_store
 
 TABLES = [(store, table) for store, fmt in FORMATS.items() for table in fmt.tables]
 

@@ -24,9 +24,9 @@ from qstore.backends.sql import Statement
 from qstore.formats import LOCALQUEUE, REVISIONS, Revision, newest, revisions_by_id
 from qstore.migrate import runner
 from qstore.migrate.steps import Migration
-from tests.backends import MOUNTED
-from tests.migration.host_revisions import Revisions, run_script
 from tests.migration.postgres_schema import execute
+from tests.support.backends import MOUNTED
+from tests.support.host_revisions import Revisions, run_script
 
 FROZEN = {
     "transport.v1": "80f1090d4d94",

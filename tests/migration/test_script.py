@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from qstore import NATIVE, InvalidInput, Naming, migrate
-from tests.backends import MOUNTED
-from tests.migration.file_state import dump, opened
-from tests.migration.opening import host_engine, open_store, qstore_engine
-from tests.migration.reference_files import NEWEST, STORES
+from tests.support.backends import MOUNTED
+from tests.support.file_state import dump, opened
+from tests.support.opening import host_engine, open_store, qstore_engine
+from tests.support.reference_files import NEWEST, STORES
 
 
 def scripted(path: Path, script: str) -> Path:

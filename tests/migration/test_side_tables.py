@@ -11,12 +11,12 @@ import pytest
 
 from qstore import Event, FormatError, LocalQueueRepository, TransportRepository, migrate, open_view
 from qstore.formats import FORMATS
-from tests.backends import MOUNTED
-from tests.concurrency.reference import ReferenceLocalQueue, ReferenceTransport
-from tests.migration.file_state import dump, schema, table_names, unchanged
-from tests.migration.opening import WAYS, host_engine, open_store, qstore_engine
-from tests.migration.reference_files import IN_FILE, SIDE_TABLES, make_complete, rows, run
 from tests.migration.used_files import WITH_SIDE_TABLES, drained, drained_by_reference, filled
+from tests.support.backends import MOUNTED
+from tests.support.file_state import dump, schema, table_names, unchanged
+from tests.support.opening import WAYS, host_engine, open_store, qstore_engine
+from tests.support.reference import ReferenceLocalQueue, ReferenceTransport
+from tests.support.reference_files import IN_FILE, SIDE_TABLES, make_complete, rows, run
 
 
 @pytest.mark.parametrize("way", ["open", "open existing", "upgrade"])

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from qstore import NATIVE, migrate
-from tests.backends import MOUNTED
-from tests.migration.file_state import opened, schema
-from tests.migration.opening import REPOSITORIES, host_engine, open_store, qstore_engine
-from tests.migration.reference_files import FILLING, IN_FILE, STORES, make, make_complete, rows
 from tests.migration.simultaneous import SimultaneousProcesses, start_processes
+from tests.support.backends import MOUNTED
+from tests.support.file_state import opened, schema
+from tests.support.opening import REPOSITORIES, host_engine, open_store, qstore_engine
+from tests.support.reference_files import FILLING, IN_FILE, STORES, make, make_complete, rows
 
 ROUNDS = 2
 

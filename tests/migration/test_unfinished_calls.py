@@ -9,8 +9,8 @@ from sqlalchemy import MetaData, inspect, text
 from sqlalchemy.orm import sessionmaker
 
 from qstore import InvalidInput, Limit, Reject, Tasks, migrate, mount, steps
-from tests.migration.host_revisions import Revisions, run_script
 from tests.migration.test_drop import warnings
+from tests.support.host_revisions import Revisions, run_script
 
 DAY = 86_400
 OPERATIONS = ["downgrade_qstore", "drop_qstore"]

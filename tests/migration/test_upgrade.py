@@ -21,10 +21,10 @@ from qstore import (
     QstoreError,
     migrate,
 )
-from tests.backends import MOUNTED
-from tests.migration.file_state import dump, journal_mode, opened, schema, table_names, unchanged
-from tests.migration.opening import host_engine, open_store, qstore_engine
-from tests.migration.reference_files import IN_FILE, NEWEST, SIDE_TABLES, STORES, TABLES, make, make_complete, run
+from tests.support.backends import MOUNTED
+from tests.support.file_state import dump, journal_mode, opened, schema, table_names, unchanged
+from tests.support.opening import host_engine, open_store, qstore_engine
+from tests.support.reference_files import IN_FILE, NEWEST, SIDE_TABLES, STORES, TABLES, make, make_complete, run
 
 MOUNTED_TABLES = {f"qstore_{store}_{table}" for store in STORES for table in (*TABLES[store], *SIDE_TABLES[store])} | {
     "qstore_alembic_version"

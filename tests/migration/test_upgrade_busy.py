@@ -12,7 +12,7 @@ from sqlalchemy import create_engine, event
 from sqlalchemy.orm import Session
 
 from qstore import StoreBusy, migrate
-from tests.backends import MOUNTED
+from tests.support.backends import MOUNTED
 
 
 @pytest.mark.parametrize("bound", ["Session", "Connection"])

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from qstore import TransportRepository
-from tests.concurrency.reference import ReferenceLocalQueue, ReferenceTransport
-from tests.migration.file_state import opened
-from tests.migration.opening import open_store
-from tests.migration.reference_files import make
+from tests.support.file_state import opened
+from tests.support.opening import open_store
+from tests.support.reference import ReferenceLocalQueue, ReferenceTransport
+from tests.support.reference_files import make
 
 WITH_SIDE_TABLES = ("transport", "localqueue")
 """The stores that have side tables."""

@@ -12,8 +12,8 @@ from sqlalchemy import MetaData, create_engine
 import qstore
 from qstore import Event, transfer
 from qstore.activity.records import Attempt, Total
-from tests import mysql
-from tests.transfer.stores import shown
+from tests.support import mysql
+from tests.support.filled_stores import shown
 
 GROUPS = ("held", "delayed", "Ada", "ada", "ada ", "ü😀")
 KEYS = ("Ada", "ada", "ada ", "user:1", "ü😀", "50%")

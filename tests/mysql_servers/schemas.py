@@ -9,7 +9,7 @@ from typing import Any
 
 from sqlalchemy import URL, Engine, NullPool, create_engine, event
 
-from tests import mysql
+from tests.support import mysql
 
 _OWN = "table_schema = database() AND table_name NOT LIKE '%alembic_version'"
 _PARTS = (

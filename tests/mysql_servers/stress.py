@@ -23,9 +23,9 @@ from sqlalchemy.orm import Session
 import qstore
 from qstore import Event, StaleLease, StaleReceipt, StoreBusy
 from qstore.backends.database.errors import mysql_code
-from tests import mysql
-from tests.concurrency.processes import Child, children
-from tests.systems import KILL
+from tests.support import mysql
+from tests.support.processes import Child, children
+from tests.support.systems import KILL
 
 LEASE = 2
 GROUPS = 40

@@ -11,8 +11,8 @@ from sqlalchemy.orm import Session
 
 from qstore import FormatError, InvalidInput, migrate, mount
 from qstore.activity import EndedCall, Presence, Total
-from tests import mysql
-from tests.integration.situations import disposed
+from tests.support import mysql
+from tests.support.situations import disposed
 
 pytestmark = mysql.needs_server
 

@@ -13,11 +13,11 @@ from sqlalchemy import URL, Engine
 
 import qstore.alembic_operations  # noqa: F401  registers the operations
 from qstore import InvalidInput, LocalKvRepository, LocalQueueRepository, migrate
-from tests import mysql
-from tests.migration.alembic_command import alembic, refusal
-from tests.migration.host_project import HostProject
 from tests.mysql_servers.schemas import drop_tables, each_kill, engine_on, run_script, schema_of, tables_of
-from tests.programs import run
+from tests.support import mysql
+from tests.support.alembic_command import alembic, refusal
+from tests.support.host_project import HostProject
+from tests.support.programs import run
 
 pytestmark = mysql.needs_server
 

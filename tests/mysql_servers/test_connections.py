@@ -10,8 +10,8 @@ from sqlalchemy import MetaData, create_engine
 
 import qstore
 from qstore import AsyncLocalKvRepository, BackendUnsupported, LocalKvRepository
-from tests import mysql
-from tests.systems import only_unix
+from tests.support import mysql
+from tests.support.systems import only_unix
 
 pytestmark = mysql.needs_server
 

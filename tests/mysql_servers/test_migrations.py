@@ -17,7 +17,6 @@ from qstore import BackendUnsupported, InvalidInput, LocalKvRepository, StoreBus
 from qstore.activity import Attempt
 from qstore.formats.naming import SERVER, Naming
 from qstore.migrate import mysql as migrating
-from tests import mysql
 from tests.mysql_servers.schemas import (
     Killed,
     drop_tables,
@@ -28,6 +27,7 @@ from tests.mysql_servers.schemas import (
     schema_of,
     tables_of,
 )
+from tests.support import mysql
 
 pytestmark = mysql.needs_server
 

@@ -5,7 +5,7 @@ from decimal import Decimal
 from sqlalchemy import MetaData, NullPool, create_engine, select
 
 import qstore
-from tests import mysql
+from tests.support import mysql
 
 pytestmark = mysql.needs_server
 

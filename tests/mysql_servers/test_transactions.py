@@ -10,9 +10,9 @@ import qstore
 from qstore import BackendUnsupported, Event, InvalidInput, StaleLease, StaleReceipt, StoreBusy
 from qstore.backends.mysql.server import check_version, server_of
 from qstore.transport import mysql_groups
-from tests import mysql
-from tests.conditions import wait_until
 from tests.mysql_servers import stress
+from tests.support import mysql
+from tests.support.conditions import wait_until
 
 pytestmark = mysql.needs_server
 

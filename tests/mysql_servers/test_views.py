@@ -14,8 +14,8 @@ from qstore.explore.doctor import mysql as checks
 from qstore.explore.rows import aggregates, calls, limits, states
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import KINDS
-from tests import mysql
 from tests.mysql_servers.looking import GROUPS, KEYS, copied, fill_file
+from tests.support import mysql
 
 pytestmark = mysql.needs_server
 

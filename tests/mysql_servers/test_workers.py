@@ -12,8 +12,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 import qstore
-from tests import mysql
-from tests.integration.situations import disposed
+from tests.support import mysql
+from tests.support.situations import disposed
 
 pytestmark = mysql.needs_server
 

@@ -5,9 +5,9 @@ from itertools import product
 import pytest
 from sqlalchemy.orm import Session
 
-from tests.databases import empty_database
 from tests.open_transactions.application import QUEUES, Application, until
 from tests.open_transactions.states import succeed
+from tests.support.databases import empty_database
 
 NEIGHBOURS = ("before", "unrelated")
 """Their keys sort before and after `touched`."""

@@ -8,10 +8,10 @@ from itertools import product
 import pytest
 from sqlalchemy.orm import Session
 
-from tests.databases import empty_database
 from tests.open_transactions.application import LEASE, QUEUES, Application, until
 from tests.open_transactions.states import RESTING, STATES, WITH_UNDO, has_started, is_parked, signal, succeed_meanwhile
 from tests.open_transactions.writes import WRITES, Write
+from tests.support.databases import empty_database
 
 CALLS_IN_EACH_STATE = 2
 QUICK = ("cancel", "sync", "rollback")

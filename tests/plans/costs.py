@@ -23,7 +23,7 @@ from sqlalchemy import Engine
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository, open_engine
 from qstore.backends.sqlite.file import CLOCK_TICK
-from tests.contract.twins import store_connection
+from tests.support.twins import store_connection
 
 __all__ = ["COSTS", "Cost", "counted", "operations", "shown", "table", "written"]
 

@@ -17,8 +17,8 @@ from sqlalchemy import Engine, event
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 import qstore
-from tests.conditions import wait_until
-from tests.databases import empty_database
+from tests.support.conditions import wait_until
+from tests.support.databases import empty_database
 
 CALLS = 100
 

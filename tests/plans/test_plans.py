@@ -19,8 +19,8 @@ from qstore.formats import FORMATS
 from qstore.localkv import sqlite as localkv
 from qstore.localqueue import sqlite_statements as localqueue
 from qstore.transport import sqlite_statements as transport
-from tests.backends import MOUNTED
-from tests.concurrency.reference import ReferenceTransport
+from tests.support.backends import MOUNTED
+from tests.support.reference import ReferenceTransport
 
 MESSAGES = 3000
 NOW = 1_700_000_000

@@ -7,7 +7,7 @@ from sqlalchemy import event
 from qstore import LocalQueueRepository
 from qstore.localqueue import postgresql
 from qstore.localqueue.postgresql_statements import MAX_RELEASED
-from tests.backends import MOUNTED
+from tests.support.backends import MOUNTED
 
 
 def test_receive_does_not_wait_until_all_due_messages_are_ready(engine, server_clock, monkeypatch):

@@ -18,8 +18,8 @@ from qstore.transport import postgresql_claims as claims
 from qstore.transport import postgresql_leases as leases
 from qstore.transport import postgresql_statements as transport
 from qstore.transport import postgresql_tidy as tidy
-from tests import postgres
-from tests.backends import MOUNTED
+from tests.support import postgres
+from tests.support.backends import MOUNTED
 
 ROWS = 100_000
 BATCH = 1000

@@ -7,9 +7,9 @@ import pytest
 from qstore.localqueue import postgresql_statements as queue
 from qstore.queues.ids import chosen
 from qstore.transport import postgresql_dead_letters as transport
-from tests import postgres
-from tests.backends import MOUNTED
 from tests.plans.test_postgres_plans import described, explained, nodes, prepare
+from tests.support import postgres
+from tests.support.backends import MOUNTED
 
 DEAD = 2000
 VALUES = {"transport": "i, 'group ' || i, '1', 0, 1, '', 0", "localqueue": "i, 'text', 'p', 0, 1, '', 0"}

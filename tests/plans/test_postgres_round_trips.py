@@ -17,10 +17,10 @@ from qstore import (
     LocalQueueRepository,
     TransportRepository,
 )
-from tests import postgres
-from tests.awaiting import EventLoop
-from tests.backends import MOUNTED
-from tests.plans.proxy import Proxy, start_proxy
+from tests.support import postgres
+from tests.support.awaiting import EventLoop
+from tests.support.backends import MOUNTED
+from tests.support.proxy import Proxy, start_proxy
 
 Stores = tuple[Engine, Any, Any, Any]
 """An engine with a transport, a queue and a key-value store."""

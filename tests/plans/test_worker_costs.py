@@ -4,9 +4,9 @@ import sys
 
 import pytest
 
-from tests import postgres
 from tests.plans import worker_costs
 from tests.plans.fresh_process import in_fresh_process
+from tests.support import postgres
 
 MOST_CALLS = {"empty task": 133, "task with a row": 344}
 

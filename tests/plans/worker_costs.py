@@ -19,7 +19,7 @@ from sqlalchemy import URL, create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 import qstore
-from tests import postgres
+from tests.support import postgres
 
 TASKS = 1000
 

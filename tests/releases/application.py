@@ -8,7 +8,7 @@ from pathlib import Path
 from sqlalchemy import MetaData, create_engine
 
 import qstore
-from tests.migration.host_revisions import Revisions
+from tests.support.host_revisions import Revisions
 
 if __name__ == "__main__":
     action, url = sys.argv[1:]

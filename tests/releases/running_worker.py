@@ -17,7 +17,7 @@ from sqlalchemy import MetaData, create_engine
 from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
-from tests.migration.host_revisions import Revisions
+from tests.support.host_revisions import Revisions
 
 is_first = cycle([True, False])
 outcomes: SimpleQueue[str] = SimpleQueue()

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Engine
 
-from tests.databases import empty_database
 from tests.releases.attempts.scenarios import SCENARIOS
 from tests.releases.versions import RELEASES, run_with
+from tests.support.databases import empty_database
 
 Traces = dict[str, list[str]]
 """The lines of each scenario."""

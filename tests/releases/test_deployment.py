@@ -9,10 +9,10 @@ from pathlib import Path
 from sqlalchemy import Engine, MetaData, inspect
 
 from qstore import LocalQueueRepository, TransportRepository, migrate, mount, open_engine
-from tests.integration.situations import disposed
-from tests.migration.file_state import table_names
-from tests.migration.host_revisions import Revisions
 from tests.releases.versions import RELEASES, run_with
+from tests.support.file_state import table_names
+from tests.support.host_revisions import Revisions
+from tests.support.situations import disposed
 
 
 def test_an_application_is_upgraded_and_its_release_works_after_the_downgrade(

@@ -14,8 +14,8 @@ import pytest
 from sqlalchemy import Engine, MetaData, text
 
 from qstore import LocalQueueRepository, Tasks, migrate
-from tests.migration.host_revisions import Revisions
 from tests.releases.versions import ROOT, lay_out, need_commit, unpack
+from tests.support.host_revisions import Revisions
 
 RELEASE = "96f4214"
 

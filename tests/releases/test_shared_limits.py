@@ -12,9 +12,9 @@ import pytest
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from tests.conditions import wait_until
 from tests.releases.limited_worker import AT_ONCE, LEASE, Base, Effect, export, mail, tasks
 from tests.releases.versions import RELEASES, ROOT
+from tests.support.conditions import wait_until
 
 Message = tasks.stores.queue("default").Message
 

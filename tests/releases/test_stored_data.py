@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests import postgres
 from tests.releases.stored.ways import FIRST_STORED_BY, WAYS
 from tests.releases.versions import RELEASES, run_with
+from tests.support import postgres
 
 pytestmark = pytest.mark.timeout(900)
 

@@ -21,8 +21,8 @@ from sqlalchemy.util import await_only, greenlet_spawn
 
 import qstore
 from qstore import steps
-from tests import postgres
-from tests.tasks.application import new_base
+from tests.support import postgres
+from tests.support.application import new_base
 
 SQLITE, POSTGRESQL, BOTH = ("sqlite",), ("postgresql",), ("sqlite", "postgresql")
 

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import qstore
 from tests.setups.application import Application, Planned
-from tests.tasks.application import new_base
+from tests.support.application import new_base
 
 
 class NoAutobegin(Application):

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from sqlalchemy import URL, Engine, create_engine
 
-from tests import postgres
-from tests.backends import ManualClock
-from tests.databases import empty_database
-from tests.tasks.application import Application, Own
-from tests.tasks.shared_database import SharedDatabase
+from tests.support import postgres
+from tests.support.application import Application, Own
+from tests.support.backends import ManualClock
+from tests.support.databases import empty_database
+from tests.support.shared_database import SharedDatabase
 
 
 def _create_tables(url: str | URL) -> None:

@@ -3,7 +3,7 @@
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
-from tests.tasks.workflows import run_to_end
+from tests.support.workflows import run_to_end
 
 ERRORS = (KeyError, IndexError, OSError)
 CAUGHT = (KeyError, LookupError, OSError, Exception, BaseException)

@@ -11,8 +11,8 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore import AsyncWorker, StoreBusy, Worker  # noqa: F401  a later import would keep the patched `INTERVAL`
 from qstore.worker.store.queue import Queue
-from tests.conditions import wait_until
-from tests.tasks.application import BOTH_KINDS, Note
+from tests.support.application import BOTH_KINDS, Note
+from tests.support.conditions import wait_until
 
 
 @pytest.fixture

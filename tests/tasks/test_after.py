@@ -10,8 +10,8 @@ from qstore.calls.dependencies import Dependencies
 from qstore.calls.parking import Parked
 from qstore.calls.readiness import readiness
 from qstore.tasks.running.waking import wake_due
-from tests.conditions import wait_until
-from tests.tasks.application import Note, notes_in
+from tests.support.application import Note, notes_in
+from tests.support.conditions import wait_until
 from tests.tasks.conftest import no_statements
 
 

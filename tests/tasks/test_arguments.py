@@ -14,7 +14,7 @@ from pydantic import BaseModel, Field, SecretStr
 
 import qstore
 from qstore import InvalidInput
-from tests.tasks.application import BOTH_KINDS, Application, Note, new_base
+from tests.support.application import BOTH_KINDS, Application, Note, new_base
 from tests.tasks.conftest import no_statements
 
 BERLIN = ZoneInfo("Europe/Berlin")

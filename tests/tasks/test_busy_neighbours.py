@@ -9,7 +9,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 import qstore
 from qstore.worker.store.consumer import Consumer
-from tests.conditions import wait_until
+from tests.support.conditions import wait_until
 from tests.tasks.conftest import only_sqlite
 
 

@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session
 
 from qstore.backends.commit_writes import NOT_SENT, SEND_LOST
-from tests.tasks.application import Application, Note
+from tests.support.application import Application, Note
 from tests.tasks.test_send_on_commit import in_session
 
 Warned = Callable[[], list[str]]

@@ -13,7 +13,7 @@ from sqlalchemy.util import await_only
 import qstore
 from qstore import InvalidInput
 from qstore.worker.handler import current_session
-from tests.tasks.application import BOTH_KINDS, Application, Note, notes_in
+from tests.support.application import BOTH_KINDS, Application, Note, notes_in
 
 
 class Base(DeclarativeBase):

@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore.tasks.sending.deduplication import KEY_LIFETIME
-from tests.tasks.application import Application
+from tests.support.application import Application
 from tests.tasks.conftest import no_statements
 from tests.tasks.test_send_on_commit import in_session
 

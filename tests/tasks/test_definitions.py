@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
 from qstore import InvalidInput
-from tests.tasks.application import Application, Note, new_base, notes_in
+from tests.support.application import Application, Note, new_base, notes_in
 from tests.tasks.conftest import no_statements
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session
 
 import qstore
-from tests.tasks.application import BOTH_KINDS, Application, Note
+from tests.support.application import BOTH_KINDS, Application, Note
 
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 

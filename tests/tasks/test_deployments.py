@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 import qstore
-from tests.tasks.application import BOTH_KINDS, Application, Note
+from tests.support.application import BOTH_KINDS, Application, Note
 
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 A_FEW_SECONDS = 30

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 from qstore import steps
 from qstore.tasks.running import early_polls
 from qstore.tasks.running.waking import Waker
-from tests.conditions import wait_until
+from tests.support.conditions import wait_until
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker
 
 import qstore
 from qstore import steps
-from tests.tasks.workflows import state_of
+from tests.support.workflows import state_of
 
 
 @pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")

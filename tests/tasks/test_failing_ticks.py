@@ -6,8 +6,8 @@ import pytest
 from sqlalchemy import MetaData, text
 
 from qstore import Tasks
-from tests import postgres
-from tests.conditions import wait_until
+from tests.support import postgres
+from tests.support.conditions import wait_until
 from tests.tasks.test_failover import running
 
 pytestmark = pytest.mark.slow

@@ -17,11 +17,11 @@ from qstore.backends.postgresql.listener import Listener
 from qstore.tasks.schedules.in_code import Ticker
 from qstore.worker.store.pauses import ActivityStatus
 from qstore.worker.store.queue import Queue
-from tests import postgres
-from tests.conditions import wait_until
-from tests.plans.proxy import start_proxy
-from tests.replicas import replicas
-from tests.tasks.application import Application, Note
+from tests.support import postgres
+from tests.support.application import Application, Note
+from tests.support.conditions import wait_until
+from tests.support.proxy import start_proxy
+from tests.support.replicas import replicas
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy.ext.asyncio import async_sessionmaker
 
 import qstore
-from tests.tasks.application import Application
+from tests.support.application import Application
 
 
 def test_an_async_worker_frees_the_variables_of_a_failed_sync_task(

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 import qstore
 from qstore.explore.charts.task_figures import by_task
 from qstore.worker.delivery import Delivery
-from tests.tasks.application import BOTH_KINDS, message
+from tests.support.application import BOTH_KINDS, message
 from tests.tasks.test_steps import steps_of
 
 DAY = 86400

@@ -16,9 +16,9 @@ from qstore.errors import StoreBusy
 from qstore.localqueue import LocalQueueRepository
 from qstore.tasks.running import waking
 from qstore.tasks.running.admission import Admission
-from tests.conditions import wait_until
-from tests.databases import empty_database
-from tests.pgbouncer import pgbouncer
+from tests.support.conditions import wait_until
+from tests.support.databases import empty_database
+from tests.support.pgbouncer import pgbouncer
 from tests.tasks.test_resuming import drain_after, sleeper
 
 no_worker = pytest.mark.parametrize("on_server", ["postgresql"], indirect=True)

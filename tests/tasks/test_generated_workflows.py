@@ -13,10 +13,10 @@ from sqlalchemy.util import await_only
 import qstore
 from qstore import steps
 from qstore.worker.outcomes import Interrupted, LeaseLost
-from tests.tasks.application import Note, message
+from tests.support.application import Note, message
+from tests.support.workflows import workflow
 from tests.tasks.generated_workflows import ERRORS, Interpreter, Moment, Undisturbed, random_program
 from tests.tasks.test_step_errors import locked
-from tests.tasks.workflows import workflow
 
 SEEDS = [int(each) for each in os.environ.get("QSTORE_TEST_SEEDS", "1").split(",")]
 PROGRAMS = 24

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session, sessionmaker
 import qstore
 from qstore import steps
 from qstore.calls import origins
-from tests.tasks.application import message
+from tests.support.application import message
 from tests.tasks.conftest import only_sqlite
 
 DAY = 86400

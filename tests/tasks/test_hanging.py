@@ -8,9 +8,9 @@ import weakref
 import pytest
 from sqlalchemy import select
 
-from tests.conditions import wait_until
+from tests.support.conditions import wait_until
+from tests.support.workflows import step_with, workflow
 from tests.tasks.test_origins import reader
-from tests.tasks.workflows import step_with, workflow
 
 
 def waiting_for(event, *, is_async):

@@ -4,7 +4,7 @@ import asyncio
 import threading
 import time
 
-from tests.conditions import wait_until
+from tests.support.conditions import wait_until
 
 
 class SlowHook:

@@ -10,7 +10,7 @@ from qstore.calls.parking import Parked
 from qstore.queues.internals import internals
 from qstore.tasks import lock_timeout
 from qstore.tasks.schedules.in_code import Ticker
-from tests.tasks.application import BOTH_KINDS
+from tests.support.application import BOTH_KINDS
 
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 no_worker = pytest.mark.parametrize("on_server", ["postgresql"], indirect=True)

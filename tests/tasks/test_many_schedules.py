@@ -16,8 +16,8 @@ from qstore.calls.schedules.keys import ScheduleId, first_due_keys
 from qstore.calls.schedules.stored import Record, StoredSchedules
 from qstore.explore.rows.runtime_schedules import matching
 from qstore.tasks.schedules import at_run_time
-from tests.concurrency.processes import children
-from tests.conditions import wait_until
+from tests.support.conditions import wait_until
+from tests.support.processes import children
 from tests.tasks.scheduling import at, new_waker, scheduled, send_ticks, set_clock
 
 LONG_AGO = at("00:00", "2020-01-01")

@@ -10,9 +10,9 @@ from contextlib import contextmanager, suppress
 import pytest
 
 import qstore
-from tests.conditions import wait_until
-from tests.tasks.application import message
-from tests.tasks.workflows import pass_sleeps, step_with, workflow
+from tests.support.application import message
+from tests.support.conditions import wait_until
+from tests.support.workflows import pass_sleeps, step_with, workflow
 
 
 class Video:

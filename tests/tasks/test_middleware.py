@@ -13,10 +13,10 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore.tasks.schedules.in_code import Ticker
-from tests.conditions import wait_until
-from tests.tasks.application import BOTH_KINDS, Note, message, notes_in
+from tests.support.application import BOTH_KINDS, Note, message, notes_in
+from tests.support.conditions import wait_until
+from tests.support.workflows import pass_sleeps, state_of, workflow
 from tests.tasks.test_context import in_test
-from tests.tasks.workflows import pass_sleeps, state_of, workflow
 
 tenant = ContextVar("tenant", default=None)
 

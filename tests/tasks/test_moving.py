@@ -6,8 +6,8 @@ from sqlalchemy import create_engine
 import qstore
 from qstore import steps, transfer
 from qstore.transfer.one_queue import CALLS_STAY, SIGNALS_STAY
-from tests.tasks.application import Application
-from tests.transfer.stores import shown
+from tests.support.application import Application
+from tests.support.filled_stores import shown
 
 
 def define(app):

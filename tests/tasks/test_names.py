@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import InvalidInput, Tasks
-from tests.tasks.application import Application, new_base
+from tests.support.application import Application, new_base
 from tests.tasks.conftest import no_statements
 
 

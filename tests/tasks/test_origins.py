@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
 from qstore import steps
-from tests import postgres
+from tests.support import postgres
 from tests.tasks.conftest import only_sqlite
 
 

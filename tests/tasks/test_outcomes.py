@@ -6,8 +6,8 @@ import pytest
 from sqlalchemy import text
 
 import qstore
-from tests.conditions import wait_until
-from tests.tasks.application import BOTH_KINDS, message
+from tests.support.application import BOTH_KINDS, message
+from tests.support.conditions import wait_until
 
 pytestmark = pytest.mark.parametrize("queue", BOTH_KINDS)
 

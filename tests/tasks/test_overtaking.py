@@ -4,8 +4,8 @@ import pytest
 from sqlalchemy.orm import Session
 
 from qstore.queues.internals import internals
-from tests.tasks.application import message
-from tests.tasks.workflows import failing, state_of, workflow
+from tests.support.application import message
+from tests.support.workflows import failing, state_of, workflow
 
 
 def orders(app, bind=None):

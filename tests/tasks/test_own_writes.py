@@ -12,8 +12,8 @@ from sqlalchemy.orm import Session, sessionmaker
 import qstore
 from qstore import Limit
 from qstore.tasks.running.admission import Admission
-from tests.conditions import wait_until
-from tests.tasks.application import BOTH_KINDS, message
+from tests.support.application import BOTH_KINDS, message
+from tests.support.conditions import wait_until
 
 CONFLICT = text("DO $$ BEGIN RAISE 'conflict' USING errcode = '40001'; END $$")
 

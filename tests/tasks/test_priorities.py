@@ -19,8 +19,8 @@ from qstore import FormatError, InvalidInput, QstoreError, StoreBusy
 from qstore.queues.watching import seconds_until_messages
 from qstore.worker.process import Quota
 from qstore.worker.store.queue import Queue
-from tests.conditions import wait_until
-from tests.tasks.application import BOTH_KINDS, QUEUES, Application, message
+from tests.support.application import BOTH_KINDS, QUEUES, Application, message
+from tests.support.conditions import wait_until
 
 PRIORITIES = {"orders": 1, "reports": -1}
 """The ordered queue is the highest, and `default` is in the middle."""

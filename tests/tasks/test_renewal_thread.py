@@ -7,8 +7,8 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore.worker.loop import WorkerLoop
-from tests.conditions import wait_until
-from tests.tasks.application import BOTH_KINDS, Note, message
+from tests.support.application import BOTH_KINDS, Note, message
+from tests.support.conditions import wait_until
 
 
 def test_a_callback_that_hangs_after_a_timeout_delays_no_other_timeout(app):

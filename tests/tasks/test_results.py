@@ -11,8 +11,8 @@ from sqlalchemy import event, insert
 from sqlalchemy.orm import Session
 
 import qstore
-from tests.conditions import wait_until
-from tests.tasks.application import BOTH_KINDS, Note, message
+from tests.support.application import BOTH_KINDS, Note, message
+from tests.support.conditions import wait_until
 
 
 class File(BaseModel):

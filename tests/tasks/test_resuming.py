@@ -4,8 +4,8 @@ import pytest
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from qstore import Limit, steps
-from tests.conditions import wait_until
-from tests.tasks.application import BOTH_KINDS, message
+from tests.support.application import BOTH_KINDS, message
+from tests.support.conditions import wait_until
 from tests.tasks.test_limits import blocking, waits_for
 
 HOURLY = Limit(rate=1, period=3600)

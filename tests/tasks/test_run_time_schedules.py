@@ -13,8 +13,8 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import InvalidInput
-from tests.conditions import wait_until
-from tests.tasks.application import BOTH_KINDS, Note, message, refusing
+from tests.support.application import BOTH_KINDS, Note, message, refusing
+from tests.support.conditions import wait_until
 from tests.tasks.scheduling import CLOCK_CHANGES, LONG_CRON, Bound, at, scheduled, send_ticks, set_clock
 
 

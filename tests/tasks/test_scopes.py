@@ -8,7 +8,7 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import scoped_session
 
 from qstore.worker.sessions.scoped import LOST_CHANGES
-from tests.tasks.application import Note
+from tests.support.application import Note
 
 
 def call_service():

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session, scoped_session
 
 import qstore
 from qstore.backends import commit_writes
-from tests.tasks.application import Application, Note
+from tests.support.application import Application, Note
 
 
 def in_session(app: Application, work: Callable[[Session], object]) -> None:

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 
 import qstore
-from tests.tasks.application import Application
+from tests.support.application import Application
 
 
 def run_in_worker(app: Application, work: Any) -> Any:

@@ -15,10 +15,10 @@ from sentry_sdk.transport import Transport
 import qstore
 from qstore.sentry import instrument
 from qstore.tasks.schedules.in_code import Ticker
-from tests.conditions import wait_until
-from tests.docs.pages import DOCS, blocks_of
-from tests.tasks.application import message
-from tests.tasks.workflows import pass_sleeps, workflow
+from tests.support.application import message
+from tests.support.conditions import wait_until
+from tests.support.manual import DOCS, blocks_of
+from tests.support.workflows import pass_sleeps, workflow
 
 CARD, USER, CRUMB = "4111-1111", "an earlier user", "an earlier breadcrumb"
 """Constants, because an event quotes the source code around each frame."""

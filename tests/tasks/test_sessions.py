@@ -8,7 +8,7 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session
 
 import qstore
-from tests.tasks.application import BOTH_KINDS, Note
+from tests.support.application import BOTH_KINDS, Note
 
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)

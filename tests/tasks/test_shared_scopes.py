@@ -12,8 +12,8 @@ from sqlalchemy.orm import scoped_session
 
 from qstore import Middleware, steps
 from qstore.worker.sessions.scoped import LOST_CHANGES
-from tests.conditions import wait_until
-from tests.tasks.application import Note
+from tests.support.application import Note
+from tests.support.conditions import wait_until
 
 request = ContextVar("request", default="none")
 

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from typing_extensions import TypeAliasType, TypedDict
 
 from qstore import InvalidInput, Worker
-from tests.tasks.application import BOTH_KINDS, Application
+from tests.support.application import BOTH_KINDS, Application
 from tests.tasks.conftest import no_statements
 from tests.tasks.test_arguments import task_of
 

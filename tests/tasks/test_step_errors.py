@@ -12,8 +12,8 @@ from sqlalchemy.exc import IntegrityError, OperationalError
 import qstore
 from qstore import steps
 from qstore.worker.outcomes import Interrupted
-from tests.tasks.application import BOTH_KINDS, message, notes_in
-from tests.tasks.workflows import failing, pass_sleeps, state_of, workflow
+from tests.support.application import BOTH_KINDS, message, notes_in
+from tests.support.workflows import failing, pass_sleeps, state_of, workflow
 
 
 class Declined(Exception):

@@ -11,8 +11,8 @@ import qstore
 from qstore import steps
 from qstore.calls.steps import Checkpoint, Steps
 from qstore.tasks.steps import stored_errors
-from tests.tasks.application import message, new_base
-from tests.tasks.workflows import failing, pass_sleeps, state_of, step_with, workflow
+from tests.support.application import message, new_base
+from tests.support.workflows import failing, pass_sleeps, state_of, step_with, workflow
 
 
 def test_a_step_waits_for_its_retries_before_the_task_sees_its_error(each_app):

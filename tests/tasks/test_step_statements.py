@@ -12,7 +12,7 @@ from qstore import steps
 from qstore.calls.steps import Checkpoint, Steps
 from qstore.queues.internals import internals
 from qstore.queues.locks import RowLocked
-from tests.tasks.application import BOTH_KINDS, message
+from tests.support.application import BOTH_KINDS, message
 from tests.tasks.test_steps import note, steps_of
 
 pytestmark = pytest.mark.parametrize("queue", BOTH_KINDS)

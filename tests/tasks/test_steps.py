@@ -14,8 +14,8 @@ from sqlalchemy.util import await_only
 
 import qstore
 from qstore import steps
-from tests.conditions import wait_until
-from tests.tasks.application import BOTH_KINDS, Note, message, notes_in
+from tests.support.application import BOTH_KINDS, Note, message, notes_in
+from tests.support.conditions import wait_until
 
 
 class Payment(BaseModel):

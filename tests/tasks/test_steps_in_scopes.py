@@ -12,7 +12,7 @@ from sqlalchemy.orm import scoped_session, sessionmaker
 
 from qstore import Middleware, current_session, steps
 from qstore.worker.sessions.scoped import LOST_CHANGES
-from tests.tasks.application import BOTH_KINDS, Note
+from tests.support.application import BOTH_KINDS, Note
 
 
 class Site:

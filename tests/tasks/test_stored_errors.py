@@ -21,7 +21,7 @@ from sqlalchemy import create_engine
 
 import qstore
 from qstore.tasks.steps import stored_errors
-from tests.tasks.workflows import failing, pass_sleeps, state_of, workflow
+from tests.support.workflows import failing, pass_sleeps, state_of, workflow
 
 
 class Reason(Enum):

@@ -7,8 +7,8 @@ import qstore
 from qstore import steps
 from qstore.calls.causes import Cause
 from qstore.tasks.running.admission import Admission
-from tests.conditions import wait_until
-from tests.tasks.application import BOTH_KINDS, message
+from tests.support.application import BOTH_KINDS, message
+from tests.support.conditions import wait_until
 
 
 def edit(app, task, title, **options):

@@ -12,8 +12,8 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 import qstore
-from tests.backends import ManualClock
-from tests.tasks.application import BOTH_KINDS, Application, Note, Own, notes_in
+from tests.support.application import BOTH_KINDS, Application, Note, Own, notes_in
+from tests.support.backends import ManualClock
 
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 

@@ -15,9 +15,9 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore.tracing import instrument
-from tests.tasks.application import BOTH_KINDS, Application, Note
+from tests.support.application import BOTH_KINDS, Application, Note
+from tests.support.workflows import pass_sleeps, step_with, workflow
 from tests.tasks.scheduling import send_ticks, set_clock
-from tests.tasks.workflows import pass_sleeps, step_with, workflow
 
 
 class Spans:

@@ -10,8 +10,8 @@ from sqlalchemy.util import await_only
 import qstore
 from qstore import steps
 from qstore.tasks.steps.log import StepLog
-from tests.tasks.application import BOTH_KINDS, Note, message, notes_in
-from tests.tasks.workflows import failing, pass_sleeps, state_of, step_with, workflow
+from tests.support.application import BOTH_KINDS, Note, message, notes_in
+from tests.support.workflows import failing, pass_sleeps, state_of, step_with, workflow
 
 UNDONE = ["flight", "car", "no car", "no flight"]
 

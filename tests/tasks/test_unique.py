@@ -10,10 +10,10 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 import qstore
-from tests import postgres
-from tests.backends import ManualClock
-from tests.conditions import wait_until
-from tests.tasks.application import BOTH_KINDS, Application, Note, notes_in, refusing
+from tests.support import postgres
+from tests.support.application import BOTH_KINDS, Application, Note, notes_in, refusing
+from tests.support.backends import ManualClock
+from tests.support.conditions import wait_until
 
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 import qstore
-from tests.tasks.application import BOTH_KINDS, Application
+from tests.support.application import BOTH_KINDS, Application
 
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
 

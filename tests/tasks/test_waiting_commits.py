@@ -12,8 +12,8 @@ from sqlalchemy.util import await_only
 from qstore.backends.checkouts import Checkouts
 from qstore.worker.store.long_locks import LongLocks
 from qstore.worker.store.queue import Queue
-from tests.conditions import wait_until
-from tests.tasks.application import BOTH_KINDS, Note
+from tests.support.application import BOTH_KINDS, Note
+from tests.support.conditions import wait_until
 
 pytestmark = pytest.mark.slow
 

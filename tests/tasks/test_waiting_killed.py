@@ -17,9 +17,9 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 
 from qstore import Limit, Tasks, steps
 from qstore.tasks.running import waking
-from tests.concurrency.processes import Child
-from tests.databases import empty_database
-from tests.systems import FREEZE, KILL, only_unix
+from tests.support.databases import empty_database
+from tests.support.processes import Child
+from tests.support.systems import FREEZE, KILL, only_unix
 
 pytestmark = [pytest.mark.slow, only_unix("SIGSTOP")]
 

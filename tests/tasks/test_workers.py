@@ -14,9 +14,9 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import qstore
 from qstore import InvalidInput
-from tests import programs
-from tests.conditions import wait_until
-from tests.tasks.application import QUEUES, Application, Note
+from tests.support import programs
+from tests.support.application import QUEUES, Application, Note
+from tests.support.conditions import wait_until
 from tests.tasks.conftest import no_statements
 
 

@@ -15,7 +15,7 @@ from sqlalchemy import MetaData, Table, select
 from qstore import InvalidInput, LocalQueueRepository
 from qstore.discovery import open_stores
 from qstore.transfer import copy, export, import_
-from tests.transfer.stores import new_server
+from tests.support.filled_stores import new_server
 
 START = datetime(2026, 3, 29, 1, 2, 3, 456789, UTC)
 MINUTE = START.replace(second=0, microsecond=0)

@@ -15,8 +15,8 @@ from sqlalchemy import Engine, create_engine, inspect, make_url
 
 from qstore import LocalKvRepository, Naming, migrate
 from qstore.backends.engines import open_application
-from tests.command import lines, qstore, refused
-from tests.transfer.stores import fill, new_server, rows, shown
+from tests.support.command import lines, qstore, refused
+from tests.support.filled_stores import fill, new_server, rows, shown
 
 
 def with_password(url: str) -> str:

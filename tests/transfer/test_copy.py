@@ -23,8 +23,8 @@ from qstore import (
     migrate,
 )
 from qstore.transfer import copy
-from tests import postgres
-from tests.transfer.stores import Opened, fill, new_server, opened, rows
+from tests.support import postgres
+from tests.support.filled_stores import Opened, fill, new_server, opened, rows
 
 WAYS = ("directory to server", "server to directory", "directory to directory", "server to server")
 

@@ -14,8 +14,8 @@ from sqlalchemy import Engine, event
 
 from qstore import Event, InvalidInput, LocalKvRepository, LocalQueueRepository, QstoreError, StoreBusy
 from qstore.transfer import copy, export, import_
-from tests.integration.situations import ROOT
-from tests.transfer.stores import fill, new_server, opened, rows
+from tests.support.filled_stores import fill, new_server, opened, rows
+from tests.support.situations import ROOT
 
 WAYS = (
     "directory to server",

@@ -16,8 +16,8 @@ from qstore import (
     migrate,
 )
 from qstore.transfer import copy
-from tests import postgres
-from tests.transfer.stores import fill, new_server, opened, rows, run_on_file
+from tests.support import postgres
+from tests.support.filled_stores import fill, new_server, opened, rows, run_on_file
 
 
 @pytest.mark.parametrize("form", ["path", "URL object"])

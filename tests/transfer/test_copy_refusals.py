@@ -21,9 +21,9 @@ from qstore import (
     TransportRepository,
 )
 from qstore.transfer import copy
-from tests import postgres
-from tests.integration.situations import output_of
-from tests.transfer.stores import fill, new_server, opened, rows, run_on_file
+from tests.support import postgres
+from tests.support.filled_stores import fill, new_server, opened, rows, run_on_file
+from tests.support.situations import output_of
 
 TARGETS = ("directory", "server")
 each_target = pytest.mark.parametrize("target", TARGETS)

@@ -9,8 +9,8 @@ import pytest
 
 from qstore import LocalQueueRepository, TransportRepository
 from qstore.transfer import copy, export, import_
-from tests.contract.events import claim, event
-from tests.transfer.stores import new_server
+from tests.support.events import claim, event
+from tests.support.filled_stores import new_server
 
 
 @pytest.fixture(params=["file", "server"])

@@ -24,8 +24,8 @@ import qstore
 from qstore import InvalidInput, LocalKvRepository, LocalQueueRepository, TransportRepository, migrate
 from qstore.cli import app
 from qstore.transfer import copy, export, import_
-from tests.integration.situations import ROOT, mounted_disk
-from tests.transfer.stores import fill, new_server, rows, run_on_file
+from tests.support.filled_stores import fill, new_server, rows, run_on_file
+from tests.support.situations import ROOT, mounted_disk
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from qstore import InvalidInput, LocalKvRepository, Naming, cli, open_view
 from qstore.discovery import open_stores
 from qstore.transfer import copy, export, import_
-from tests.transfer.stores import new_server, run_on_file
+from tests.support.filled_stores import new_server, run_on_file
 
 V1, V2 = "localkv.v1", "localkv.v2"
 

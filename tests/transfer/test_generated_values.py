@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, SecretStr, create_model
 
 from qstore import Event, InvalidInput, LocalQueueRepository, TransportRepository, transfer
-from tests.contract.events import claim
+from tests.support.events import claim
 
 seeded = settings(  # no shrinking: with stores on disk, it takes minutes
     derandomize=True,

@@ -15,9 +15,9 @@ from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 
 from qstore import Event, LocalQueueRepository, TransportRepository, transfer
-from tests import postgres
-from tests.backends import ManualClock
-from tests.transfer.stores import shown
+from tests.support import postgres
+from tests.support.backends import ManualClock
+from tests.support.filled_stores import shown
 
 LEASE, DELAY, MESSAGES = 100, 1000, 27
 

@@ -11,9 +11,9 @@ from sqlalchemy.orm import Session
 
 from qstore import Event, InvalidInput, LocalKvRepository, LocalQueueRepository, StoreFull, TransportRepository
 from qstore.transfer import export, import_
-from tests import postgres
-from tests.integration.situations import mounted_disk
-from tests.transfer.stores import new_server, opened, rows, run_on_file
+from tests.support import postgres
+from tests.support.filled_stores import new_server, opened, rows, run_on_file
+from tests.support.situations import mounted_disk
 
 
 @pytest.fixture

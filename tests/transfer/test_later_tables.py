@@ -16,7 +16,7 @@ from qstore.discovery import open_stores
 from qstore.formats import LOCALQUEUE, REVISIONS, Revision
 from qstore.transfer import copy, export, import_
 from tests.migration.test_revisions import NextRelease
-from tests.transfer.stores import new_server
+from tests.support.filled_stores import new_server
 
 LIMITS = Table(
     "limits",

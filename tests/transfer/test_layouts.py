@@ -10,7 +10,7 @@ import pytest
 
 from qstore import Event, InvalidInput
 from qstore.transfer import import_
-from tests.transfer.stores import new_server, opened, rows
+from tests.support.filled_stores import new_server, opened, rows
 
 FIRST_LAYOUT = r"""
 {"qstore_export": 1, "stores": ["transport", "localkv", "localqueue"]}

@@ -17,7 +17,7 @@ from qstore.backends.engines import open_application
 from qstore.cli import app
 from qstore.discovery import open_stores
 from qstore.transfer import copy, export, import_
-from tests.transfer.stores import new_server
+from tests.support.filled_stores import new_server
 
 ONE_MOUNT = {"localkv": 1, "mails": 1, "orders": 2, "reports": 1}
 TWO_MOUNTS = {"localkv": 1, "mails": 1, "orders": 2, "reports": 1, "shop_localkv": 1, "shop_mails": 1}

@@ -4,8 +4,8 @@ import pytest
 
 from qstore.transfer import copy, export, import_
 from qstore.transfer.one_queue import PAUSES_STAY, SCHEDULES_STAY
-from tests.databases import empty_database
-from tests.explore.reports import Reports
+from tests.support.databases import empty_database
+from tests.support.reports import Reports
 
 
 @pytest.mark.parametrize("through_file", [False, True])

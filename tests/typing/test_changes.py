@@ -7,7 +7,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from qstore import InvalidInput, Tasks
-from tests.watches import temporary_watches
+from tests.support.watches import temporary_watches
 
 
 class Base(DeclarativeBase):

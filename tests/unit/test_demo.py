@@ -18,8 +18,8 @@ from qstore import open_view
 from qstore.cli import app
 from qstore.demo import killing
 from qstore.demo.orders import Charge, Tracking
-from tests.conditions import wait_until
-from tests.docs.dashboards import get
+from tests.support.conditions import wait_until
+from tests.support.dashboard_requests import get
 
 
 def qstore(*arguments: str) -> subprocess.CompletedProcess[str]:

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import URL
 
-from tests import postgres
-from tests.tasks.shared_database import SharedDatabase
+from tests.support import postgres
+from tests.support.shared_database import SharedDatabase
 
 pytestmark = pytest.mark.slow
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests import postgres
+from tests.support import postgres
+from tests.support.shop import DATABASES, EMPTIED, Shop, also_on_server, shop_on
 from tests.tasks.conftest import new_engine
-from tests.worker.shop import DATABASES, EMPTIED, Shop, also_on_server, shop_on
 
 __all__ = ["new_engine"]
 

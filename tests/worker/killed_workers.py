@@ -21,9 +21,9 @@ from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from qstore import AsyncWorker, Tasks, Worker, WorkerEvent
-from tests.concurrency.processes import Child, Ready
-from tests.systems import FREEZE, KILL
-from tests.worker.shop import STORES, Effect, Shop, async_engine, id_of
+from tests.support.processes import Child, Ready
+from tests.support.shop import STORES, Effect, Shop, async_engine, id_of
+from tests.support.systems import FREEZE, KILL
 
 __all__ = ["KILLERS", "KINDS", "ProcessManager", "check"]
 

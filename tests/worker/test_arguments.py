@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
 from qstore import AsyncTransportRepository, AsyncWorker, InvalidInput, Reject, Retry, TransportRepository, Worker
-from tests.worker.shop import STORES, Effect, Shop, shop_on
+from tests.support.shop import STORES, Effect, Shop, shop_on
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import pytest
 from sqlalchemy import Engine, MetaData
 
 from qstore import AsyncTransportRepository, AsyncWorker, Event, FormatError, QstoreError, WorkerEvent, mount
-from tests import postgres
-from tests.worker.shop import async_engine
+from tests.support import postgres
+from tests.support.shop import async_engine
 from tests.worker.test_leases import PATIENCE
 
 

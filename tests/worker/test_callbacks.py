@@ -12,7 +12,7 @@ import pytest
 from qstore import AsyncTransportRepository, AsyncWorker, Event, Lease, StoreBusy, WorkerEvent
 from qstore.worker.runtime import Greenlets, Threads
 from qstore.worker.store.queue import Queue
-from tests.worker.shop import Effect, Shop, id_of
+from tests.support.shop import Effect, Shop, id_of
 
 
 @pytest.mark.parametrize("result", [ValueError("no delay"), SystemExit(1), -1, "soon", None])

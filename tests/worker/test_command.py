@@ -12,10 +12,10 @@ import pytest
 from sqlalchemy import Engine
 
 from qstore import LocalQueueRepository
-from tests.command import refused
-from tests.conditions import wait_until
-from tests.programs import run
-from tests.systems import NEW_GROUP, ask_to_stop, only_unix
+from tests.support.command import refused
+from tests.support.conditions import wait_until
+from tests.support.programs import run
+from tests.support.systems import NEW_GROUP, ask_to_stop, only_unix
 from tests.worker.test_leases import PATIENCE
 
 JOBS = """

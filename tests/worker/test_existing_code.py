@@ -27,7 +27,7 @@ from qstore import (
     WorkerEvent,
 )
 from qstore.worker.logs import logger
-from tests.worker.shop import Shop, id_of
+from tests.support.shop import Shop, id_of
 
 CUSTOMER: ContextVar[int | None] = ContextVar("customer", default=None)
 

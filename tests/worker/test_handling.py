@@ -26,9 +26,9 @@ from qstore import (
     StoreBusy,
     WorkerEvent,
 )
-from tests.systems import only_unix
-from tests.worker.shop import Effect, Shop, id_of
-from tests.write_lock import is_free
+from tests.support.shop import Effect, Shop, id_of
+from tests.support.systems import only_unix
+from tests.support.write_lock import is_free
 
 
 def add_effect(session: Session, message: Any) -> None:

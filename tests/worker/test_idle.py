@@ -13,9 +13,9 @@ import pytest
 from sqlalchemy import URL, Engine, create_engine, event, make_url
 
 from qstore.backends.database.watcher import Watcher
-from tests import postgres
-from tests.conditions import wait_until
-from tests.worker.idle import create_queues, idle_worker, queue_on
+from tests.support import postgres
+from tests.support.conditions import wait_until
+from tests.support.idle_workers import create_queues, idle_worker, queue_on
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from qstore import Event, StoreBusy
-from tests.systems import only_unix
+from tests.support.shop import Shop, shop_on
+from tests.support.systems import only_unix
 from tests.worker.killed_workers import (
     KILLERS,
     KINDS,
@@ -30,7 +31,6 @@ from tests.worker.killed_workers import (
     work_with_real_commits,
     work_without_session,
 )
-from tests.worker.shop import Shop, shop_on
 
 pytestmark = [pytest.mark.slow, only_unix("SIGSTOP")]
 

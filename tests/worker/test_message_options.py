@@ -12,7 +12,7 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session
 
 from qstore import InvalidInput, Retry, StoreBusy, WorkerEvent
-from tests.worker.shop import Shop, also_on_server, id_of, shop_on
+from tests.support.shop import Shop, also_on_server, id_of, shop_on
 from tests.worker.test_leases import PATIENCE
 
 

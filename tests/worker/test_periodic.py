@@ -14,8 +14,8 @@ import pytest
 from sqlalchemy import Engine, QueuePool
 
 from qstore import AsyncLocalQueueRepository, AsyncWorker, InvalidInput, write_session
-from tests.conditions import wait_until
-from tests.worker.shop import STORES, Shop, also_on_server, shop_on
+from tests.support.conditions import wait_until
+from tests.support.shop import STORES, Shop, also_on_server, shop_on
 from tests.worker.test_leases import PATIENCE, lock_ends
 
 

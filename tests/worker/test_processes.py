@@ -17,7 +17,7 @@ import pytest
 
 from qstore import LocalQueueRepository
 from qstore.cli.child import Report
-from tests.systems import IS_WINDOWS, KILL, KILLED, NEW_GROUP, ask_to_stop, only_unix, runs
+from tests.support.systems import IS_WINDOWS, KILL, KILLED, NEW_GROUP, ask_to_stop, only_unix, runs
 
 pytestmark = pytest.mark.slow
 

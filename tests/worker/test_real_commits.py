@@ -11,9 +11,9 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 import qstore
 from qstore import QstoreError, Retry, StoreBusy, Worker
 from qstore.worker.store.queue import Queue
-from tests.conditions import wait_until
-from tests.worker.shop import STORES, Base, Effect, id_of, shop_on
-from tests.write_lock import is_free
+from tests.support.conditions import wait_until
+from tests.support.shop import STORES, Base, Effect, id_of, shop_on
+from tests.support.write_lock import is_free
 
 
 @pytest.fixture

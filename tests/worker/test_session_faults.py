@@ -12,8 +12,8 @@ from sqlalchemy.orm import SessionTransaction, sessionmaker
 import qstore
 from qstore import Worker
 from qstore.worker.sessions.private_api import check_private_api
-from tests.conditions import wait_until
-from tests.worker.shop import STORES, Effect, id_of
+from tests.support.conditions import wait_until
+from tests.support.shop import STORES, Effect, id_of
 from tests.worker.test_real_commits import add, drain, server_shop, sync_shop
 
 __all__ = ["server_shop", "sync_shop"]

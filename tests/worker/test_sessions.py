@@ -15,8 +15,8 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore import AsyncWorker, Worker
-from tests.worker.shop import STORES, Base, Effect, Shop, async_engine, shop_on
-from tests.write_lock import is_free
+from tests.support.shop import STORES, Base, Effect, Shop, async_engine, shop_on
+from tests.support.write_lock import is_free
 
 
 def add(session: Session, *numbers: int) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from qstore import AsyncLocalQueueRepository, AsyncWorker, ReceivedMessage
 from qstore.worker.process import SIGNALS, stop_on_signals
-from tests.systems import only_unix
+from tests.support.systems import only_unix
 
 
 @pytest.fixture(autouse=True)

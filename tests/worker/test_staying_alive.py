@@ -15,8 +15,8 @@ from sqlalchemy.orm import Session
 
 from qstore import AsyncLocalQueueRepository, AsyncWorker
 from qstore.worker.runtime import Greenlets, Threads
-from tests.conditions import wait_until
-from tests.worker.shop import EMPTIED, STORES, Shop, id_of, shop_on
+from tests.support.conditions import wait_until
+from tests.support.shop import EMPTIED, STORES, Shop, id_of, shop_on
 from tests.worker.test_leases import PATIENCE, lock_ends
 from tests.worker.test_shutdown import Running
 

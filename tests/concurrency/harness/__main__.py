@@ -10,13 +10,13 @@ from multiprocessing import forkserver
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests import postgres
 from tests.concurrency.harness.broken import VARIANTS
 from tests.concurrency.harness.disks import not_possible
 from tests.concurrency.harness.faults import FAULTS, ON_SHIMS
 from tests.concurrency.harness.places import KINDS
 from tests.concurrency.harness.rounds import Round, run
 from tests.concurrency.harness.shim import preloaded
+from tests.support import postgres
 
 KINDS_OF_COUNT = ("calls ", "fault ")
 

@@ -19,7 +19,7 @@ from tests.concurrency.harness.history import Call, read
 from tests.concurrency.harness.sending import sent
 from tests.concurrency.harness.supervisor import Supervisor
 from tests.concurrency.harness.workers import Plan
-from tests.made_files import made
+from tests.support.made_files import made
 
 __all__ = ["DAMAGE", "damage_file"]
 

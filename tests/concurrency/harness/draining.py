@@ -13,7 +13,7 @@ from tests.concurrency.harness.clock import SharedClock
 from tests.concurrency.harness.history import History, read
 from tests.concurrency.harness.places import Place
 from tests.concurrency.harness.workers import Plan, outcome_of
-from tests.concurrency.processes import Ready, children
+from tests.support.processes import Ready, children
 
 __all__ = ["drained"]
 

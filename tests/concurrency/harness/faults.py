@@ -9,13 +9,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from tests import postgres
 from tests.concurrency.harness import other_programs
 from tests.concurrency.harness.kill_points import POINTS, REVISION_POINTS
 from tests.concurrency.harness.places import Place
 from tests.concurrency.harness.shim import Calls, Files, Mode
 from tests.concurrency.harness.supervisor import Supervisor
 from tests.concurrency.postgres_load import end_a_session
+from tests.support import postgres
 
 __all__ = ["FAULTS", "ON_SHIMS", "READ_ONLY", "Fault"]
 

@@ -17,12 +17,12 @@ from sqlalchemy import Engine, event, make_url
 from sqlalchemy.exc import OperationalError
 
 from qstore import BackendUnsupported, FormatError, StoreBusy, StoreFull, migrate, write_session
-from tests import postgres
-from tests.backends import MOUNTED
 from tests.concurrency.harness import broken
 from tests.concurrency.harness.kill_points import kill_at
-from tests.concurrency.processes import Ready
-from tests.migration.opening import qstore_engine
+from tests.support import postgres
+from tests.support.backends import MOUNTED
+from tests.support.opening import qstore_engine
+from tests.support.processes import Ready
 
 __all__ = [
     "check_after_kill",

@@ -20,9 +20,9 @@ from qstore import (
     LocalQueueRepository,
     TransportRepository,
 )
-from tests import postgres
-from tests.awaiting import EventLoop
-from tests.backends import MOUNTED
+from tests.support import postgres
+from tests.support.awaiting import EventLoop
+from tests.support.backends import MOUNTED
 
 __all__ = ["KINDS", "Place", "Stores"]
 

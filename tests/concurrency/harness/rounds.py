@@ -16,7 +16,6 @@ from typing import NamedTuple
 
 from qstore import migrate, open_engine
 from qstore.formats import newest
-from tests import postgres
 from tests.concurrency.harness import localkv, localqueue, transport
 from tests.concurrency.harness.clock import ServerTimes, SharedClock, SharedCounter, Times
 from tests.concurrency.harness.damaged_files import DAMAGE, damage_file
@@ -29,8 +28,9 @@ from tests.concurrency.harness.places import KINDS, Place
 from tests.concurrency.harness.shim import Shim
 from tests.concurrency.harness.supervisor import Supervisor
 from tests.concurrency.harness.workers import Plan
-from tests.concurrency.postgres_checks import wrong_states
-from tests.made_files import made
+from tests.support import postgres
+from tests.support.made_files import made
+from tests.support.postgres_checks import wrong_states
 
 __all__ = ["Outcome", "Round", "run"]
 

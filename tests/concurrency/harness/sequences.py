@@ -7,11 +7,11 @@ from itertools import count
 from random import Random
 from typing import Any
 
-from tests.backends import Backend, ManualClock
 from tests.concurrency.harness.clients import KvClient, QueueClient, TransportClient
 from tests.concurrency.harness.history import Call
 from tests.concurrency.harness.models import KvModel, Model, QueueModel, TransportModel
 from tests.concurrency.harness.workers import outcome_of
+from tests.support.backends import Backend, ManualClock
 
 __all__ = ["STORES", "run_sequence"]
 

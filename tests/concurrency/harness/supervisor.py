@@ -19,7 +19,7 @@ from tests.concurrency.harness.disks import Disk
 from tests.concurrency.harness.limits import Controls
 from tests.concurrency.harness.shim import Shim
 from tests.concurrency.harness.workers import Plan, work
-from tests.concurrency.processes import Child
+from tests.support.processes import Child
 
 __all__ = ["Supervisor"]
 

@@ -25,7 +25,7 @@ from tests.concurrency.harness.clock import SharedClock, SharedCounter
 from tests.concurrency.harness.history import History
 from tests.concurrency.harness.limits import Limits
 from tests.concurrency.harness.places import Place, Stores
-from tests.concurrency.processes import Ready
+from tests.support.processes import Ready
 
 __all__ = ["Plan", "outcome_of", "work"]
 

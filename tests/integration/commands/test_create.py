@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import Engine
 
 from qstore import Naming, migrate
-from tests.command import lines, refused
+from tests.support.command import lines, refused
 
 
 @pytest.mark.slow

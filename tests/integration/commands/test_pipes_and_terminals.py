@@ -14,8 +14,8 @@ import pytest
 
 from qstore import LocalKvRepository, LocalQueueRepository
 from qstore.cli import run
-from tests.systems import IS_WINDOWS
-from tests.transfer.stores import run_on_file
+from tests.support.filled_stores import run_on_file
+from tests.support.systems import IS_WINDOWS
 
 
 class Done(NamedTuple):

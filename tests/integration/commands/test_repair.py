@@ -10,10 +10,10 @@ import pytest
 from sqlalchemy import make_url
 
 from qstore import TransportRepository
-from tests import postgres
-from tests.command import qstore
-from tests.concurrency.reference import ReferenceTransport
-from tests.transfer.stores import fill, new_server, opened, rows, run_on_file
+from tests.support import postgres
+from tests.support.command import qstore
+from tests.support.filled_stores import fill, new_server, opened, rows, run_on_file
+from tests.support.reference import ReferenceTransport
 
 
 def repair(target: str | Path, cwd: Path) -> subprocess.CompletedProcess[str]:

@@ -16,9 +16,9 @@ from sqlalchemy.exc import DatabaseError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 
 from qstore import AsyncLocalQueueRepository, LocalQueueRepository, migrate
-from tests.backends import MOUNTED
-from tests.concurrency.cancelling import Tracing
-from tests.write_lock import is_free
+from tests.support.backends import MOUNTED
+from tests.support.cancelling import Tracing
+from tests.support.write_lock import is_free
 
 
 @asynccontextmanager

@@ -9,8 +9,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import dashboard, mount
 from qstore.backends.postgresql.notifier import IS_HELD
-from tests.dashboard.calling import SAME_ORIGIN, add, call_asgi, contents
-from tests.databases import empty_database
+from tests.support.dashboard_calls import SAME_ORIGIN, add, call_asgi, contents
+from tests.support.databases import empty_database
 
 metadata = MetaData()
 stores = mount(metadata, queues=["mail"])

@@ -31,11 +31,11 @@ from qstore import (
     open_async_engine,
     open_engine,
 )
-from tests.backends import MOUNTED
-from tests.concurrency.cancelling import GUARD, in_use, lock_held, wait_until
-from tests.integration.situations import plain
-from tests.migration.reference_files import NEWEST
-from tests.write_lock import is_free
+from tests.support.backends import MOUNTED
+from tests.support.cancelling import GUARD, in_use, lock_held, wait_until
+from tests.support.reference_files import NEWEST
+from tests.support.situations import plain
+from tests.support.write_lock import is_free
 
 KINDS = ("engine", "connection", "session", "scoped session", "opened", "sync engine", "opened sync engine")
 JOINED = ("connection", "session", "scoped session")

@@ -14,8 +14,8 @@ from typing import IO
 import pytest
 
 from qstore import AsyncLocalKvRepository, AsyncLocalQueueRepository, AsyncTransportRepository, QstoreError
-from tests.concurrency.cancelling import open_files, threads, wait_until
-from tests.integration.situations import ROOT, output_of, plain
+from tests.support.cancelling import open_files, threads, wait_until
+from tests.support.situations import ROOT, output_of, plain
 
 pytestmark = pytest.mark.slow
 

@@ -24,11 +24,11 @@ from qstore import (
     StoreBusy,
     migrate,
 )
-from tests.backends import MOUNTED
-from tests.concurrency.cancelling import open_files, threads, wait_until
-from tests.contract.hosts import add_begin_recipe
-from tests.integration.situations import output_of, plain
-from tests.systems import only_unix
+from tests.support.backends import MOUNTED
+from tests.support.cancelling import open_files, threads, wait_until
+from tests.support.hosts import add_begin_recipe
+from tests.support.situations import output_of, plain
+from tests.support.systems import only_unix
 
 
 @asynccontextmanager

@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from qstore import AsyncLocalQueueRepository, async_write_session, migrate
-from tests.backends import MOUNTED
+from tests.support.backends import MOUNTED
 
 
 def test_session_with_the_write_lock_can_write_again_while_another_one_waits(tmp_path: Path) -> None:

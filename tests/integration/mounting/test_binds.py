@@ -22,8 +22,8 @@ from sqlalchemy.orm import (
 )
 
 from qstore import AsyncWorker, Event, InvalidInput, ReceivedMessage, StoreBusy, Worker, mount, write_session
-from tests import write_lock
-from tests.integration.situations import reader_open
+from tests.support import write_lock
+from tests.support.situations import reader_open
 
 
 def declarative() -> Any:

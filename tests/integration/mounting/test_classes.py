@@ -21,8 +21,8 @@ from sqlalchemy.orm import (
 )
 
 from qstore import Event, MountedStores, models, mount
-from tests.backends import ManualClock
-from tests.integration.situations import disposed, host_engine
+from tests.support.backends import ManualClock
+from tests.support.situations import disposed, host_engine
 
 NAMES = (
     *("TransportMessage", "TransportGroup", "TransportDeadLetter", "KvMeta", "KvEntry", "QueueMeta", "QueueMessage"),

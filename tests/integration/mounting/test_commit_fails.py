@@ -14,9 +14,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from qstore import BackendUnsupported, Event, StoreBusy, write_session
-from tests import write_lock
 from tests.integration.host_modes import BINDS, MODES, OPERATIONS, STORES, Base, Template, host_database, make_template
-from tests.integration.situations import host_engine, reader_open
+from tests.support import write_lock
+from tests.support.situations import host_engine, reader_open
 
 HOSTS_OWN = [name for name in MODES if name != "open_engine"]  # open_engine always uses a write-ahead log
 each_mode = pytest.mark.parametrize("mode", HOSTS_OWN)

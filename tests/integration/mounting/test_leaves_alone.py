@@ -26,7 +26,7 @@ from tests.integration.host_modes import (
     host_database,
     make_template,
 )
-from tests.integration.situations import disposed, host_engine
+from tests.support.situations import disposed, host_engine
 
 each_bind = pytest.mark.parametrize("bind", BINDS)
 each_mode = pytest.mark.parametrize("mode", MODES)

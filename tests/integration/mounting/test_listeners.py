@@ -7,7 +7,7 @@ from pathlib import Path
 from sqlalchemy import create_engine, event
 
 from qstore import LocalKvRepository, migrate, open_engine
-from tests.integration.situations import disposed
+from tests.support.situations import disposed
 
 
 def test_listeners_on_the_applications_engine_see_every_statement(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from qstore import Event, InvalidInput, migrate, mount
 from qstore.formats import FORMATS
-from tests.migration.reference_files import NEWEST
+from tests.support.reference_files import NEWEST
 
 
 class Base(DeclarativeBase):

@@ -14,8 +14,8 @@ from sqlalchemy.orm import sessionmaker
 
 from qstore import Limit, Reject, Tasks, doctor, migrate, steps
 from qstore.formats import group_schedule, redeliveries
-from tests.databases import empty_database
-from tests.migration.host_revisions import Revisions
+from tests.support.databases import empty_database
+from tests.support.host_revisions import Revisions
 
 DAY = 86_400
 QUEUES = ("default", "orders")

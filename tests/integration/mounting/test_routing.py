@@ -12,10 +12,10 @@ from sqlalchemy import Delete, Engine, Insert, Update, event, insert, select
 from sqlalchemy.orm import Session, sessionmaker
 
 from qstore import Event, LocalKvRepository, write_session
-from tests import write_lock
-from tests.backends import ManualClock
 from tests.integration.host_modes import STORES, Order, Template, make_template
-from tests.integration.situations import disposed, host_engine, plain
+from tests.support import write_lock
+from tests.support.backends import ManualClock
+from tests.support.situations import disposed, host_engine, plain
 
 
 class Routed:

@@ -13,7 +13,7 @@ from sqlalchemy import Column, Engine, Integer, MetaData, Table, create_engine, 
 from sqlalchemy.orm import Session
 
 from qstore import Event, alembic_operations, migrate, mount  # noqa: F401  registers create_qstore
-from tests import postgres
+from tests.support import postgres
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from tests.integration.host_modes import (
     host_database,
     make_template,
 )
-from tests.integration.situations import write_lock_held
+from tests.support.situations import write_lock_held
 
 each_bind = pytest.mark.parametrize("bind", BINDS)
 each_transactional_mode = pytest.mark.parametrize("mode", TRANSACTIONAL)

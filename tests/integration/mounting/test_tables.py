@@ -15,8 +15,8 @@ from sqlalchemy.orm import DeclarativeBase, Session, declarative_base
 from sqlalchemy.schema import CreateTable
 
 from qstore import BackendUnsupported, Event, InvalidInput, InvalidType, migrate, mount
-from tests.integration.situations import disposed, host_engine, plain
-from tests.migration.reference_files import NEWEST
+from tests.support.reference_files import NEWEST
+from tests.support.situations import disposed, host_engine, plain
 
 TABLES = {
     "TransportMessage": "transport_messages",

@@ -9,7 +9,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from qstore import AsyncLocalKvRepository, Event, mount
-from tests.databases import empty_database
+from tests.support.databases import empty_database
 
 metadata = MetaData()
 stores = mount(metadata)

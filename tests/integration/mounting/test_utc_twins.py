@@ -9,8 +9,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_col
 import qstore
 from qstore import Event, models
 from qstore.orm.epochs import EpochMilliseconds, EpochSeconds
-from tests import mysql
-from tests.databases import empty_database
+from tests.support import mysql
+from tests.support.databases import empty_database
 
 LATE = datetime(2026, 3, 1, 23, 30, 0, 123000, tzinfo=UTC)
 """In the session's time zone, this is the next day."""

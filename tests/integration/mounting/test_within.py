@@ -14,7 +14,7 @@ from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmake
 
 import qstore
 from qstore import Event, InvalidInput, InvalidType, LocalKvRepository, QstoreError, migrate
-from tests import postgres
+from tests.support import postgres
 
 
 class Base(DeclarativeBase):

@@ -24,8 +24,8 @@ import qstore
 from qstore import Lease, Tasks, TransportRepository
 from qstore.mounting import mount
 from qstore.write_session import write_session
-from tests.conditions import wait_until
 from tests.integration.example_shop import DEADLINE, Shop
+from tests.support.conditions import wait_until
 
 SERVERS = ("shop.api:app", "shop.async_api:app")
 

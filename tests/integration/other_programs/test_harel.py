@@ -20,7 +20,7 @@ from sqlalchemy import MetaData, create_engine
 import qstore
 from qstore import AsyncTransportRepository, FormatError, Lease, StaleLease, TransportRepository, migrate
 from qstore.testing import ManualClock
-from tests.docs.pages import DOCS, blocks_of
+from tests.support.manual import DOCS, blocks_of
 
 MACHINE = definition_from_dsl(
     "event Pay {}\nmachine order {\ninitial Open\nstate Open {}\nfinal Paid success\nfrom Open to Paid on Pay\n}",

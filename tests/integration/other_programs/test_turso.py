@@ -196,7 +196,7 @@ def test_a_full_store_raises_store_full(tmp_path: Path) -> None:
 
 
 def test_a_lock_of_another_process_raises_store_busy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from tests import turso
+    from tests.support import turso
 
     with TransportRepository.open(tmp_path / "transport.sqlite", backend="turso", event_type=str) as transport:
         engine: Any = transport._engine

@@ -15,8 +15,8 @@ from qstore.backends.database.errors import is_commit_outcome_unknown
 from qstore.backends.sqlite.file_lock import is_open_in_turso
 from qstore.backends.turso.connection import as_sqlite
 from qstore.backends.turso.dbapi import Connection
-from tests.concurrency.processes import children
-from tests.concurrency.turso_workers import hold_open
+from tests.support.processes import children
+from tests.support.turso_workers import hold_open
 
 
 @pytest.fixture

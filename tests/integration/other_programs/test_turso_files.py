@@ -28,7 +28,7 @@ from qstore import (
     open_engine,
 )
 from qstore.transfer import copy
-from tests.backends import STORES
+from tests.support.backends import STORES
 
 
 def test_text_that_turso_cannot_read_is_reported_by_errors_and_by_doctor(tmp_path: Path) -> None:

@@ -21,8 +21,8 @@ from qstore import (
     StoreBusy,
     TransportRepository,
 )
-from tests import postgres
-from tests.backends import LOCK_GROUP, MOUNTED, ManualClock
+from tests.support import postgres
+from tests.support.backends import LOCK_GROUP, MOUNTED, ManualClock
 
 
 def transport(bind: Any, **arguments: Any) -> TransportRepository[str]:

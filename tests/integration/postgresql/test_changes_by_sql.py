@@ -10,8 +10,8 @@ from sqlalchemy.orm import Session
 
 from qstore import Lease, TransportRepository, migrate
 from qstore.backends.postgresql.listener import Listener
-from tests.backends import MOUNTED, ManualClock
-from tests.conditions import wait_until
+from tests.support.backends import MOUNTED, ManualClock
+from tests.support.conditions import wait_until
 
 
 @pytest.fixture

@@ -27,8 +27,8 @@ from qstore import (
     open_engine,
 )
 from qstore.backends.database import errors as results
-from tests import postgres
-from tests.backends import MOUNTED
+from tests.support import postgres
+from tests.support.backends import MOUNTED
 
 DRIVERS = pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 BINDS = pytest.mark.parametrize("joined", [False, True], ids=["own", "joined"])

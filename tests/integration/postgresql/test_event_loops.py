@@ -20,7 +20,7 @@ from qstore import (
     migrate,
     open_async_engine,
 )
-from tests import postgres
+from tests.support import postgres
 
 # An event loop that ends while a store is open leaves connections behind, of which Python warns.
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")

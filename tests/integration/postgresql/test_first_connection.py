@@ -3,8 +3,8 @@
 from sqlalchemy import create_engine
 
 from qstore import LocalQueueRepository
-from tests import postgres
-from tests.backends import MOUNTED
+from tests.support import postgres
+from tests.support.backends import MOUNTED
 
 
 def test_a_write_does_not_need_the_dialect_to_know_the_isolation_level_yet() -> None:

@@ -14,10 +14,10 @@ import pytest
 from sqlalchemy import URL
 
 from qstore import StoreFull
-from tests import postgres
 from tests.concurrency.harness.places import KINDS
-from tests.concurrency.postgres_checks import wrong_states
-from tests.integration.situations import mounted_disk
+from tests.support import postgres
+from tests.support.postgres_checks import wrong_states
+from tests.support.situations import mounted_disk
 
 T = TypeVar("T")
 

@@ -19,9 +19,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from qstore import AsyncLocalKvRepository, AsyncTransportRepository, LocalKvRepository, TransportRepository
-from tests import postgres
-from tests.backends import LOCK_GROUP, MOUNTED
-from tests.systems import only_unix
+from tests.support import postgres
+from tests.support.backends import LOCK_GROUP, MOUNTED
+from tests.support.systems import only_unix
 
 HELD = 60
 """Seconds for which the lock is held. A cancelled call must not wait for so long."""

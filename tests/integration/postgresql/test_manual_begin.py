@@ -12,7 +12,7 @@ from sqlalchemy.exc import DataError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import AsyncLocalQueueRepository, LocalQueueRepository, TransportRepository
-from tests.backends import MOUNTED, ManualClock
+from tests.support.backends import MOUNTED, ManualClock
 
 
 @pytest.fixture(params=["psycopg", "psycopg2", "psycopg_async", "asyncpg"])

@@ -11,8 +11,8 @@ from sqlalchemy import Connection, Delete, Engine, Insert, Pool, Update, create_
 from sqlalchemy.orm import Mapper, Session, sessionmaker
 
 from qstore import Event, migrate, write_session
-from tests import postgres
 from tests.integration.postgres_host import BINDS, OPERATIONS, STORES, Order, PostgresHost, look, postgres_host
+from tests.support import postgres
 
 
 @pytest.fixture

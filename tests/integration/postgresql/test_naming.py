@@ -13,8 +13,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore import FormatError, LocalKvRepository, LocalQueueRepository, TransportRepository, migrate, mount
-from tests import postgres
-from tests.backends import TWINS
+from tests.support import postgres
+from tests.support.backends import TWINS
 
 USES: dict[Any, tuple[str, tuple[Any, ...]]] = {
     TransportRepository: ("claim", ("w",)),

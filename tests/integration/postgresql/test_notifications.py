@@ -34,8 +34,8 @@ from qstore.backends.postgresql import notifier
 from qstore.backends.postgresql.listener import Listener
 from qstore.backends.postgresql.notifier import CHANNEL, HOLD_LOCK
 from qstore.repository import awaiting
-from tests import postgres
-from tests.backends import MOUNTED
+from tests.support import postgres
+from tests.support.backends import MOUNTED
 
 EVENT = Event(kind="placed")
 

@@ -20,9 +20,9 @@ from sqlalchemy import URL, event
 from sqlalchemy.exc import DBAPIError
 
 from qstore import LocalKvRepository, StaleLease, StoreBusy, TransportRepository
-from tests import postgres
-from tests.backends import LOCK_GROUP
-from tests.systems import only_unix
+from tests.support import postgres
+from tests.support.backends import LOCK_GROUP
+from tests.support.systems import only_unix
 
 CLIENTS = """FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()
     AND backend_type = 'client backend' AND position('pg_stat_activity' IN query) = 0"""

@@ -21,8 +21,8 @@ from qstore import (
     StoreBusy,
     TransportRepository,
 )
-from tests import postgres
-from tests.backends import MOUNTED, ON_A_SERVER, Backend, ManualClock, backend_of, parameters
+from tests.support import postgres
+from tests.support.backends import MOUNTED, ON_A_SERVER, Backend, ManualClock, backend_of, parameters
 
 ALL = pytest.mark.parametrize("kind", parameters(ON_A_SERVER))
 

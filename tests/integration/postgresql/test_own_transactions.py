@@ -9,9 +9,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import AsyncLocalQueueRepository, AsyncTransportRepository, Event, LocalQueueRepository, TransportRepository
 from qstore.backends.database import lock_waits
-from tests import postgres
-from tests.conditions import wait_until
-from tests.databases import empty_database
+from tests.support import postgres
+from tests.support.conditions import wait_until
+from tests.support.databases import empty_database
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from sqlalchemy import MetaData, create_engine, func, select
 from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
-from tests.databases import empty_database
+from tests.support.databases import empty_database
 
 metadata = MetaData()
 tasks = qstore.Tasks(metadata, queues=["plain"], ordered_queues=["ordered"])

@@ -23,9 +23,9 @@ from qstore import (
     open_engine,
     open_view,
 )
-from tests import postgres
-from tests.backends import MOUNTED, TWINS
-from tests.pgbouncer import left_in_sessions, pgbouncer
+from tests.support import postgres
+from tests.support.backends import MOUNTED, TWINS
+from tests.support.pgbouncer import left_in_sessions, pgbouncer
 
 CLIENTS, CYCLES = 6, 5
 STORES: dict[str, Any] = {

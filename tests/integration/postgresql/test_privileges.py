@@ -13,8 +13,8 @@ from werkzeug.test import Client
 
 import qstore
 from qstore import dashboard
-from tests import postgres
-from tests.command import qstore as command
+from tests.support import postgres
+from tests.support.command import qstore as command
 
 PAGE = Path(__file__).parents[3] / "docs" / "postgresql.md"
 

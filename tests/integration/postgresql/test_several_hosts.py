@@ -11,7 +11,7 @@ import qstore
 from qstore import dashboard
 from qstore.backends.binds import same_database
 from qstore.backends.urls import of_file
-from tests.command import qstore as command
+from tests.support.command import qstore as command
 
 
 @pytest.mark.parametrize(

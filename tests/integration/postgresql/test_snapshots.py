@@ -14,7 +14,7 @@ from sqlalchemy import URL, Engine, create_engine, text
 from sqlalchemy.orm import Session
 
 from qstore import Lease, LocalQueueRepository, StaleLease, StaleReceipt, StoreBusy, TransportRepository
-from tests.backends import MOUNTED
+from tests.support.backends import MOUNTED
 
 SETTLING = pytest.mark.parametrize("settling", ["ack", "nack", "park", "extend"])
 

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import Connection, Engine, text
 
 from qstore.localkv import sweep
-from tests.worker.shop import STORES, shop_on
+from tests.support.shop import STORES, shop_on
 
 EXPIRED = text("SELECT key FROM qstore_localkv_kv WHERE key LIKE 'expired%' ORDER BY key")
 

@@ -16,8 +16,8 @@ from qstore import (
     migrate,
     mount,
 )
-from tests import postgres
-from tests.backends import MOUNTED
+from tests.support import postgres
+from tests.support.backends import MOUNTED
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,8 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import FormatError, InvalidInput, Naming, PayloadTooLarge, migrate
-from tests import postgres
-from tests.backends import ON_A_SERVER, Backend, backend_of, parameters
+from tests.support import postgres
+from tests.support.backends import ON_A_SERVER, Backend, backend_of, parameters
 
 RANDOM = random.Random(37)
 LETTERS = string.ascii_letters + string.digits

@@ -16,14 +16,14 @@ from sqlalchemy import text
 from sqlalchemy.exc import OperationalError
 
 from qstore import Event, FormatError, LocalKvRepository, LocalQueueRepository, TransportRepository, open_engine
-from tests.integration.situations import (
+from tests.support.situations import (
     STORES,
     disposed,
     host_engine,
     new_store,
     plain,
 )
-from tests.systems import only_unix
+from tests.support.systems import only_unix
 
 
 def test_the_trap_is_real_a_copy_without_the_wal_file_has_lost_rows(tmp_path: Path) -> None:

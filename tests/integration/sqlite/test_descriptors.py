@@ -26,9 +26,9 @@ from qstore import (
     open_engine,
 )
 from qstore.backends.files import store_in_file
-from tests.contract.twins import store_connection
-from tests.integration.situations import ENGINES, STORES, disposed, host_engine, new_store, output_of, plain
-from tests.systems import only_linux
+from tests.support.situations import ENGINES, STORES, disposed, host_engine, new_store, output_of, plain
+from tests.support.systems import only_linux
+from tests.support.twins import store_connection
 
 LOCKS = Path("/proc/locks")
 DESCRIPTORS = Path("/proc/self/fd")

@@ -18,8 +18,8 @@ from qstore import (
     open_engine,
 )
 from qstore.transfer import copy
-from tests.integration.situations import STORES
-from tests.systems import only_unix
+from tests.support.situations import STORES
+from tests.support.systems import only_unix
 
 pytestmark = only_unix("umask, named pipes in directories, or symbolic links for each user")
 

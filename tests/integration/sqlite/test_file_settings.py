@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from qstore import LocalQueueRepository, TransportRepository, open_engine
-from tests.integration.situations import disposed
-from tests.migration.reference_files import make
+from tests.support.reference_files import make
+from tests.support.situations import disposed
 
 
 def number(path: Path, pragma: str) -> int:

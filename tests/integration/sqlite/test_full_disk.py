@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import Engine
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, StoreFull, TransportRepository
-from tests.integration.situations import (
+from tests.support.situations import (
     ENGINES,
     disposed,
     mounted_disk,
@@ -21,7 +21,7 @@ from tests.integration.situations import (
     output_of,
     plain,
 )
-from tests.systems import only_unix
+from tests.support.systems import only_unix
 
 MORE_PAGES = 24
 LARGE = "x" * 3000

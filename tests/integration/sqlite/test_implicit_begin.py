@@ -11,7 +11,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, StoreBusy, TransportRepository, open_engine
-from tests.integration.situations import ENGINES, disposed, host_engine, new_store, plain
+from tests.support.situations import ENGINES, disposed, host_engine, new_store, plain
 
 
 @pytest.fixture(params=ENGINES)

@@ -13,8 +13,8 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from qstore import Event, InvalidInput, TransportRepository, migrate
-from tests.backends import MOUNTED
-from tests.integration.situations import disposed
+from tests.support.backends import MOUNTED
+from tests.support.situations import disposed
 
 SHARED = "sqlite:///file:shared?mode=memory&cache=shared&uri=true"
 

@@ -22,9 +22,9 @@ from qstore import (
     TransportRepository,
     migrate,
 )
-from tests import write_lock
-from tests.backends import Backend
-from tests.integration.situations import (
+from tests.support import write_lock
+from tests.support.backends import Backend
+from tests.support.situations import (
     ENGINES,
     STORES,
     disposed,

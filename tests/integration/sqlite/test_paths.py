@@ -13,8 +13,8 @@ from alembic.config import main as alembic
 from sqlalchemy import URL, Engine, create_engine, make_url
 
 from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository, migrate, open_engine
-from tests.integration.situations import ROOT, disposed, plain
-from tests.systems import IS_WINDOWS, only_unix
+from tests.support.situations import ROOT, disposed, plain
+from tests.support.systems import IS_WINDOWS, only_unix
 
 NAMES = [
     "a b",

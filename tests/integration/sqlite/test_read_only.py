@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.situations import (
+from tests.support.situations import (
     output_of,
 )
-from tests.systems import only_unix
+from tests.support.systems import only_unix
 
 pytestmark = only_unix("read-only directories")
 

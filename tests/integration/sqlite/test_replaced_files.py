@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from qstore import FormatError, LocalKvRepository, open_engine
-from tests.integration.situations import disposed, new_store
-from tests.systems import only_unix
+from tests.support.situations import disposed, new_store
+from tests.support.systems import only_unix
 
 
 def _wait_for_the_next_tick(directory: Path) -> None:

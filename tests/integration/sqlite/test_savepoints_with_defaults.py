@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import Connection, Engine, event
 
 from qstore import LocalKvRepository, StoreBusy, doctor, open_engine
-from tests.integration.situations import (
+from tests.support.situations import (
     autocommit_engine,
     disposed,
     host_engine,

@@ -13,8 +13,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
 from qstore import InvalidInput, Worker, async_write_session, write_session
-from tests.worker.shop import STORES, Base, Effect
-from tests.write_lock import is_free
+from tests.support.shop import STORES, Base, Effect
+from tests.support.write_lock import is_free
 
 OPTIONS: dict[str, Any] = {"isolation_level": "AUTOCOMMIT", "skip_autocommit_rollback": True}
 

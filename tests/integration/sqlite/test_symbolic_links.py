@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from qstore import FormatError, LocalKvRepository, doctor, log_size
-from tests.integration.situations import write_lock_held
-from tests.migration.file_state import unchanged
-from tests.migration.foreign_files import FOREIGN, in_state
-from tests.migration.opening import qstore_engine
-from tests.systems import only_unix
+from tests.support.file_state import unchanged
+from tests.support.foreign_files import FOREIGN, in_state
+from tests.support.opening import qstore_engine
+from tests.support.situations import write_lock_held
+from tests.support.systems import only_unix
 
 pytestmark = only_unix("symbolic links for each user")
 

@@ -14,7 +14,7 @@ from sqlalchemy.orm import DeclarativeBase
 
 import qstore
 from qstore import Event, StoreBusy
-from tests.concurrency.cancelling import wait_until
+from tests.support.cancelling import wait_until
 
 
 class Base(DeclarativeBase):

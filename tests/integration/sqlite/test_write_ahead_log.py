@@ -14,9 +14,9 @@ from sqlalchemy import Engine
 
 import qstore
 from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository, open_engine
-from tests.concurrency.processes import CONTEXT
-from tests.integration.situations import ENGINES, disposed, host_engine, new_store, output_of, plain, reader_open
-from tests.systems import only_unix
+from tests.support.processes import CONTEXT
+from tests.support.situations import ENGINES, disposed, host_engine, new_store, output_of, plain, reader_open
+from tests.support.systems import only_unix
 
 PROCESSES = 12
 

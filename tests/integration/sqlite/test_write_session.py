@@ -13,9 +13,9 @@ from sqlalchemy.exc import IntegrityError, OperationalError
 from sqlalchemy.orm import Session, sessionmaker
 
 from qstore import Event, InvalidType, StaleLease, StoreBusy, write_session
-from tests import write_lock
 from tests.integration.host_modes import MODES, STORES, HostDatabase, Order, Template, host_database, make_template
-from tests.integration.situations import write_lock_held
+from tests.support import write_lock
+from tests.support.situations import write_lock_held
 
 each_mode = pytest.mark.parametrize("mode", MODES)
 each_way = pytest.mark.parametrize("way", ["Engine", "sessionmaker"])

@@ -8,7 +8,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import greenlet_spawn
 
 from qstore import AsyncLocalQueueRepository, mount
-from tests.databases import empty_database
+from tests.support.databases import empty_database
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])

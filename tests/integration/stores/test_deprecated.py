@@ -20,9 +20,9 @@ from sqlalchemy import MetaData, func, select
 import qstore
 from qstore import Event, LocalQueueRepository, Naming, TransportRepository, deprecated, migrate
 from qstore.testing import ManualClock
-from tests.backends import TWINS
-from tests.integration.situations import disposed, host_engine, new_store
 from tests.releases.versions import lay_out, need_commit, unpack
+from tests.support.backends import TWINS
+from tests.support.situations import disposed, host_engine, new_store
 
 REPOSITORIES = [*TWINS, *TWINS.values()]
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from qstore import Event, Lease, StaleLease, StaleReceipt
-from tests.backends import Backend, ManualClock
-from tests.integration.situations import new_store, plain
+from tests.support.backends import Backend, ManualClock
+from tests.support.situations import new_store, plain
 
 SEED_CLAIM = """
 SELECT m.seq, m.group_id, m.event

@@ -13,8 +13,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from qstore import Event, LocalQueueRepository, TransportRepository, migrate, open_engine
 from qstore.models import KvEntry, QueueMessage, TransportMessage
-from tests.backends import Backend, ManualClock
-from tests.integration.situations import disposed, new_store, plain
+from tests.support.backends import Backend, ManualClock
+from tests.support.situations import disposed, new_store, plain
 
 FAR = 4_102_444_800.0
 """A time in the year 2100. In milliseconds, it needs more than 32 bits."""

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from qstore import Event, LocalQueueRepository, StaleLease, TransportRepository
-from tests import write_lock
-from tests.backends import Backend, ManualClock
-from tests.integration.situations import ROOT, new_store, plain
 from tests.integration.stores.test_handles_and_order import SEED_CLAIM
-from tests.systems import KILL
+from tests.support import write_lock
+from tests.support.backends import Backend, ManualClock
+from tests.support.situations import ROOT, new_store, plain
+from tests.support.systems import KILL
 
 pytestmark = pytest.mark.slow
 

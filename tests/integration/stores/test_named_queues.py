@@ -23,7 +23,7 @@ from qstore import (
     migrate,
     mount,
 )
-from tests.integration.situations import disposed
+from tests.support.situations import disposed
 
 LONGEST = "a" * 20
 

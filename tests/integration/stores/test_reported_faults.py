@@ -26,7 +26,7 @@ from qstore import (
     QstoreError,
     TransportRepository,
 )
-from tests.integration.situations import disposed
+from tests.support.situations import disposed
 
 COUNT = """
 import sqlite3, sys

@@ -25,8 +25,8 @@ from qstore import (
     migrate,
     open_engine,
 )
-from tests.backends import MOUNTED
-from tests.integration.situations import ROOT, disposed, host_engine, output_of
+from tests.support.backends import MOUNTED
+from tests.support.situations import ROOT, disposed, host_engine, output_of
 
 WITHOUT_EXTRAS = """
 import sys

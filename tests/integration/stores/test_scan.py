@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from qstore import InvalidInput, LocalKvRepository
-from tests.backends import Backend, ManualClock
-from tests.integration.situations import new_store, plain
+from tests.support.backends import Backend, ManualClock
+from tests.support.situations import new_store, plain
 
 KEYS = ["USER_1", "user%1", "userX1", "user_1", "user_2"]
 HIGHEST = "\U0010ffff"

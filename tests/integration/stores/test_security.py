@@ -31,8 +31,8 @@ from qstore import (
 )
 from qstore.discovery import display_target
 from qstore.transfer import copy
-from tests.backends import Backend
-from tests.integration.situations import STORES
+from tests.support.backends import Backend
+from tests.support.situations import STORES
 
 HOSTILE = [
     "'; DROP TABLE kv; --",

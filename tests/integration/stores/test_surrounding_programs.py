@@ -19,8 +19,8 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import LocalKvRepository, LocalQueueRepository, QstoreError, StoreBusy, TransportRepository, migrate
-from tests.integration.situations import write_lock_held
-from tests.systems import only_linux, only_unix
+from tests.support.situations import write_lock_held
+from tests.support.systems import only_linux, only_unix
 
 REPOSITORIES: list[Any] = [TransportRepository, LocalKvRepository, LocalQueueRepository]
 

@@ -33,8 +33,8 @@ from qstore import (
 )
 from qstore.__main__ import main
 from qstore.backends.urls import of_file
-from tests import postgres
-from tests.pgbouncer import pgbouncer
+from tests.support import postgres
+from tests.support.pgbouncer import pgbouncer
 
 SERVER = "postgresql://app:s3cret@/shop?host=/nonexistent"
 

@@ -13,7 +13,7 @@ import pytest
 from pydantic import BaseModel
 
 from qstore import Event, InvalidInput, LocalKvRepository, LocalQueueRepository, PayloadTooLarge, TransportRepository
-from tests.backends import Backend
+from tests.support.backends import Backend
 
 EMOJI = "\U0001f600"
 NAN, INFINITY = float("nan"), float("inf")

@@ -15,11 +15,11 @@ from typing import Any
 from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
-from tests.conditions import wait_until
 from tests.releases.in_process import succeed
 from tests.releases.stored.calls import ADDRESS, ANSWER, Address, WithCalls, as_text
 from tests.releases.stored.contents import DAY, expect
 from tests.releases.stored.workflows import TENANT, tenant_middleware
+from tests.support.conditions import wait_until
 
 DUE_KEY = "shop:zäh 🦆 100%"
 

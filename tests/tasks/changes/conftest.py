@@ -1,7 +1,7 @@
 import pytest
 
+from tests.support.watches import temporary_watches
 from tests.tasks.changes.shop import Base
-from tests.watches import temporary_watches
 
 
 @pytest.fixture(autouse=True)

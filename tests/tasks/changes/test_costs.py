@@ -9,7 +9,7 @@ from sqlalchemy import text
 
 from qstore.backends import commit_writes
 from qstore.tasks.changes import unseen
-from tests.tasks.application import Note
+from tests.support.application import Note
 from tests.tasks.changes.shop import Order, OrderLine, in_shop, line, order
 
 

@@ -5,7 +5,7 @@ from sqlalchemy import ForeignKey
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 import qstore
-from tests.tasks.application import Note
+from tests.support.application import Note
 from tests.tasks.changes.shop import Base, Order, OrderLine, line, order
 from tests.tasks.conftest import no_statements
 

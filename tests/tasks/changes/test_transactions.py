@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import steps
-from tests.conditions import wait_until
+from tests.support.conditions import wait_until
 from tests.tasks.changes.shop import Base, Order, in_shop, order, state
 from tests.tasks.test_send_on_commit import in_session
 

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session, scoped_session
 
 import qstore
 from qstore.tasks.changes import unseen
-from tests.tasks.application import Note, new_base
+from tests.support.application import Note, new_base
 from tests.tasks.changes.shop import Base, Order, OrderLine, in_shop, line, order
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.migration.reference_files import crash, run, statements
+from tests.support.reference_files import crash, run, statements
 
 __all__ = ["FOREIGN", "Foreign", "changed", "in_state"]
 

@@ -28,7 +28,7 @@ import pytest
 from sqlalchemy import URL, NullPool, create_engine, make_url
 
 from qstore import Naming, migrate
-from tests.systems import IS_WINDOWS, NEW_GROUP, lock_on_unix
+from tests.support.systems import IS_WINDOWS, NEW_GROUP, lock_on_unix
 
 __all__ = [
     "connect",

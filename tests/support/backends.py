@@ -34,9 +34,9 @@ from qstore import (
 from qstore.backends.sql import MYSQL_MILLISECONDS, MYSQL_NOW
 from qstore.common.clock import milliseconds
 from qstore.formats import FORMATS
-from tests import mysql, postgres, turso
-from tests.awaiting import EventLoop
-from tests.made_files import HOSTS, made
+from tests.support import mysql, postgres, turso
+from tests.support.awaiting import EventLoop
+from tests.support.made_files import HOSTS, made
 
 TWINS: dict[Any, Any] = {
     TransportRepository: AsyncTransportRepository,

@@ -4,7 +4,7 @@ import gc
 from importlib import import_module
 
 MODULES = (
-    *("pytest", "tests.backends", "tests.concurrency.workers", "tests.programs", "alembic.command"),
+    *("pytest", "tests.support.backends", "tests.concurrency.workers", "tests.support.programs", "alembic.command"),
     *("qstore.cli.commands", "qstore.migrate.runner", "qstore.mounting", "qstore.transfer", "qstore.explore.view"),
     *("qstore.tasks.registry", "qstore.tasks.running.worker", "qstore.worker.async_worker"),
     *("sqlalchemy.dialects.postgresql", "sqlalchemy.dialects.sqlite", "rich.console", "rich.progress", "rich.table"),

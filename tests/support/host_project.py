@@ -10,7 +10,7 @@ from pathlib import Path
 from sqlalchemy import create_engine, inspect
 
 from qstore import Naming, migrate
-from tests.programs import run
+from tests.support.programs import run
 
 NAMING = Naming("qstore_")
 

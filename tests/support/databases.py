@@ -8,7 +8,7 @@ from pathlib import Path
 
 from sqlalchemy import Engine, create_engine
 
-from tests import mysql, postgres
+from tests.support import mysql, postgres
 
 __all__ = ["empty_database"]
 

@@ -11,14 +11,14 @@ from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from typing import Any
 
-from tests.systems import IS_WINDOWS
+from tests.support.systems import IS_WINDOWS
 
 CONTEXT: Any
 if IS_WINDOWS:
     CONTEXT = multiprocessing.get_context("spawn")
 else:  # children inherit no threads and connections, as with "spawn", but need not import qstore again
     CONTEXT = multiprocessing.get_context("forkserver")
-    CONTEXT.set_forkserver_preload(["tests.concurrency.preloaded"])
+    CONTEXT.set_forkserver_preload(["tests.support.preloaded"])
 
 Ready = Callable[[], None]
 """A worker calls this function when it is prepared. It returns when the test lets all workers begin."""

@@ -12,8 +12,8 @@ import pytest
 from sqlalchemy import Engine
 
 from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository, open_async_engine, open_engine
-from tests.awaiting import EventLoop
-from tests.backends import TWINS
+from tests.support.awaiting import EventLoop
+from tests.support.backends import TWINS
 
 KINDS: dict[str, Any] = {
     "transport": TransportRepository,

@@ -14,7 +14,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 import qstore
 from qstore.calls.causes import Cause
 from qstore.calls.operations import Calls
-from tests.backends import ManualClock
+from tests.support.backends import ManualClock
 
 QUEUES = ("default", "reports", "orders")
 BOTH_KINDS = ("default", "orders")

@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from sqlalchemy import URL, NullPool, create_engine, text
 
-from tests.systems import IS_WINDOWS
+from tests.support.systems import IS_WINDOWS
 
 SERVER_SESSIONS = 2
 """The number of server sessions that all clients of a database share."""

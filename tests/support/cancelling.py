@@ -18,7 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from qstore.backends.database import cancellation
 from qstore.backends.sqlite.group_commit import GroupCommit
-from tests.write_lock import is_free
+from tests.support.write_lock import is_free
 
 GUARD = 20.0
 """The seconds after which a call counts as hanging."""

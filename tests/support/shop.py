@@ -18,8 +18,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from qstore import AsyncWorker, Event, Worker, migrate, mount, open_async_engine, open_engine
-from tests import postgres
-from tests.integration.situations import host_engine, recipe_engine
+from tests.support import postgres
+from tests.support.situations import host_engine, recipe_engine
 
 __all__ = ["DATABASES", "EMPTIED", "STORES", "Effect", "Shop", "also_on_server", "id_of", "join_handlers", "shop_on"]
 

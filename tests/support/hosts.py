@@ -18,9 +18,9 @@ from sqlalchemy.orm import Session
 from typing_extensions import override
 
 from qstore import open_async_engine, open_engine
-from tests.awaiting import EventLoop
-from tests.backends import MOUNTED, TWINS, AsyncHostBackend, Backend, HostBackend
-from tests.contract.twins import KINDS
+from tests.support.awaiting import EventLoop
+from tests.support.backends import MOUNTED, TWINS, AsyncHostBackend, Backend, HostBackend
+from tests.support.twins import KINDS
 
 T = TypeVar("T")
 

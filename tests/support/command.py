@@ -7,7 +7,7 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Any
 
-from tests.programs import run
+from tests.support.programs import run
 
 __all__ = ["lines", "qstore", "refused"]
 

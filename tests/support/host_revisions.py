@@ -12,7 +12,7 @@ from alembic import command
 from alembic.config import Config
 from sqlalchemy import Engine, MetaData
 
-from tests import postgres
+from tests.support import postgres
 
 __all__ = ["Revisions", "run_script"]
 

@@ -12,8 +12,8 @@ from sqlalchemy import URL, create_engine
 from qstore import TransportRepository
 from qstore.formats import FORMATS
 from qstore.transport.postgresql_tidy import tidy
-from tests import postgres
-from tests.backends import MOUNTED
+from tests.support import postgres
+from tests.support.backends import MOUNTED
 
 
 class Note(NamedTuple):

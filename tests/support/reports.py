@@ -14,8 +14,8 @@ import qstore
 from qstore.calls.schedules.keys import ScheduleId
 from qstore.calls.schedules.stored import StoredSchedules
 from qstore.cli import app
-from tests.conditions import wait_until
 from tests.explore.test_calls import SEPARATE_STDERR
+from tests.support.conditions import wait_until
 
 BACKUP = "qstore:schedule:my backup"
 

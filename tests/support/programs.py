@@ -20,8 +20,8 @@ from tempfile import TemporaryDirectory
 from types import ModuleType
 from typing import Any, Literal
 
-from tests.concurrency.processes import CONTEXT
-from tests.systems import IS_WINDOWS
+from tests.support.processes import CONTEXT
+from tests.support.systems import IS_WINDOWS
 
 __all__ = ["run"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from tests.programs import run
+from tests.support.programs import run
 
 __all__ = ["ROOT", "alembic", "refusal"]
 

@@ -15,7 +15,7 @@ import pytest
 from sqlalchemy import Connection, Engine, create_engine, event
 
 from qstore import LocalKvRepository, LocalQueueRepository, TransportRepository, open_engine
-from tests.programs import run
+from tests.support.programs import run
 
 ROOT = Path(__file__).parents[2]
 

@@ -14,7 +14,7 @@ from typing import Any
 from sqlalchemy import URL, make_url
 
 from qstore import Event, Lease, LocalKvRepository, LocalQueueRepository, TransportRepository
-from tests import postgres
+from tests.support import postgres
 
 __all__ = ["COLUMNS", "Filled", "Opened", "fill", "new_server", "opened", "rows", "run_on_file", "shown"]
 

@@ -6,7 +6,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from qstore import steps
-from tests.tasks.application import Note
+from tests.support.application import Note
 
 NAMES = ("run", "sleep", "wait", "wait_for")
 

@@ -13,9 +13,9 @@ import psycopg
 import pytest
 from sqlalchemy import make_url
 
-from tests.conditions import wait_until
-from tests.postgres import program
-from tests.systems import IS_WINDOWS
+from tests.support.conditions import wait_until
+from tests.support.postgres import program
+from tests.support.systems import IS_WINDOWS
 
 HOST = "127.0.0.1"
 USER = "" if IS_WINDOWS else os.getuid() or "nobody"  # PostgreSQL refuses to run as root

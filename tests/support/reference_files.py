@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from qstore.formats import newest
-from tests.backends import STORES
-from tests.concurrency.processes import CONTEXT
+from tests.support.backends import STORES
+from tests.support.processes import CONTEXT
 
 __all__ = [
     "ACTIVITY_TABLES",

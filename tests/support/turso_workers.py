@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from qstore import LocalKvRepository, LocalQueueRepository, QstoreError, StoreBusy, TransportRepository
-from tests.concurrency.processes import Ready
+from tests.support.processes import Ready
 
 T = TypeVar("T")
 

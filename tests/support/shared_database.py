@@ -6,7 +6,7 @@ from typing import Any
 import psycopg
 from sqlalchemy import URL
 
-from tests import postgres
+from tests.support import postgres
 
 TABLES = "SELECT tablename FROM pg_tables WHERE schemaname = 'public'"
 

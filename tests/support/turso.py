@@ -11,8 +11,8 @@ from threading import Lock
 from typing import Any
 
 from qstore.backends.turso.dbapi import Connection
-from tests.concurrency.processes import CONTEXT
-from tests.write_lock import can_begin
+from tests.support.processes import CONTEXT
+from tests.support.write_lock import can_begin
 
 __all__ = ["is_free", "locked", "rows"]
 
