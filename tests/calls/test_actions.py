@@ -9,7 +9,7 @@ import qstore
 from qstore.calls import operations
 from qstore.calls.filter import CallFilter
 from tests.calls.scene import Scene
-from tests.tasks.conftest import no_statements, only_sqlite
+from tests.support.application import no_statements, only_sqlite
 
 
 def test_cancel_all_counts_the_calls_that_it_has_cancelled(scene, monkeypatch):

@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 import qstore
 from qstore import steps
 from qstore.calls.causes import Cause
-from tests.calls.test_recovery import run
+from tests.calls.displays import run
 from tests.calls.trips import Trips
 from tests.support.application import BOTH_KINDS
 from tests.support.dashboard_pages import browsing

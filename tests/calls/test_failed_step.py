@@ -7,7 +7,7 @@ import pytest
 from qstore import steps
 from qstore.calls.stored import StoredCall
 from qstore.explore.call_report import report_on
-from tests.calls.test_recovery import app, displays, run, trips
+from tests.calls.displays import app, displays, run, trips
 from tests.support.workflows import failing, workflow
 
 __all__ = ["app", "trips"]

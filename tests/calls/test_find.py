@@ -18,7 +18,7 @@ from qstore.calls.filter import CallFilter
 from qstore.calls.operations import Calls
 from qstore.calls.records import CallCount
 from tests.calls.scene import Scene
-from tests.tasks.conftest import no_statements
+from tests.support.application import no_statements
 
 
 def test_each_condition(scene):

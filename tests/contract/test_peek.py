@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from qstore import Event, InvalidInput
-from tests.contract.test_give_back import Queue
+from tests.contract.either_queue import Queue
 from tests.support.backends import Backend
 
 each_queue = pytest.mark.parametrize("store", ["transport", "localqueue"])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
@@ -18,14 +17,10 @@ import qstore
 from qstore import steps
 from qstore.tasks.schedules.in_code import Ticker
 from tests.dashboard import served
+from tests.support.chromium import CHROMIUM, OFFLINE
 
 pytestmark = pytest.mark.slow
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
-OFFLINE = [
-    *("--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"),
-    "--no-first-run",
-]
 HTML = "\"'></pre></a><img id=injected src=x onerror=alert(1)><script>alert(2)</script>"
 
 Server = Callable[[Engine], AbstractContextManager[str]]

@@ -24,7 +24,7 @@ from nbclient import NotebookClient
 from PIL import Image
 from playwright.sync_api import Page, Route, sync_playwright
 
-from tests.dashboard.test_browser import CHROMIUM, OFFLINE
+from tests.support.chromium import CHROMIUM, OFFLINE
 from tests.support.manual import DOCS, ROOT
 
 CHARTS = {"view.plot_depth(": "plot-depth.png", "view.plot_groups(": "plot-groups.png"}

@@ -7,21 +7,8 @@ from importlib import import_module
 from inspect import isclass, ismodule
 from pkgutil import resolve_name
 
+from tests.docs.api_page import ENTRY, PAGE, shown_members
 from tests.releases.programs.names import PLUMBING
-from tests.support.manual import DOCS, text_of
-
-PAGE = text_of(DOCS / "api.md")
-ENTRY = re.compile(r"(?m)^::: (\S+)\n((?: +.*\n)*)")
-
-
-def shown_members(entry: object, options: str) -> list[str]:
-    if listed := re.search(r"members: \[(.*)]", options):
-        return listed[1].split(", ")
-    hidden = re.findall(r'"!(.*?)"', options) or ["^_"]
-    members = dir(entry)
-    if ismodule(entry):
-        members = [name for name in members if getattr(getattr(entry, name), "__module__", "") == entry.__name__]
-    return [name for name in members if not any(re.search(each, name) for each in hidden)]
 
 
 def test_each_name_can_be_imported_from_a_module_that_the_page_names() -> None:

@@ -29,7 +29,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 
 import qstore
 from qstore.repository import Repository
-from tests.docs.test_api_page import ENTRY, PAGE, shown_members
+from tests.docs.api_page import ENTRY, PAGE, shown_members
 from tests.support.manual import ROOT, Block, blocks_of
 
 EXAMPLES = [

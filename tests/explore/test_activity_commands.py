@@ -16,8 +16,8 @@ from typer.testing import CliRunner
 from qstore import Event, LocalQueueRepository, ReceivedMessage, TransportRepository, Worker
 from qstore.activity.records import Attempt, Presence, RunningMessage, Total
 from qstore.cli import app
-from tests.explore.test_operators import run, run_last_line
 from tests.support.backends import ManualClock
+from tests.support.cli_runner import run, run_last_line
 
 HOUR = 3600
 TRACEBACK = "Traceback (most recent call last):\n  in charge\nKeyError: '[red]\x1b[31m'\n"

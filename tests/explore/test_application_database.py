@@ -11,8 +11,8 @@ import pytest
 from sqlalchemy import create_engine
 
 from qstore import LocalQueueRepository, migrate
-from tests.explore.test_operators import run
 from tests.support.backends import MOUNTED
+from tests.support.cli_runner import run
 from tests.support.reference_files import NEWEST
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from qstore import Event, InvalidInput, LocalKvRepository, LocalQueueRepository, TransportRepository, open_view
 from qstore.common.validation import parse_duration
-from tests.explore.test_operators import run
+from tests.support.cli_runner import run
 
 
 def test_a_duration_is_seconds_or_has_units():

@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 
 from qstore import Event, InvalidInput, LocalQueueRepository, open_view
 from qstore.cli import app
-from tests.explore.test_operators import run
 from tests.support.backends import ManualClock, backend_of, parameters
+from tests.support.cli_runner import run
 from tests.support.looking import view_of
 
 FAILED: list[tuple[Any, str]] = [

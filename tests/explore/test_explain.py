@@ -19,9 +19,9 @@ from qstore import (
     doctor,
     open_view,
 )
-from tests.explore.test_operators import run
 from tests.support import postgres
 from tests.support.backends import ManualClock, backend_of, parameters
+from tests.support.cli_runner import run
 from tests.support.command import lines, qstore
 from tests.support.looking import NOW, view_of
 

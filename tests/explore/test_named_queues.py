@@ -26,8 +26,8 @@ from qstore import (
 )
 from qstore.cli import app
 from qstore.discovery.queue_names import stores_in_tables
-from tests.explore.test_operators import run
 from tests.support import postgres
+from tests.support.cli_runner import run
 
 QUEUES = ("mails", "mails_eu", "orders", "refunds")
 

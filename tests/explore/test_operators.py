@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from pathlib import Path
 from typing import Any
 
@@ -25,22 +24,9 @@ from qstore import (
 from qstore.cli import app
 from tests.support import postgres
 from tests.support.backends import MOUNTED
+from tests.support.cli_runner import run, run_last_line
 
 PLACES = ("directory", "application")
-
-
-def run(*arguments: object, code: int = 0) -> str:
-    """Run `qstore` in this process, and return its output."""
-    done = CliRunner().invoke(app, [str(each) for each in arguments], env={"COLUMNS": "200"})
-    assert done.exit_code == code, (done.output, done.exception)
-    return done.output
-
-
-def run_last_line(output: str) -> str:
-    """Run the command that is the last line of an output."""
-    program, *arguments = shlex.split(output.splitlines()[-1])
-    assert program == "qstore"
-    return run(*arguments)
 
 
 @pytest.fixture(params=PLACES)

@@ -12,9 +12,9 @@ from typer.testing import CliRunner
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, StoreBusy, doctor
 from qstore.cli import app
-from tests.explore.test_operators import run, run_last_line
 from tests.support import postgres
 from tests.support.backends import BACKENDS, Backend, backend_of, parameters
+from tests.support.cli_runner import run, run_last_line
 
 pytestmark = pytest.mark.slow  # each test creates stores and runs several commands
 

@@ -7,7 +7,7 @@ from sqlalchemy.orm import DeclarativeBase, sessionmaker
 
 import qstore
 from qstore.explore.rows.similar import shape_of
-from tests.explore.test_operators import run
+from tests.support.cli_runner import run
 from tests.support.dashboard_pages import browsing
 
 

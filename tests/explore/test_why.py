@@ -17,8 +17,8 @@ from qstore import Event, LocalQueueRepository, TransportRepository, doctor, mig
 from qstore.explore import Finding
 from qstore.explore.explain.explanation import Explanation
 from qstore.explore.rows import message_kinds
-from tests.explore.test_operators import run, run_last_line
 from tests.support import postgres
+from tests.support.cli_runner import run, run_last_line
 from tests.support.findings import by_hand, kinds
 
 DAY = 86_400

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import json
 from datetime import UTC, datetime, timedelta, timezone
 from pathlib import Path
-from typing import Any
 
 import pytest
 from sqlalchemy import Engine, MetaData, insert, inspect, select
@@ -28,6 +26,7 @@ from qstore.discovery import find_stores
 from qstore.discovery.queue_names import mounts_of
 from qstore.formats import ACTIVITY
 from qstore.models import ActivityPause
+from tests.migration.outputs import command
 from tests.support.file_state import opened, table_names
 from tests.support.situations import disposed
 
@@ -38,11 +37,6 @@ SERVER = Naming("qstore_")
 
 def tables(engine: Engine) -> set[str]:
     return set(inspect(engine).get_table_names())
-
-
-def command(*arguments: object) -> Any:
-    result = CliRunner().invoke(app, ["migrate", *map(str, arguments), "--json"], catch_exceptions=False)
-    return json.loads(result.stdout)
 
 
 def remove_activity(path: Path) -> None:

@@ -13,7 +13,7 @@ import qstore
 from qstore import InvalidInput, LocalQueueRepository, migrate, mount
 from qstore.activity import Attempt, EndedCall
 from qstore.formats.activity import V1_1
-from tests.migration.test_activity import command
+from tests.migration.outputs import command
 from tests.support.file_state import table_names
 from tests.support.host_revisions import Revisions, run_script
 

@@ -6,6 +6,7 @@ import pytest
 from sqlalchemy import MetaData, inspect
 
 from qstore import Event, InvalidInput, migrate, mount
+from tests.migration.outputs import warnings
 from tests.support.host_revisions import Revisions
 
 
@@ -30,10 +31,6 @@ def dropping(directory, arguments):
 
 def tables(engine):
     return set(inspect(engine).get_table_names()) - {"alembic_version"}
-
-
-def warnings(caplog):
-    return [record.getMessage() for record in caplog.records if record.name == "qstore.alembic"]
 
 
 def test_strict_refuses_what_is_otherwise_a_warning(stores, empty_engine, tmp_path, caplog):

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 
 from qstore import Event, FormatError, migrate
 from qstore.models import KvEntry, KvMeta, TransportMessage
-from tests.migration.test_formats_agree import METADATA
+from tests.migration.native_metadata import METADATA
 from tests.support.alembic_command import alembic
 from tests.support.file_state import opened, schema, unchanged
 from tests.support.opening import WAYS, Way, host_engine, open_store, qstore_engine

@@ -8,14 +8,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from sqlalchemy import MetaData
 
 from qstore import migrate
 from qstore.formats import FORMATS
 from qstore.formats.naming import NATIVE
-from qstore.localkv.models import KvBase
-from qstore.localqueue.models import QueueBase
-from qstore.transport.models import TransportBase
+from tests.migration.native_metadata import METADATA
 from tests.support.backends import MOUNTED
 from tests.support.file_state import Schema, opened, schema, table_names
 from tests.support.opening import host_engine, open_store, qstore_engine
@@ -32,12 +29,6 @@ from tests.support.reference_files import (
     run,
     statements,
 )
-
-METADATA: dict[str, MetaData] = {
-    "transport": TransportBase.metadata,
-    "localkv": KvBase.metadata,
-    "localqueue": QueueBase.metadata,
-}
 
 
 def revisions_on_host_engine(path: Path, store: str) -> None:

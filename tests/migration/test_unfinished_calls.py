@@ -9,7 +9,7 @@ from sqlalchemy import MetaData, inspect, text
 from sqlalchemy.orm import sessionmaker
 
 from qstore import InvalidInput, Limit, Reject, Tasks, migrate, mount, steps
-from tests.migration.test_drop import warnings
+from tests.migration.outputs import warnings
 from tests.support.host_revisions import Revisions, run_script
 
 DAY = 86_400

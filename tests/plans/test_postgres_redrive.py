@@ -7,7 +7,7 @@ import pytest
 from qstore.localqueue import postgresql_statements as queue
 from qstore.queues.ids import chosen
 from qstore.transport import postgresql_dead_letters as transport
-from tests.plans.test_postgres_plans import described, explained, nodes, prepare
+from tests.plans.postgres_plans import described, explained, nodes, prepare
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
+import pytest
 from sqlalchemy import Engine, select
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
@@ -200,3 +201,10 @@ def _async_twin(function: Callable[..., Any]) -> Callable[..., Any]:
     twin.__annotations__ = {**function.__annotations__, "session": AsyncSession}
     vars(twin)["__signature__"] = signature.replace(parameters=[first.replace(annotation=AsyncSession), *rest])
     return twin
+
+
+only_sqlite = pytest.mark.parametrize("app", ["sqlite"], indirect=True)
+"""For what only SQLite has, such as its write lock."""
+
+no_statements = only_sqlite
+"""For tests that do not reach the database, such as those of argument checks."""

@@ -9,3 +9,6 @@ def wait_until(condition: Callable[[], object]) -> None:
     while not condition():
         assert time.monotonic() < deadline, "the condition was not met within 50 seconds"
         time.sleep(0.01)
+
+
+PATIENCE = 60

@@ -14,7 +14,7 @@ import qstore
 from qstore.calls.schedules.keys import ScheduleId
 from qstore.calls.schedules.stored import StoredSchedules
 from qstore.cli import app
-from tests.explore.test_calls import SEPARATE_STDERR
+from tests.support.cli_runner import SEPARATE_STDERR
 from tests.support.conditions import wait_until
 
 BACKUP = "qstore:schedule:my backup"

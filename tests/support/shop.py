@@ -241,3 +241,13 @@ def shop_on(database: str, directory: Path, store: str, *, awaited: bool = False
         engine.dispose()
         if url is not None:
             postgres.drop(url)
+
+
+def cases_of_file_shop(server: str) -> list[Any]:
+    """`server`: `EMPTIED`, or "postgresql" for a test that changes the tables."""
+    on_file = [("open_engine", store, kind) for store in ("transport", "localqueue") for kind in ("threads", "tasks")]
+    on_server = [(server, "transport", "tasks"), (server, "localqueue", "threads")]
+    return [
+        *(pytest.param(case, id="-".join(case[1:])) for case in on_file),
+        *(pytest.param(case, id="-".join(["postgresql", *case[1:]]), marks=pytest.mark.slow) for case in on_server),
+    ]

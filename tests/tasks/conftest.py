@@ -72,8 +72,3 @@ app = _applications(["sqlite"], ["postgresql"], "Both databases, with sync worke
 each_database = _applications(["sqlite"], ["postgresql"], "The same as `app`.")
 each_app = _applications(["sqlite"], ["postgresql", "async sqlite", "async postgresql"], "Also with async workers.")
 on_server = _applications(["postgresql"], ["async postgresql"], "For transactions that are open at the same time.")
-
-only_sqlite = pytest.mark.parametrize("app", ["sqlite"], indirect=True)
-"""For what only SQLite has, such as its write lock."""
-no_statements = only_sqlite
-"""For tests that do not reach the database, such as those of argument checks."""

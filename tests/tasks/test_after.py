@@ -10,9 +10,8 @@ from qstore.calls.dependencies import Dependencies
 from qstore.calls.parking import Parked
 from qstore.calls.readiness import readiness
 from qstore.tasks.running.waking import wake_due
-from tests.support.application import Note, notes_in
+from tests.support.application import Note, no_statements, notes_in
 from tests.support.conditions import wait_until
-from tests.tasks.conftest import no_statements
 
 
 def test_a_call_starts_after_those_of_all_queues_and_sees_their_rows(each_app):

@@ -14,8 +14,8 @@ from pydantic import BaseModel, Field, SecretStr
 
 import qstore
 from qstore import InvalidInput
-from tests.support.application import BOTH_KINDS, Application, Note, new_base
-from tests.tasks.conftest import no_statements
+from tests.support.application import BOTH_KINDS, Application, Note, new_base, no_statements
+from tests.tasks.defining import task_of
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
@@ -45,16 +45,6 @@ class Aliased(BaseModel):
 
 class Appointment(BaseModel):
     at: datetime
-
-
-def task_of(app: Application, annotation: Any, **options: Any) -> Any:
-    """Register a task with one parameter of this type."""
-
-    def take(value: Any) -> None:
-        app.calls.append(value)
-
-    take.__annotations__ = {} if annotation is None else {"value": annotation}
-    return app.task(name=f"take_{len(app.tasks.registered)}", **options)(take)
 
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)

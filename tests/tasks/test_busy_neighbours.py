@@ -9,8 +9,8 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 import qstore
 from qstore.worker.store.consumer import Consumer
+from tests.support.application import only_sqlite
 from tests.support.conditions import wait_until
-from tests.tasks.conftest import only_sqlite
 
 
 def test_a_hanging_queue_does_not_keep_a_drain_from_waking_calls(app, time_out):

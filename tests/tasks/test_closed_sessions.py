@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session, scoped_session
 
 from qstore.backends.commit_writes import NOT_SENT, SEND_LOST
 from tests.support.application import Application, Note
-from tests.tasks.test_send_on_commit import in_session
+from tests.tasks.running import in_session
 
 Warned = Callable[[], list[str]]
 

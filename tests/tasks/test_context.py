@@ -1,19 +1,18 @@
 """`context=True`, and what `tasks.drain` does with `around` and `atomic=False`."""
 
 import asyncio
-from collections.abc import Callable
 from contextlib import asynccontextmanager, contextmanager, suppress
 
 import pytest
 from sqlalchemy import Engine, ForeignKey, delete
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
-from sqlalchemy.util import await_only
 
 import qstore
 from qstore import InvalidInput
 from qstore.worker.handler import current_session
 from tests.support.application import BOTH_KINDS, Application, Note, notes_in
+from tests.tasks.running import in_test
 
 
 class Base(DeclarativeBase):
@@ -31,20 +30,6 @@ class Order(Base):
     id: Mapped[int] = mapped_column(primary_key=True)
     paid: Mapped[bool] = mapped_column(default=False)
     lines: Mapped[list[Line]] = relationship(lazy="raise")
-
-
-def in_test(app: Application, test: Callable[[Session, Callable[..., int]], None]) -> None:
-    """Call a test with a sync session, and with a `drain` that is async if the application is."""
-    if not app.is_async:
-        with app.sessions() as session:
-            test(session, lambda **options: app.tasks.drain(session, **options))
-        return
-
-    async def run() -> None:
-        async with app.async_engine() as engine, AsyncSession(engine) as awaited:
-            await awaited.run_sync(test, lambda **options: await_only(app.tasks.drain(awaited, **options)))
-
-    asyncio.run(run())
 
 
 def test_a_context_needs_a_parameter_and_around(app: Application) -> None:

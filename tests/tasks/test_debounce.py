@@ -9,9 +9,8 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore.tasks.sending.deduplication import KEY_LIFETIME
-from tests.support.application import Application
-from tests.tasks.conftest import no_statements
-from tests.tasks.test_send_on_commit import in_session
+from tests.support.application import Application, no_statements
+from tests.tasks.running import in_session
 
 DEBOUNCE: dict[str, Any] = {"unique": "key", "replace": True, "delay": 10, "max_delay": 100}
 PLAIN = {"max_delay": None}

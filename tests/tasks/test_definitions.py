@@ -11,8 +11,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 import qstore
 from qstore import InvalidInput
-from tests.support.application import Application, Note, new_base, notes_in
-from tests.tasks.conftest import no_statements
+from tests.support.application import Application, Note, new_base, no_statements, notes_in
 
 if TYPE_CHECKING:
     from decimal import Context

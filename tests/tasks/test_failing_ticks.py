@@ -8,7 +8,7 @@ from sqlalchemy import MetaData, text
 from qstore import Tasks
 from tests.support import postgres
 from tests.support.conditions import wait_until
-from tests.tasks.test_failover import running
+from tests.tasks.running import running
 
 pytestmark = pytest.mark.slow
 

@@ -4,13 +4,13 @@ import asyncio
 import sys
 import threading
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
 from sqlalchemy import Column, Integer, MetaData, Table, Text, create_engine, insert, text
-from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
 
 import qstore
 from qstore.backends.postgresql.listener import Listener
@@ -22,30 +22,9 @@ from tests.support.application import Application, Note
 from tests.support.conditions import wait_until
 from tests.support.proxy import start_proxy
 from tests.support.replicas import replicas
+from tests.tasks.running import running
 
 pytestmark = pytest.mark.slow
-
-
-@contextmanager
-def running(tasks, url, **options):
-    """Run a worker in a thread: an async one if the URL names asyncpg."""
-    is_async = url.get_driver_name() == "asyncpg"
-    engine: Any = create_async_engine(url) if is_async else create_engine(url)
-    worker = tasks.worker((async_sessionmaker if is_async else sessionmaker)(engine), grace=1, **options)
-
-    async def run():
-        await worker.run()
-        await engine.dispose()
-
-    thread = threading.Thread(target=(lambda: asyncio.run(run())) if is_async else worker.run, daemon=True)
-    thread.start()
-    try:
-        yield worker
-    finally:
-        worker.stop()
-        thread.join()
-        if not is_async:
-            engine.dispose()
 
 
 def application(metadata, effects, name):

@@ -11,7 +11,7 @@ import qstore
 from qstore.explore.charts.task_figures import by_task
 from qstore.worker.delivery import Delivery
 from tests.support.application import BOTH_KINDS, message
-from tests.tasks.test_steps import steps_of
+from tests.tasks.defining import steps_of
 
 DAY = 86400
 

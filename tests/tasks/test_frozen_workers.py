@@ -19,7 +19,8 @@ from qstore.tasks.running.admission import Admission
 from tests.support.conditions import wait_until
 from tests.support.databases import empty_database
 from tests.support.pgbouncer import pgbouncer
-from tests.tasks.test_resuming import drain_after, sleeper
+from tests.tasks.defining import sleeper
+from tests.tasks.running import drain_after
 
 no_worker = pytest.mark.parametrize("on_server", ["postgresql"], indirect=True)
 

@@ -15,8 +15,8 @@ from qstore import steps
 from qstore.worker.outcomes import Interrupted, LeaseLost
 from tests.support.application import Note, message
 from tests.support.workflows import workflow
+from tests.tasks.defining import locked
 from tests.tasks.generated_workflows import ERRORS, Interpreter, Moment, Undisturbed, random_program
-from tests.tasks.test_step_errors import locked
 
 SEEDS = [int(each) for each in os.environ.get("QSTORE_TEST_SEEDS", "1").split(",")]
 PROGRAMS = 24

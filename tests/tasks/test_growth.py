@@ -10,8 +10,7 @@ from sqlalchemy.orm import Session, sessionmaker
 import qstore
 from qstore import steps
 from qstore.calls import origins
-from tests.support.application import message
-from tests.tasks.conftest import only_sqlite
+from tests.support.application import message, only_sqlite
 
 DAY = 86400
 

@@ -10,7 +10,7 @@ from sqlalchemy import select
 
 from tests.support.conditions import wait_until
 from tests.support.workflows import step_with, workflow
-from tests.tasks.test_origins import reader
+from tests.tasks.running import reader
 
 
 def waiting_for(event, *, is_async):

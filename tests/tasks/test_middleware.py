@@ -16,7 +16,7 @@ from qstore.tasks.schedules.in_code import Ticker
 from tests.support.application import BOTH_KINDS, Note, message, notes_in
 from tests.support.conditions import wait_until
 from tests.support.workflows import pass_sleeps, state_of, workflow
-from tests.tasks.test_context import in_test
+from tests.tasks.running import in_test
 
 tenant = ContextVar("tenant", default=None)
 

@@ -8,8 +8,7 @@ from sqlalchemy.orm import Session
 
 import qstore
 from qstore import InvalidInput, Tasks
-from tests.support.application import Application, new_base
-from tests.tasks.conftest import no_statements
+from tests.support.application import Application, new_base, no_statements
 
 
 @no_statements

@@ -9,11 +9,8 @@ from sqlalchemy.orm import Session, sessionmaker
 import qstore
 from qstore import steps
 from tests.support import postgres
-from tests.tasks.conftest import only_sqlite
-
-
-def reader(app):
-    return app.tasks.calls_on(app.engine)
+from tests.support.application import only_sqlite
+from tests.tasks.running import reader
 
 
 @pytest.mark.parametrize("in_test", [False, True])

@@ -1,42 +1,12 @@
 """Going on after a sleep, a wait or a shutdown is no start for a rate. It still needs a place."""
 
 import pytest
-from sqlalchemy.util import await_only, greenlet_spawn
 
-from qstore import Limit, steps
+from qstore import Limit
 from tests.support.application import BOTH_KINDS, message
 from tests.support.conditions import wait_until
-from tests.tasks.test_limits import blocking, waits_for
-
-HOURLY = Limit(rate=1, period=3600)
-
-
-def workflow(app, body, limit=HOURLY, **options):
-    """Register a task that calls `body(number, take)`. `take("sleep", …)` calls `steps.sleep`, or its async twin."""
-
-    def run(number: int) -> None:
-        body(number, lambda kind, *args: getattr(steps, kind)(*args))
-
-    async def run_async(number: int) -> None:
-        await greenlet_spawn(body, number, lambda kind, *args: await_only(getattr(steps, f"{kind}_async")(*args)))
-
-    if options.get("queue") == "orders":
-        options["group"] = "number"
-    return app.task(name="flow", atomic=False, limit=limit, **options)(run_async if app.is_async else run)
-
-
-def sleeper(app, limit=HOURLY, **options):
-    def body(number, take):
-        take("sleep", "pause", 10)
-        app.calls.append(number)
-
-    return workflow(app, body, limit, **options)
-
-
-def drain_after(app, seconds, **options):
-    app.clock.advance(seconds)
-    app.drain(**options)
-    return app.calls
+from tests.tasks.defining import HOURLY, blocking, sleeper, workflow
+from tests.tasks.running import drain_after, waits_for
 
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)

@@ -1,7 +1,6 @@
 """`send_on_commit`."""
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from typing import Any
@@ -15,20 +14,7 @@ from sqlalchemy.orm import Session, scoped_session
 import qstore
 from qstore.backends import commit_writes
 from tests.support.application import Application, Note
-
-
-def in_session(app: Application, work: Callable[[Session], object]) -> None:
-    """Call a function with a session. In an async application, it is the one inside an AsyncSession."""
-
-    async def run() -> None:
-        async with app.async_engine() as engine, async_sessionmaker(engine)() as session:
-            await session.run_sync(work)
-
-    if app.is_async:
-        asyncio.run(run())
-    else:
-        with app.sessions() as session:
-            work(session)
+from tests.tasks.running import in_session
 
 
 def values(app: Application, queue: str = "default") -> list[Any]:

@@ -10,8 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import scoped_session
 
 from qstore import InvalidInput
-from tests.support.application import BOTH_KINDS, QUEUES, Application, Note
-from tests.tasks.conftest import no_statements
+from tests.support.application import BOTH_KINDS, QUEUES, Application, Note, no_statements
 
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)

@@ -16,9 +16,8 @@ from sqlalchemy.orm import Session
 from typing_extensions import TypeAliasType, TypedDict
 
 from qstore import InvalidInput, Worker
-from tests.support.application import BOTH_KINDS, Application
-from tests.tasks.conftest import no_statements
-from tests.tasks.test_arguments import task_of
+from tests.support.application import BOTH_KINDS, Application, no_statements
+from tests.tasks.defining import task_of
 
 if TYPE_CHECKING:
     from fractions import Fraction

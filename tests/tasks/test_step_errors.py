@@ -1,7 +1,6 @@
 """Steps in `try`, `except`, `finally` and `with`: errors, interruptions, mistakes, and how attempts are counted."""
 
 import asyncio
-import sqlite3
 from collections.abc import Callable
 from contextlib import asynccontextmanager, suppress
 
@@ -14,6 +13,7 @@ from qstore import steps
 from qstore.worker.outcomes import Interrupted
 from tests.support.application import BOTH_KINDS, message, notes_in
 from tests.support.workflows import failing, pass_sleeps, state_of, workflow
+from tests.tasks.defining import locked
 
 
 class Declined(Exception):
@@ -210,12 +210,6 @@ def test_cleanups_run_only_at_the_real_end(each_app):
     pass_sleeps(app)
 
     assert app.calls == ["rent", "outside", "use", "return", "outside", "return", "outside", "bill"]
-
-
-def locked():
-    error = sqlite3.OperationalError("database is locked")
-    error.sqlite_errorcode = sqlite3.SQLITE_BUSY
-    return OperationalError("UPDATE", (), error)
 
 
 INTERRUPTIONS: dict[str, Callable[[], BaseException]] = {

@@ -13,7 +13,7 @@ from qstore.calls.steps import Checkpoint, Steps
 from qstore.queues.internals import internals
 from qstore.queues.locks import RowLocked
 from tests.support.application import BOTH_KINDS, message
-from tests.tasks.test_steps import note, steps_of
+from tests.tasks.defining import note, steps_of
 
 pytestmark = pytest.mark.parametrize("queue", BOTH_KINDS)
 with_psycopg = pytest.mark.parametrize("on_server", ["postgresql"], indirect=True)

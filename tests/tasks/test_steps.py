@@ -4,18 +4,17 @@ import asyncio
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
-from sqlalchemy.util import await_only
 
 import qstore
 from qstore import steps
-from tests.support.application import BOTH_KINDS, Note, message, notes_in
+from tests.support.application import BOTH_KINDS, message, notes_in
 from tests.support.conditions import wait_until
+from tests.tasks.defining import note, steps_of
 
 
 class Payment(BaseModel):
@@ -24,17 +23,6 @@ class Payment(BaseModel):
 
 
 PAYMENT = Payment(amount=Decimal("1.50"), at=datetime(2030, 1, 2, tzinfo=UTC))
-
-
-def steps_of(app):
-    if not app.is_async:
-        return steps
-    twins = {"run": steps.run_async, "sleep": steps.sleep_async, "wait": steps.wait_async}
-    return SimpleNamespace(**{name: partial(lambda it, *args: await_only(it(*args)), it) for name, it in twins.items()})
-
-
-def note(session, text):
-    session.add(Note(text=text))
 
 
 @pytest.mark.parametrize("queue", BOTH_KINDS)

@@ -10,9 +10,8 @@ from sqlalchemy.util import await_only
 import qstore
 from qstore import steps
 from qstore.explore import doctor
-from tests.support.application import BOTH_KINDS, message, notes_in
+from tests.support.application import BOTH_KINDS, message, no_statements, notes_in
 from tests.support.workflows import failing, pass_sleeps, state_of, workflow
-from tests.tasks.conftest import no_statements
 
 
 def states(app, *calls):

@@ -15,9 +15,8 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 import qstore
 from qstore import InvalidInput
 from tests.support import programs
-from tests.support.application import QUEUES, Application, Note
+from tests.support.application import QUEUES, Application, Note, no_statements
 from tests.support.conditions import wait_until
-from tests.tasks.conftest import no_statements
 
 
 def test_a_worker_handles_all_queues_or_the_named_ones(each_app: Application) -> None:

@@ -3,49 +3,26 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import MetaData, Table, select
 
 from qstore import InvalidInput, LocalQueueRepository
-from qstore.discovery import open_stores
 from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import new_server
+from tests.transfer.activity_rows import read, table_of
 
 START = datetime(2026, 3, 29, 1, 2, 3, 456789, UTC)
 MINUTE = START.replace(second=0, microsecond=0)
 COUNTS = {"mails": 1, "reports": 1}
 
 
-@contextmanager
-def table_of(place: Any, queue: str, name: str) -> Iterator[tuple[Any, Table]]:
-    """Yield a transaction, and a table of the activity store of a queue."""
-    with ExitStack() as closing:
-        [found] = [each for each in open_stores(place, closing, read_only=False) if each.name == queue]
-        store = found.activity()
-        assert store
-        with store.engine.begin() as connection:
-            yield connection, Table(store.naming.name(store.store, name), MetaData(), autoload_with=connection)
-
-
 def add(place: Any, queue: str, name: str, **values: Any) -> None:
     with table_of(place, queue, name) as (connection, table):
         connection.execute(table.insert().values(values if name == "workers" else {"queue": queue, **values}))
-
-
-def read(place: Any, queue: str, name: str, *columns: str) -> list[tuple[Any, ...]]:
-    """Return the rows of all queues that share the activity store of this one. Times are in UTC."""
-    with table_of(place, queue, name) as (connection, table):
-        rows = connection.execute(select(*(table.c[each] for each in columns)).order_by(*table.primary_key))
-        return [
-            tuple(each.replace(tzinfo=each.tzinfo or UTC) if isinstance(each, datetime) else each for each in row)
-            for row in rows
-        ]
 
 
 def fail(place: Any, queue: str, second: int) -> None:

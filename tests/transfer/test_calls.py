@@ -16,7 +16,7 @@ from qstore.backends.urls import of_store
 from qstore.discovery import open_stores
 from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import new_server
-from tests.transfer.test_activity import read
+from tests.transfer.activity_rows import read
 
 ATTEMPT = Attempt("mails", 1, None, "send", 1, "succeeded", "w", 0.5, data='{"to": "é"}', sent_at=1_700_000_000.25)
 PLAIN = replace(ATTEMPT, message_id=2, data=None, sent_at=None)

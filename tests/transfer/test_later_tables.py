@@ -15,8 +15,8 @@ from qstore.backends.urls import of_store
 from qstore.discovery import open_stores
 from qstore.formats import LOCALQUEUE, REVISIONS, Revision
 from qstore.transfer import copy, export, import_
-from tests.migration.test_revisions import NextRelease
 from tests.support.filled_stores import new_server
+from tests.support.next_release import NextRelease
 
 LIMITS = Table(
     "limits",

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.support import postgres
-from tests.support.shop import DATABASES, EMPTIED, Shop, also_on_server, shop_on
+from tests.support.shop import DATABASES, EMPTIED, Shop, also_on_server, cases_of_file_shop, shop_on
 from tests.tasks.conftest import new_engine
 
 __all__ = ["new_engine"]
@@ -33,16 +32,6 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path, store: str, awaited: bo
     """An application on each kind of database, with each queue and kind of worker."""
     with shop_on(request.param, tmp_path, store, awaited=awaited) as shop:
         yield shop
-
-
-def cases_of_file_shop(server: str) -> list[Any]:
-    """`server`: `EMPTIED`, or "postgresql" for a test that changes the tables."""
-    on_file = [("open_engine", store, kind) for store in ("transport", "localqueue") for kind in ("threads", "tasks")]
-    on_server = [(server, "transport", "tasks"), (server, "localqueue", "threads")]
-    return [
-        *(pytest.param(case, id="-".join(case[1:])) for case in on_file),
-        *(pytest.param(case, id="-".join(["postgresql", *case[1:]]), marks=pytest.mark.slow) for case in on_server),
-    ]
 
 
 @pytest.fixture(params=cases_of_file_shop(EMPTIED))
@@ -81,3 +70,15 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
 def no_time_to_stop(monkeypatch):
     """The handlers of these tests that run beyond their timeout hang, so the worker need not wait for them."""
     monkeypatch.setattr("qstore.worker.worker.TIME_TO_STOP", 0)
+
+
+@pytest.fixture
+def server_shop(tmp_path, store, awaited):
+    with shop_on("postgresql", tmp_path, store, awaited=awaited) as shop:
+        yield shop
+
+
+@pytest.fixture(params=["sqlite", "postgresql"])
+def sync_shop(request, tmp_path):
+    with shop_on(request.param, tmp_path, "localqueue") as shop:
+        yield shop

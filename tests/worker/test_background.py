@@ -11,8 +11,8 @@ from sqlalchemy import Engine, MetaData
 
 from qstore import AsyncTransportRepository, AsyncWorker, Event, FormatError, QstoreError, WorkerEvent, mount
 from tests.support import postgres
+from tests.support.conditions import PATIENCE
 from tests.support.shop import async_engine
-from tests.worker.test_leases import PATIENCE
 
 
 def test_worker_in_the_background_goes_on_when_its_tables_exist(

@@ -13,10 +13,9 @@ from sqlalchemy import Engine
 
 from qstore import LocalQueueRepository
 from tests.support.command import refused
-from tests.support.conditions import wait_until
+from tests.support.conditions import PATIENCE, wait_until
 from tests.support.programs import run
 from tests.support.systems import NEW_GROUP, ask_to_stop, only_unix
-from tests.worker.test_leases import PATIENCE
 
 JOBS = """
 import time

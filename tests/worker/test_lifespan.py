@@ -12,8 +12,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import sessionmaker
 
 from qstore import AsyncLocalQueueRepository, AsyncWorker, InvalidType, LocalQueueRepository, Tasks, Worker
-from tests.support.shop import async_engine
-from tests.worker.conftest import cases_of_file_shop
+from tests.support.shop import async_engine, cases_of_file_shop
 
 CLIENT = ContextVar("client", default="no client")
 

@@ -12,8 +12,8 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session
 
 from qstore import InvalidInput, Retry, StoreBusy, WorkerEvent
+from tests.support.conditions import PATIENCE
 from tests.support.shop import Shop, also_on_server, id_of, shop_on
-from tests.worker.test_leases import PATIENCE
 
 
 @pytest.fixture(params=also_on_server("open_engine"))

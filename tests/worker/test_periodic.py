@@ -14,9 +14,9 @@ import pytest
 from sqlalchemy import Engine, QueuePool
 
 from qstore import AsyncLocalQueueRepository, AsyncWorker, InvalidInput, write_session
-from tests.support.conditions import wait_until
+from tests.support.conditions import PATIENCE, wait_until
 from tests.support.shop import STORES, Shop, also_on_server, shop_on
-from tests.worker.test_leases import PATIENCE, lock_ends
+from tests.worker.running import lock_ends
 
 
 @pytest.fixture(params=also_on_server("open_engine"))

@@ -14,30 +14,7 @@ from qstore.worker.store.queue import Queue
 from tests.support.conditions import wait_until
 from tests.support.shop import STORES, Base, Effect, id_of, shop_on
 from tests.support.write_lock import is_free
-
-
-@pytest.fixture
-def server_shop(tmp_path, store, awaited):
-    with shop_on("postgresql", tmp_path, store, awaited=awaited) as shop:
-        yield shop
-
-
-@pytest.fixture(params=["sqlite", "postgresql"])
-def sync_shop(request, tmp_path):
-    with shop_on(request.param, tmp_path, "localqueue") as shop:
-        yield shop
-
-
-def drain(shop, handler, **options):
-    """Handle one message. Returns the names of its events after the start."""
-    events = []
-    shop.send("a")
-    shop.worker(handler, **{"atomic": False, "retry_delay": 0} | options, on_event=events.append).drain()
-    return [each.name for each in events if each.name != "started"]
-
-
-def add(session, number):
-    session.add(Effect(message=number))
+from tests.worker.running import add, drain
 
 
 def test_commits_stay_and_the_rest_commits_with_the_ack(shop):

@@ -14,9 +14,7 @@ from qstore import Worker
 from qstore.worker.sessions.private_api import check_private_api
 from tests.support.conditions import wait_until
 from tests.support.shop import STORES, Effect, id_of
-from tests.worker.test_real_commits import add, drain, server_shop, sync_shop
-
-__all__ = ["server_shop", "sync_shop"]
+from tests.worker.running import add, drain
 
 both_kinds = pytest.mark.parametrize("atomic", [True, False])
 

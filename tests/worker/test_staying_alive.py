@@ -15,10 +15,9 @@ from sqlalchemy.orm import Session
 
 from qstore import AsyncLocalQueueRepository, AsyncWorker
 from qstore.worker.runtime import Greenlets, Threads
-from tests.support.conditions import wait_until
+from tests.support.conditions import PATIENCE, wait_until
 from tests.support.shop import EMPTIED, STORES, Shop, id_of, shop_on
-from tests.worker.test_leases import PATIENCE, lock_ends
-from tests.worker.test_shutdown import Running
+from tests.worker.running import Running, lock_ends
 
 
 def test_an_unknown_error_does_not_end_a_worker_that_has_started(

@@ -11,18 +11,9 @@ from pathlib import Path
 import pytest
 
 from qstore import Event, Lease, StaleLease, StaleReceipt
+from tests.integration.stores.seed_claim import SEED_CLAIM
 from tests.support.backends import Backend, ManualClock
 from tests.support.situations import new_store, plain
-
-SEED_CLAIM = """
-SELECT m.seq, m.group_id, m.event
-  FROM messages m JOIN groups g ON g.group_id = m.group_id
-  WHERE (m.locked_by IS NULL OR m.lock_expiry < :now)
-    AND m.group_id NOT IN (
-      SELECT group_id FROM messages WHERE locked_by IS NOT NULL AND lock_expiry >= :now)
-    AND g.priority >= 0
-  ORDER BY g.last_claimed_at ASC, m.seq ASC LIMIT 1
-"""
 
 
 def _event(kind: str = "k") -> Event:

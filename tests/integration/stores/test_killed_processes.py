@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from qstore import Event, LocalQueueRepository, StaleLease, TransportRepository
-from tests.integration.stores.test_handles_and_order import SEED_CLAIM
+from tests.integration.stores.seed_claim import SEED_CLAIM
 from tests.support import write_lock
 from tests.support.backends import Backend, ManualClock
 from tests.support.situations import ROOT, new_store, plain

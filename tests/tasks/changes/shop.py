@@ -5,7 +5,7 @@ from inspect import Signature, signature
 from sqlalchemy import JSON, Computed, ForeignKey, event, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, column_property, mapped_column, relationship
 
-from tests.tasks.test_send_on_commit import in_session
+from tests.tasks.running import in_session
 
 
 class Base(DeclarativeBase):

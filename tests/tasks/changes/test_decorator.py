@@ -5,9 +5,8 @@ from sqlalchemy import ForeignKey
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 import qstore
-from tests.support.application import Note
+from tests.support.application import Note, no_statements
 from tests.tasks.changes.shop import Base, Order, OrderLine, line, order
-from tests.tasks.conftest import no_statements
 
 pytestmark = no_statements
 

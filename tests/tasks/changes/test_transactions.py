@@ -13,7 +13,7 @@ import qstore
 from qstore import steps
 from tests.support.conditions import wait_until
 from tests.tasks.changes.shop import Base, Order, in_shop, order, state
-from tests.tasks.test_send_on_commit import in_session
+from tests.tasks.running import in_session
 
 
 @pytest.mark.parametrize("end", ["rollback", "close"])
