@@ -31,7 +31,7 @@ NEEDS_TEST_ALL = {
     *("test_example_orders.py", "test_frames.py", "test_notebook.py", "test_other_tools.py", "test_plots.py"),
     *("test_temporary_views.py", "test_turso.py", "test_turso_driver.py", "test_turso_files.py"),
     *("test_activity_frames.py", "test_browser.py", "test_tracing.py", "test_view_beside_writers.py"),
-    *("test_alienplatform.py", "test_harel.py", "test_pg8000.py", "test_gevent.py", "test_sentry.py"),
+    *("test_alienplatform.py", "test_harel.py", "test_pg8000.py", "test_work_with_gevent.py", "test_sentry.py"),
     "test_docstrings.py",
     "test_steps_view.py",
 }
@@ -67,7 +67,7 @@ ON_WINDOWS = (
     "integration/test_systems.py",
     "worker/test_signals.py",
 )
-"""The files whose quick cases `.ci/run` runs under Wine. It adds a few slow cases of `worker/test_processes.py`."""
+"""The files whose quick cases `.ci/run` runs under Wine. It adds a few slow cases of `cli/test_work_processes.py`."""
 
 WHOLE = re.compile(
     r"(benchmarks|fuzz|plans|unit)/|applications/test_(?!applications)|docs/test_(?!types)"
@@ -92,7 +92,7 @@ SAMPLE_SIZES = {
 
 
 def name_of(item: pytest.Item) -> str:
-    """Return the name of a test without its parameters, such as `unit/test_demo.py::test_demo`."""
+    """Return the name of a test without its parameters, such as `cli/test_demo.py::test_demo`."""
     return item.nodeid.removeprefix("tests/").partition("[")[0]
 
 

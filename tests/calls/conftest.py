@@ -4,9 +4,9 @@ import pytest
 
 from tests.calls.scene import Scene
 from tests.support.application import BOTH_KINDS
-from tests.tasks.conftest import app, each_app, each_database, new_engine, on_server, tasks_database, tasks_file
+from tests.tasks.conftest import app, each_app, each_database, on_server, tasks_database, tasks_file
 
-__all__ = ["app", "each_app", "each_database", "new_engine", "on_server", "tasks_database", "tasks_file"]
+__all__ = ["app", "each_app", "each_database", "on_server", "tasks_database", "tasks_file"]
 
 
 @pytest.fixture(params=BOTH_KINDS)

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import URL, Engine
 
-from tests.migration.postgres_schema import Schema, catalog, engine_on
 from tests.support import postgres
+from tests.support.postgres_schema import Schema, catalog, engine_on
 
 
 @pytest.fixture(scope="module")

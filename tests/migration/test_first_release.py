@@ -15,11 +15,11 @@ from qstore import NATIVE, FormatError, InvalidInput, LocalKvRepository, Naming,
 from qstore.formats import FORMATS
 from tests.migration import first_release
 from tests.migration.first_release import QUEUES
-from tests.migration.postgres_schema import Schema, catalog, execute, tables
 from tests.support.alembic_command import alembic
 from tests.support.backends import MOUNTED
 from tests.support.host_revisions import Revisions, run_script
 from tests.support.opening import open_store, qstore_engine
+from tests.support.postgres_schema import Schema, catalog, execute, tables
 from tests.support.programs import run
 from tests.support.reference_files import IN_FILE, NEWEST
 

@@ -9,10 +9,10 @@ import pytest
 from sqlalchemy import URL, Engine, MetaData
 
 from qstore import Event, Naming, migrate, mount
-from tests.migration.postgres_schema import Schema, catalog, execute
 from tests.support import postgres
 from tests.support.databases import empty_database
 from tests.support.host_revisions import Revisions
+from tests.support.postgres_schema import Schema, catalog, execute
 
 VERSION_TABLES = ("alembic_version", "qstore_alembic_version")
 

@@ -11,9 +11,9 @@ from sqlalchemy import URL, Engine, MetaData, select
 from sqlalchemy.orm import Session
 
 from qstore import Event, Naming, migrate, mount
-from tests.migration.postgres_schema import ALL, Schema, catalog, engine_on, execute, tables
 from tests.support import postgres
 from tests.support.backends import MOUNTED
+from tests.support.postgres_schema import ALL, Schema, catalog, engine_on, execute, tables
 
 
 def works(engine: Engine, value: bytes, **mounting: Any) -> None:

@@ -10,8 +10,8 @@ from sqlalchemy import URL, Engine, MetaData, select
 from sqlalchemy.orm import DeclarativeBase, Session
 
 from qstore import Event, FormatError, MountedStores, TransportRepository, migrate, mount
-from tests.migration.postgres_schema import ALL, BARE, Schema, catalog, execute
 from tests.support.backends import MOUNTED
+from tests.support.postgres_schema import ALL, BARE, Schema, catalog, execute
 
 
 def fill(stores: MountedStores, engine: Engine) -> None:

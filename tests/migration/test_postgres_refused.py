@@ -8,8 +8,8 @@ import pytest
 from sqlalchemy import URL, Engine
 
 from qstore import FormatError, TransportRepository, migrate
-from tests.migration.postgres_schema import BARE, catalog, execute, tables
 from tests.support.backends import MOUNTED
+from tests.support.postgres_schema import BARE, catalog, execute, tables
 
 FOREIGN = {
     "other columns": ("CREATE TABLE qstore_localkv_kv (key TEXT PRIMARY KEY, data BYTEA)", "data"),

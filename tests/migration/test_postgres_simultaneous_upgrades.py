@@ -13,10 +13,10 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from qstore import Event, LocalKvRepository, LocalQueueRepository, Naming, StoreBusy, TransportRepository, migrate
 from qstore.migrate import lock
-from tests.migration.postgres_schema import Schema, catalog, engine_on, execute, tables
 from tests.migration.simultaneous import SimultaneousProcesses, start_processes
 from tests.support import postgres
 from tests.support.backends import MOUNTED
+from tests.support.postgres_schema import Schema, catalog, engine_on, execute, tables
 
 LEVELS = ("read committed", "repeatable read", "serializable")
 

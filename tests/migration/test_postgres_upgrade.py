@@ -14,9 +14,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from qstore import InvalidInput, LocalKvRepository, LocalQueueRepository, TransportRepository, migrate
-from tests.migration.postgres_schema import ALL, Schema, catalog, engine_on, execute, tables
 from tests.support import postgres
 from tests.support.backends import MOUNTED
+from tests.support.postgres_schema import ALL, Schema, catalog, engine_on, execute, tables
 
 DRIVERS = ("psycopg", "asyncpg")
 

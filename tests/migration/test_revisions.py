@@ -22,10 +22,10 @@ from qstore.backends.sql import Statement
 from qstore.formats import REVISIONS, Revision, revisions_by_id
 from qstore.migrate import runner
 from qstore.migrate.steps import Migration
-from tests.migration.postgres_schema import execute
 from tests.support.backends import MOUNTED
 from tests.support.host_revisions import Revisions, run_script
 from tests.support.next_release import NextRelease
+from tests.support.postgres_schema import execute
 
 FROZEN = {
     "transport.v1": "80f1090d4d94",

@@ -9,9 +9,9 @@ from sqlalchemy import MetaData, NullPool, create_engine, make_url
 
 import qstore
 from qstore import BackendUnsupported, Event, InvalidInput, LocalKvRepository, transfer
-from tests.mysql_servers.looking import copied, fill_file
 from tests.support import mysql, postgres
 from tests.support.filled_stores import fill, opened, shown
+from tests.support.mysql_views import copied, fill_file
 
 pytestmark = mysql.needs_server
 

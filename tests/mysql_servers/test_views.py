@@ -14,8 +14,8 @@ from qstore.explore.doctor import mysql as checks
 from qstore.explore.rows import aggregates, calls, limits, states
 from qstore.explore.rows.reading import Reader
 from qstore.explore.rows.row_types import KINDS
-from tests.mysql_servers.looking import GROUPS, KEYS, copied, fill_file
 from tests.support import mysql
+from tests.support.mysql_views import GROUPS, KEYS, copied, fill_file
 
 pytestmark = mysql.needs_server
 

@@ -7,12 +7,11 @@ from shutil import copyfile
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine
+from sqlalchemy import URL, create_engine
 
 from tests.support import postgres
 from tests.support.application import Application, Own
 from tests.support.backends import ManualClock
-from tests.support.databases import empty_database
 from tests.support.shared_database import SharedDatabase
 
 
@@ -35,13 +34,6 @@ def tasks_database() -> Iterator[SharedDatabase]:
     database = SharedDatabase(_create_tables)
     yield database
     database.drop()
-
-
-@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
-def new_engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
-    """An engine on a database without tables. Unlike with `empty_engine`, the case on PostgreSQL is slow."""
-    with empty_database(request.param, tmp_path / "app.sqlite") as engine:
-        yield engine
 
 
 @contextmanager

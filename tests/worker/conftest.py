@@ -9,9 +9,6 @@ import pytest
 
 from tests.support import postgres
 from tests.support.shop import DATABASES, EMPTIED, Shop, also_on_server, cases_of_file_shop, shop_on
-from tests.tasks.conftest import new_engine
-
-__all__ = ["new_engine"]
 
 
 @pytest.fixture(params=["threads", "tasks"])

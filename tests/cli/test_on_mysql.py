@@ -10,10 +10,10 @@ from typer.testing import CliRunner
 from qstore import BackendUnsupported, dashboard, open_view
 from qstore.cli.commands import app as program
 from qstore.dashboard.pages import PAGES
-from tests.mysql_servers.looking import copied, fill_file
 from tests.support import mysql
 from tests.support.dashboard_calls import act, contents, text_of
 from tests.support.dashboard_pages import browsing, crawl
+from tests.support.mysql_views import copied, fill_file
 
 pytestmark = mysql.needs_server
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from sqlalchemy import URL
 
 from qstore import Naming, migrate
-from tests.migration.postgres_schema import ALL, Schema, catalog, engine_on, execute, tables
 from tests.support.alembic_command import alembic, refusal
+from tests.support.postgres_schema import ALL, Schema, catalog, engine_on, execute, tables
 
 
 def shown(url: URL) -> str:
