@@ -10,6 +10,9 @@ from sqlalchemy import create_engine, inspect
 from qstore import Naming, migrate
 from tests.support.programs import run
 
+pytestmark = pytest.mark.slow
+
+
 APPLICATION = """
 import qstore
 from flask import Flask

@@ -13,6 +13,10 @@ from tests.applications.project import Database
 from tests.applications.webhooks import background as dramatiq
 from tests.applications.webhooks import hooks
 from tests.applications.webhooks import models as hook_models
+from tests.support.marks import POSTGRESQL
+
+pytestmark = pytest.mark.slow
+
 
 if HAS_ZOPE := find_spec("transaction") is not None:
     from tests.applications.packages import background as celery
@@ -22,7 +26,7 @@ if HAS_ZOPE := find_spec("transaction") is not None:
 ASYNC_DRIVERS = {"sqlite": "sqlite+aiosqlite", "postgresql": "postgresql+asyncpg"}
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=["sqlite", POSTGRESQL])
 def engine(request, tmp_path):
     database = Database(request.param, tmp_path / "application.sqlite")
     engine = create_engine(database.url)

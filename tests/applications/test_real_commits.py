@@ -13,6 +13,10 @@ import qstore
 from qstore import steps
 from qstore.worker.sessions.lease import SessionLease
 from tests.applications.project import Database
+from tests.support.marks import POSTGRESQL
+
+pytestmark = pytest.mark.slow
+
 
 try:
     flask, flask_sqlalchemy, zope, transaction = map(
@@ -24,7 +28,7 @@ except ImportError:
 KINDS = ["flask", "sessionmaker", "manager in around", "manager in task"]
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=["sqlite", POSTGRESQL])
 def site(request, tmp_path):
     class Base(DeclarativeBase):
         pass

@@ -11,13 +11,17 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore import Event, InvalidInput, Worker, migrate, write_session
+from tests.support.marks import POSTGRESQL
 from tests.support.shop import STORES, Shop, shop_on
+
+pytestmark = pytest.mark.slow
+
 
 zope = pytest.importorskip("zope.sqlalchemy", reason="needs the extra `applications`")
 transaction = pytest.importorskip("transaction", reason="needs the extra `applications`")
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=["sqlite", POSTGRESQL])
 def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
     with shop_on(request.param, tmp_path, "localqueue", awaited=False) as shop:
         yield shop

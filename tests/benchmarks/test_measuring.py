@@ -19,6 +19,9 @@ from tests.benchmarks import filling, lines, measuring, peers, real_work
 from tests.benchmarks.lines import Line, at_least, at_most
 from tests.benchmarks.measuring import Contender, Scale
 
+pytestmark = pytest.mark.slow
+
+
 QUICK = Scale(quick=True)
 FIGURES = {"ours": [20.0, 30.0, 10.0, 12.0], "raw": [10.0, 10.0, 10.0, 10.0]}
 CHEAP = lines.plain("cheap", 3, "ms", at_most(5))

@@ -12,6 +12,8 @@ from tests.benchmarks.statements import count_sqlite_statements, count_statement
 from tests.support import postgres
 from tests.support.processes import children
 
+pytestmark = pytest.mark.slow
+
 
 def count_ten_transactions(_ready, url, file):
     async def run():
@@ -26,7 +28,6 @@ def count_ten_transactions(_ready, url, file):
     asyncio.run(run())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_each_begin_and_commit_counts(tmp_path, driver):
     url = postgres.server().set(drivername=f"postgresql+{driver}")

@@ -153,9 +153,9 @@ def test_a_session_sees_its_own_calls(each_database):
         assert app.tasks.status(app.engine, sent) is None
 
 
-def test_without_the_revision_the_error_names_the_command(new_engine):
-    app = Application(new_engine, ManualClock())
-    app.base.metadata.create_all(new_engine)
+def test_without_the_revision_the_error_names_the_command(empty_engine):
+    app = Application(empty_engine, ManualClock())
+    app.base.metadata.create_all(empty_engine)
     with app.engine.begin() as connection:
         connection.execute(text("DROP TABLE qstore_activity_calls"))
     for ask in (app.tasks.status, app.tasks.cancel):

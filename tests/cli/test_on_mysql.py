@@ -15,7 +15,7 @@ from tests.support.dashboard_calls import act, contents, text_of
 from tests.support.dashboard_pages import browsing, crawl
 from tests.support.mysql_views import copied, fill_file
 
-pytestmark = mysql.needs_server
+pytestmark = pytest.mark.mysql
 
 REFUSAL = "tasks run only on SQLite and PostgreSQL"
 

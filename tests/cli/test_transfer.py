@@ -17,6 +17,7 @@ from qstore import LocalKvRepository, Naming, migrate
 from qstore.backends.engines import open_application
 from tests.support.command import lines, qstore, refused
 from tests.support.filled_stores import fill, new_server, rows, shown
+from tests.support.marks import on_postgresql
 
 
 def with_password(url: str) -> str:
@@ -86,7 +87,7 @@ def export_for(target: str, tmp_path: Path) -> tuple[Any, str, Engine]:
     return counts, there, open_application(there if target == "server" else tmp_path / there)
 
 
-@pytest.mark.parametrize("target", ["file", "server"])
+@pytest.mark.parametrize("target", ["file", on_postgresql("server")])
 def test_import_to_a_database_with_two_prefixes_uses_the_chosen_one(target: str, tmp_path: Path) -> None:
     counts, there, engine = export_for(target, tmp_path)
     for prefix in ("a_", "b_"):
@@ -107,7 +108,7 @@ def test_import_to_a_directory_refuses_a_prefix(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.parametrize("target", ["file", "server"])
+@pytest.mark.parametrize("target", ["file", on_postgresql("server")])
 def test_import_creates_missing_stores_with_the_prefix_of_the_application(target: str, tmp_path: Path) -> None:
     counts, there, engine = export_for(target, tmp_path)
     migrate.upgrade(engine, naming=Naming("shop_"), stores=["localkv"])

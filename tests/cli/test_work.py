@@ -150,9 +150,9 @@ def test_worker_runs_until_a_signal_and_exits_with_code_0(directory: Path, place
 @pytest.mark.slow
 @pytest.mark.parametrize(("options", "name"), [([], "shop"), (["--processes=1"], "shop-1")])
 def test_queues_can_be_chosen_and_each_gets_the_concurrency(
-    tmp_path: Path, new_engine: Engine, options: list[str], name: str
+    tmp_path: Path, empty_engine: Engine, options: list[str], name: str
 ) -> None:
-    (tmp_path / "shop.py").write_text(on(new_engine, SEVERAL))
+    (tmp_path / "shop.py").write_text(on(empty_engine, SEVERAL))
     command = [sys.executable, "-m", "qstore", "work", "shop:worker", "--queues=bills, mails", "--concurrency=3"]
     with subprocess.Popen([*command, *options], cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
@@ -216,8 +216,8 @@ def test_worker_whose_handlers_all_hang_exits_with_an_error(directory: Path, pla
 
 
 @pytest.mark.parametrize("name", ["worker", "async_worker"])
-def test_missing_tables_are_reported_in_one_line(tmp_path: Path, new_engine: Engine, name: str) -> None:
-    (tmp_path / "shop.py").write_text(on(new_engine, SHOP))
+def test_missing_tables_are_reported_in_one_line(tmp_path: Path, empty_engine: Engine, name: str) -> None:
+    (tmp_path / "shop.py").write_text(on(empty_engine, SHOP))
     done = run("-m", "qstore", "work", f"shop:{name}", cwd=tmp_path)
     assert done.returncode == 2
     [line] = [line for line in done.stderr.splitlines() if " INFO " not in line]
@@ -225,8 +225,8 @@ def test_missing_tables_are_reported_in_one_line(tmp_path: Path, new_engine: Eng
     assert "Run your migrations" in line
 
 
-def test_a_queue_of_tasks_without_tables_is_reported_without_a_traceback(tmp_path: Path, new_engine: Engine) -> None:
-    (tmp_path / "albums.py").write_text(on(new_engine, NEW_QUEUE))
+def test_a_queue_of_tasks_without_tables_is_reported_without_a_traceback(tmp_path: Path, empty_engine: Engine) -> None:
+    (tmp_path / "albums.py").write_text(on(empty_engine, NEW_QUEUE))
     done = run("-m", "qstore", "work", "albums:worker", cwd=tmp_path)
     assert (done.returncode, "Traceback" in done.stderr) == (2, False)
     assert "env.py" in done.stderr.splitlines()[-1]

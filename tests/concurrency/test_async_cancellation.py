@@ -26,6 +26,9 @@ from tests.support.cancelling import (
 )
 from tests.support.histories import chosen, replayable
 
+pytestmark = pytest.mark.slow
+
+
 CANCELS = {"opened": 400, "host": 250, "connection": 175, "session": 175}
 """The numbers of calls to cancel, 1,000 in total."""
 

@@ -28,6 +28,9 @@ from tests.support.cancelling import (
     wait_until,
 )
 
+pytestmark = pytest.mark.slow
+
+
 Way = Callable[[Callable[[], Awaitable[Any]], float], Awaitable[Any]]
 
 WAITS = ("BEGIN IMMEDIATE", "PRAGMA incremental_vacuum(1)")

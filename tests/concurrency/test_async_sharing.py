@@ -27,6 +27,8 @@ from tests.support.backends import MOUNTED
 from tests.support.cancelling import GUARD, in_use, intact, threads, wait_until
 from tests.support.processes import CONTEXT
 
+pytestmark = pytest.mark.slow
+
 
 async def _gathered(*calls: Awaitable[Any]) -> list[Any]:
     async with asyncio.timeout(100):

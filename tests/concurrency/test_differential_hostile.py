@@ -22,6 +22,9 @@ from qstore.transport import sqlite_statements as transport
 from tests.concurrency.differential import KINDS, pair
 from tests.support import histories
 
+pytestmark = pytest.mark.slow
+
+
 MODULES: dict[str, Any] = {"transport": transport, "localqueue": localqueue}
 
 

@@ -11,6 +11,9 @@ import pytest
 from qstore import LocalKvRepository, open_engine
 from tests.support import forks
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[2]
 
 ENDS = ("_exit", "exit")

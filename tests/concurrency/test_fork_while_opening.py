@@ -8,6 +8,9 @@ import pytest
 
 from tests.support.situations import output_of
 
+pytestmark = pytest.mark.slow
+
+
 FORK_WHILE_OPENING = """
 import os, sys, threading, warnings
 import qstore, qstore.backends.files, qstore.backends.sqlite.file

@@ -23,6 +23,9 @@ from qstore.backends.sqlite.file import FileConnection, StoreFile
 from tests.concurrency.traced_store import Store
 from tests.support.cancelling import lock_held
 
+pytestmark = pytest.mark.slow
+
+
 THREADS = 20
 
 

@@ -24,6 +24,8 @@ from qstore import LocalKvRepository
 from qstore.backends.sqlite.group_commit import PendingWrite
 from tests.concurrency.traced_store import Store
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def kv(tmp_path: Path) -> Iterator[Store]:

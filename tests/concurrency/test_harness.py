@@ -18,8 +18,12 @@ from tests.concurrency.harness.disks import not_possible
 from tests.concurrency.harness.kill_points import REVISION_POINTS
 from tests.concurrency.harness.other_programs import check_after_kill, downgrade_and_upgrade
 from tests.concurrency.harness.rounds import Round, run
+from tests.support.marks import on_postgresql
 from tests.support.processes import children
 from tests.support.situations import new_store
+
+pytestmark = pytest.mark.slow
+
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -31,7 +35,13 @@ NO_EVENT_LOOP = r"(?s)Exception ignored in: <function BaseEventLoop.__del__.*?no
 
 @pytest.mark.parametrize(
     ("backend", "seconds", "steps"),
-    [("opened", 8, 3000), ("async", 8, 3000), ("psycopg", 8, 3000), ("asyncpg", 8, 3000), ("turso", 3, 1500)],
+    [
+        ("opened", 8, 3000),
+        ("async", 8, 3000),
+        on_postgresql(pytest.param("psycopg", 8, 3000)),
+        on_postgresql(pytest.param("asyncpg", 8, 3000)),
+        ("turso", 3, 1500),
+    ],
 )
 def test_stores_lose_and_repeat_nothing_during_random_faults(backend: str, seconds: int, steps: int) -> None:
     command = [sys.executable, "-m", "tests.concurrency.harness", "--backend", backend, "--seconds", f"{seconds}"]

@@ -25,6 +25,9 @@ from tests.concurrency.workers import LEASE
 from tests.support.processes import children
 from tests.support.reference import ReferenceTransport, rows
 
+pytestmark = pytest.mark.slow
+
+
 TABLES = {"transport": ("messages", "groups"), "localkv": ("kv",), "localqueue": ("messages",)}
 FILES = {store: f"{store}.sqlite" for store in TABLES}
 

@@ -21,6 +21,9 @@ from tests.support.processes import CONTEXT, children
 from tests.support.reference import ReferenceLocalKv, ReferenceLocalQueue, ReferenceTransport, rows
 from tests.support.situations import disposed
 
+pytestmark = pytest.mark.slow
+
+
 SECONDS = float(os.environ.get("QSTORE_TEST_SECONDS", "10"))
 KINDS = ("reference", "qstore", "reference", "qstore")
 KILLED = 2

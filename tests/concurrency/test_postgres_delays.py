@@ -20,6 +20,8 @@ from qstore.transport.postgresql_claims import MAKE_AVAILABLE
 from tests.support import postgres
 from tests.support.backends import MOUNTED, ManualClock
 
+pytestmark = pytest.mark.slow
+
 
 class Transport:
     """A transport with one message in each group."""

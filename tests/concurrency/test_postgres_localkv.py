@@ -15,6 +15,8 @@ from qstore import LocalKvRepository
 from tests.support import postgres
 from tests.support.backends import MOUNTED, ManualClock
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("read", ["get", "exists"])
 def test_read_of_an_expired_key_does_not_wait_for_a_transaction_that_puts_it(url: URL, read: str) -> None:

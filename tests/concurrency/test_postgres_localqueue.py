@@ -24,6 +24,9 @@ from tests.support import postgres
 from tests.support.awaiting import EventLoop
 from tests.support.backends import MOUNTED
 
+pytestmark = pytest.mark.slow
+
+
 RECEIVERS = 8
 MESSAGES = 800
 

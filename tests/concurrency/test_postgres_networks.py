@@ -26,10 +26,13 @@ from tests.support.postgres_checks import Note, deadlocks, drained, faults, wron
 from tests.support.processes import Ready, children
 from tests.support.proxy import start_proxy
 
-pytestmark = pytest.mark.skipif(
-    getattr(os, "geteuid", lambda: 1)() != 0 or shutil.which("ip") is None,
-    reason="network namespaces need root and the command ip",
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        getattr(os, "geteuid", lambda: 1)() != 0 or shutil.which("ip") is None,
+        reason="network namespaces need root and the command ip",
+    ),
+]
 
 CUT = 2.0
 """The seconds for which the connection is cut: longer than most leases."""

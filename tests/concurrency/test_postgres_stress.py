@@ -9,6 +9,8 @@ import pytest
 from tests.concurrency.postgres_stress import LOADS, Load, run_stress_test
 from tests.support import postgres
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("load", LOADS)
 def test_eight_processes_lose_nothing_while_processes_and_sessions_are_killed(load: str) -> None:

@@ -26,6 +26,9 @@ from tests.support.conditions import wait_until
 from tests.support.postgres_checks import Note, deadlocks, drained, faults, wrong_states
 from tests.support.processes import children
 
+pytestmark = pytest.mark.slow
+
+
 ISOLATIONS = ("repeatable read", "serializable")
 
 

@@ -17,6 +17,9 @@ from tests.concurrency.workers import LEASE, drain, draining_worker
 from tests.support.backends import Backend
 from tests.support.processes import children
 
+pytestmark = pytest.mark.slow
+
+
 MESSAGES, GROUPS = 5_000, 50
 THREADS, PROCESSES = 8, 4
 SHORT = 0.2

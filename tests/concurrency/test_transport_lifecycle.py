@@ -19,6 +19,9 @@ from qstore import Lease, StaleLease, TransportRepository, migrate
 from tests.support.backends import MOUNTED, ManualClock
 from tests.support.reference import ReferenceLease, ReferenceTransport
 
+pytestmark = pytest.mark.slow
+
+
 GROUPS = "abc"
 
 

@@ -39,6 +39,9 @@ from tests.support.turso_workers import (
     try_to_open,
 )
 
+pytestmark = pytest.mark.slow
+
+
 PROCESSES = 4
 
 

@@ -17,6 +17,8 @@ from qstore.backends.sqlite import write_lock
 from qstore.backends.sqlite.write_lock import WriteLock
 from tests.support.cancelling import lock_held
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:

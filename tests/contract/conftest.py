@@ -11,7 +11,7 @@ import pytest
 from tests.contract.filled import READS, WRITES
 from tests.contract.formats import V1, V2
 from tests.contract.locks import IMPATIENT
-from tests.support.backends import Backend, parameters
+from tests.support.backends import IN_CI, Backend, parameters
 from tests.support.hosts import ASYNC_HOSTS, SYNC_HOSTS, Host, host_of
 
 
@@ -34,7 +34,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items[:] = [item for item in items if not is_repeated(item)]
 
 
-@pytest.fixture(params=parameters(IMPATIENT))
+@pytest.fixture(params=parameters(IMPATIENT, (*IN_CI, "host")))
 def impatient_backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Backend]:
     """Return each back end with a short lock timeout."""
     with closing(IMPATIENT[request.param](tmp_path)) as backend:

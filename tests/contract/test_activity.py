@@ -18,6 +18,7 @@ from qstore.activity import Attempt, Pause, Presence, RunningMessage, Total
 from tests.contract.activity import Watched
 from tests.support import postgres
 from tests.support.backends import Backend, backend_of, parameters
+from tests.support.marks import POSTGRESQL
 
 FAILURE = Attempt("mail", 7, None, None, 1, "failed", "w", 0.5, "KeyError: 'x'", "Traceback")
 
@@ -137,7 +138,7 @@ def test_without_the_store_a_pause_names_the_command(kind: str, tmp_path: Path) 
         assert queue.resume() is False
 
 
-@pytest.mark.parametrize("dialect", ["sqlite", "postgresql"])
+@pytest.mark.parametrize("dialect", ["sqlite", POSTGRESQL])
 def test_a_record_is_one_statement_in_the_transaction_of_its_queue(dialect: str, tmp_path: Path) -> None:
     url = postgres.emptied_database() if dialect == "postgresql" else None
     engine = create_engine(url.set(drivername="postgresql+psycopg") if url else f"sqlite:///{tmp_path}/app.db")

@@ -19,6 +19,7 @@ from qstore.backends.database.cancellation import raise_if_cancelled, run_cancel
 from tests.support import postgres
 from tests.support.backends import HostBackend, backend_of
 from tests.support.cancelling import Tracing
+from tests.support.marks import on_postgresql
 
 
 async def until(call: Any) -> Any:
@@ -30,7 +31,9 @@ async def until(call: Any) -> Any:
 
 
 @pytest.mark.parametrize("store", ["transport", "localqueue"])
-@pytest.mark.parametrize("driver", ["sqlite+aiosqlite", "postgresql+psycopg", "postgresql+asyncpg"])
+@pytest.mark.parametrize(
+    "driver", ["sqlite+aiosqlite", on_postgresql("postgresql+psycopg"), on_postgresql("postgresql+asyncpg")]
+)
 def test_delivery_to_a_cancelled_call_is_undone_and_does_not_count(driver: str, store: str, tmp_path: Path) -> None:
     """The call is cancelled after its commit. Before, the message was not delivered, given back, or lost."""
     url = URL.create(driver, database=str(tmp_path / "store.sqlite"))
@@ -76,7 +79,7 @@ def test_delivery_to_a_cancelled_call_is_undone_and_does_not_count(driver: str, 
 
 
 @pytest.mark.parametrize("store", ["transport", "localqueue"])
-@pytest.mark.parametrize("driver", ["sqlite", "psycopg", "asyncpg"])
+@pytest.mark.parametrize("driver", ["sqlite", on_postgresql("psycopg"), on_postgresql("asyncpg")])
 def test_call_that_runs_when_its_event_loop_ends_gives_back_what_it_took(
     driver: str, store: str, tmp_path: Path
 ) -> None:
@@ -158,7 +161,7 @@ def test_message_for_a_cancelled_call_in_the_applications_transaction_is_given_b
 
 
 @pytest.mark.parametrize("store", ["transport", "localqueue"])
-@pytest.mark.parametrize("kind", ["host", "postgres"])
+@pytest.mark.parametrize("kind", ["host", on_postgresql("postgres")])
 def test_message_is_given_back_if_ctrl_c_interrupts_the_call_after_its_commit(
     kind: str, store: str, tmp_path: Path
 ) -> None:

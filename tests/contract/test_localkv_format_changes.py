@@ -18,6 +18,7 @@ from qstore.models import KvEntryV2
 from tests.contract.formats import V1, V2
 from tests.support.backends import MOUNTED, Backend, MySQLServerBackend, ServerBackend, TursoBackend
 from tests.support.databases import empty_database
+from tests.support.marks import POSTGRESQL
 
 WRITES: dict[str, Callable[[Any], object]] = {
     "put": lambda kv: kv.put("k", b"2"),
@@ -126,7 +127,7 @@ def test_writers_lose_nothing_during_migrations(shared_backend: Backend) -> None
     assert kv.get("count") == b"%d" % sum(writer.result() for writer in writers)
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=["sqlite", POSTGRESQL])
 def engines(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[dict[str, Engine]]:
     """Return a mounted store in each format. On a server, they are two schemas of one database."""
     with empty_database(request.param, tmp_path / "1") as first, empty_database("sqlite", tmp_path / "2") as second:

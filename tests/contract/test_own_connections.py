@@ -24,12 +24,13 @@ from tests.support import postgres
 from tests.support.awaiting import EventLoop
 from tests.support.backends import MOUNTED, HostBackend
 from tests.support.conditions import wait_until
+from tests.support.marks import POSTGRESQL, on_postgresql
 from tests.support.proxy import Proxy, start_proxy
 
 ONE_CONNECTION = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.1}
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=["sqlite", POSTGRESQL])
 def store_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[URL]:
     if request.param == "postgresql":
         yield request.getfixturevalue("url")
@@ -145,7 +146,16 @@ def queue_behind(proxy: Proxy, kind: str) -> Iterator[tuple[Any, Any]]:
         yield queue, calls
 
 
-@pytest.mark.parametrize("kind", ["opened", "psycopg", "psycopg2", "asyncpg", "async psycopg"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "opened",
+        on_postgresql("psycopg"),
+        on_postgresql("psycopg2"),
+        on_postgresql("asyncpg"),
+        on_postgresql("async psycopg"),
+    ],
+)
 def test_silent_call_fails_and_later_calls_use_new_connections(url: URL, kind: str) -> None:
     with start_proxy(url) as proxy, queue_behind(proxy, kind) as (queue, calls), threads_behind(proxy, calls) as pool:
         waiting = pool.submit(calls.receive, wait=60)
@@ -164,7 +174,9 @@ def test_silent_call_fails_and_later_calls_use_new_connections(url: URL, kind: s
         wait_until(lambda: not listeners(url) & old_listeners)
 
 
-@pytest.mark.parametrize(("kind", "step"), [("opened", "_poll"), ("async psycopg", "_listen")])
+@pytest.mark.parametrize(
+    ("kind", "step"), [("opened", "_poll"), on_postgresql(pytest.param("async psycopg", "_listen"))]
+)
 def test_silent_listener_makes_the_waiting_call_try_its_own_connection(
     url: URL, kind: str, step: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,6 +24,7 @@ from tests.contract.waiting import LONG, Queue, each_queue, waits
 from tests.support import postgres
 from tests.support.backends import MOUNTED, Backend, HostBackend, backend_of, parameters
 from tests.support.conditions import wait_until
+from tests.support.marks import on_postgresql
 from tests.support.systems import only_unix
 
 EVENT = Event(kind="placed")
@@ -147,7 +148,7 @@ def test_calls_are_woken_again_after_no_thread_could_be_started_during_a_fork(
 
 @pytest.mark.filterwarnings("ignore:.*was deleted while still open:ResourceWarning")  # from psycopg
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")  # from sqlite3, since Python 3.13
-@pytest.mark.parametrize("target", ["file", "server"])
+@pytest.mark.parametrize("target", ["file", on_postgresql("server")])
 def test_store_that_is_dropped_after_waiting_is_collected(
     target: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
@@ -193,7 +194,7 @@ async def _opened(path: Path) -> AsyncTransportRepository:
     return await AsyncTransportRepository.open(path)
 
 
-@pytest.mark.parametrize("target", ["file", "server"])
+@pytest.mark.parametrize("target", ["file", on_postgresql("server")])
 def test_cancelled_waits_leave_no_message_in_flight(
     target: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:

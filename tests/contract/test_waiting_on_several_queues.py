@@ -14,6 +14,7 @@ from sqlalchemy import Engine, create_engine, text
 from qstore import Event, LocalQueueRepository, Naming, TransportRepository, migrate, open_engine
 from qstore.backends.database.watcher import EndableWait
 from tests.support import postgres
+from tests.support.marks import POSTGRESQL
 
 NAMING = Naming("qstore_")
 
@@ -25,7 +26,7 @@ FOREIGN = {
 FOREIGN_GROUP = "INSERT INTO qstore_transport_groups (group_id, priority, last_claimed_at) VALUES ('a', 0, 0)"
 
 
-@pytest.fixture(params=["sqlite", "open_engine", "postgresql"])
+@pytest.fixture(params=["sqlite", "open_engine", POSTGRESQL])
 def engine(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Engine]:
     monkeypatch.setattr("qstore.backends.postgresql.listener.Listener.slow_poll", 0.05)
     path = tmp_path / "app.sqlite"

@@ -8,6 +8,9 @@ from pathlib import Path
 from urllib.parse import urlencode, urljoin
 
 import pytest
+
+pytest.importorskip("playwright", reason="the extra test-all contains it")
+
 from playwright.sync_api import Browser, Dialog, Locator, Page, expect, sync_playwright
 from sqlalchemy import Engine
 from sqlalchemy.orm import DeclarativeBase, sessionmaker

@@ -21,6 +21,7 @@ from qstore.dashboard import checkup, pages
 from qstore.dashboard.request_context import RequestContext
 from tests.support.dashboard_calls import SAME_ORIGIN, add, call, call_asgi, contents, text_of
 from tests.support.databases import empty_database
+from tests.support.marks import on_postgresql
 
 
 @pytest.fixture
@@ -82,7 +83,7 @@ def test_the_dashboard_recovers_after_an_outage_and_shows_no_password(engine: En
     "driver",
     [
         "sqlite+aiosqlite",
-        *(pytest.param(f"postgresql+{each}", marks=pytest.mark.slow) for each in ("asyncpg", "psycopg")),
+        *(on_postgresql(f"postgresql+{each}") for each in ("asyncpg", "psycopg")),
     ],
 )
 def test_an_async_engine_is_used_outside_of_the_applications_loop(

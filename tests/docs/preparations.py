@@ -4,8 +4,6 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-import pytest
-
 from qstore import Event, LocalKvRepository, LocalQueueRepository, TransportRepository
 from tests.support import mysql, postgres
 from tests.support.programs import run
@@ -64,8 +62,6 @@ def server():
 
 
 def mysql_server():
-    if not mysql.GIVEN_URL:
-        pytest.skip("QSTORE_TEST_MYSQL_URL names no server")
     os.environ["DATABASE_URL"] = mysql.empty_database().render_as_string(hide_password=False)
 
 

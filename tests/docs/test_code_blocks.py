@@ -25,7 +25,7 @@ from sqlalchemy import Engine
 
 from qstore.__main__ import main
 from qstore.repository import Repository
-from tests.docs.preparations import PREPARATIONS
+from tests.docs.preparations import PREPARATIONS, mysql_server, server
 from tests.support.dashboard_requests import check_mounts, one_visit
 from tests.support.manual import ROOT, RUNNABLE, Block, blocks_to_run
 from tests.support.programs import run
@@ -81,6 +81,15 @@ LIBRARIES = {
 """What the code of a page needs besides the extra `test`."""
 
 
+def _marks(page: Path) -> Iterator[pytest.MarkDecorator]:
+    if page.stem not in QUICK:
+        yield pytest.mark.slow
+    if PREPARATIONS.get(page.stem) is server:
+        yield pytest.mark.postgresql
+    if PREPARATIONS.get(page.stem) is mysql_server:
+        yield pytest.mark.mysql
+
+
 @pytest.fixture
 def restored_logging() -> Iterator[None]:
     """An application on a page can configure the root logger, as Litestar does."""
@@ -94,7 +103,7 @@ def restored_logging() -> Iterator[None]:
 @pytest.mark.usefixtures("restored_logging")
 @pytest.mark.parametrize(
     "page",
-    [pytest.param(page, marks=() if page.stem in QUICK else pytest.mark.slow, id=page.stem) for page in RUNNABLE],
+    [pytest.param(page, marks=list(_marks(page)), id=page.stem) for page in RUNNABLE],
 )
 def test_code_blocks_run_in_the_order_of_their_page(
     page: Path, reader: ModuleType, capfd: pytest.CaptureFixture[str]

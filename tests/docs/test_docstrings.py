@@ -32,6 +32,9 @@ from qstore.repository import Repository
 from tests.docs.api_page import ENTRY, PAGE, shown_members
 from tests.support.manual import ROOT, Block, blocks_of
 
+pytestmark = pytest.mark.slow
+
+
 EXAMPLES = [
     block for path in sorted((ROOT / "qstore").rglob("*.py")) for block in blocks_of(path) if block.language == "python"
 ]

@@ -10,8 +10,11 @@ from datetime import UTC, datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
 
-import pandas as pd
 import pytest
+
+pytest.importorskip("pandas", reason="the extra test-all contains it")
+
+import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from sqlalchemy import Engine, MetaData, create_engine, insert, text
@@ -23,6 +26,9 @@ from qstore.models import ActivityAttempt, ActivityTotal, ActivityWorker
 from tests.support import postgres
 from tests.support.backends import parameters
 from tests.support.reports import Reports
+
+pytestmark = pytest.mark.slow
+
 
 NOW = datetime.fromtimestamp(time.time() // 60 * 60, UTC)
 ODD = r"_$\frac{$ 100%"

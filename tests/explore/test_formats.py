@@ -16,6 +16,7 @@ from qstore import LocalKvRepository, Naming, View, cli, dashboard, doctor, migr
 from qstore.backends.engines import open_engine
 from qstore.backends.urls import of_file
 from tests.support.filled_stores import new_server, run_on_file
+from tests.support.marks import on_postgresql
 
 V1, V2 = "localkv.v1", "localkv.v2"
 
@@ -28,7 +29,7 @@ def shown(view: View) -> list[dict[str, Any]]:
     return [*view.peek("keys"), dict(view.explain(key="a").data), view.browse.key("a") or {}, *in_sql]
 
 
-@pytest.mark.parametrize("kind", ["file", "server", "turso"])
+@pytest.mark.parametrize("kind", ["file", on_postgresql("server"), "turso"])
 def test_open_view_follows_the_format_there_and_back(kind: str, tmp_path: Path) -> None:
     if kind == "turso":
         pytest.importorskip("turso", reason="the extra test-all contains it")

@@ -10,9 +10,12 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+pytest.importorskip("polars", reason="the extra test-all contains it")
+
 import pandas as pd
 import polars as pl
-import pytest
 from sqlalchemy import select
 
 from qstore import (
@@ -27,6 +30,9 @@ from qstore import (
 )
 from qstore.explore.frames import Library
 from tests.support.looking import NOW
+
+pytestmark = pytest.mark.slow
+
 
 LIBRARIES: tuple[Library, ...] = ("pandas", "polars")
 
@@ -275,7 +281,6 @@ print(rows, int(most) // 1024, round(time.monotonic() - before, 1))
 """
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="needs /proc/self/status of Linux")
 def test_a_million_messages_fit_into_memory_and_chunks_need_little(tmp_path: Path) -> None:
     path = tmp_path / "transport.sqlite"

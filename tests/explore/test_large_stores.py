@@ -8,13 +8,18 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-import matplotlib.pyplot as plt
 import pytest
+
+pytest.importorskip("matplotlib", reason="the extra test-all contains it")
+
+import matplotlib.pyplot as plt
 
 from qstore import Event, LocalQueueRepository, View, doctor, open_view
 from qstore.explore.rows import statements
 from tests.support.backends import backend_of, parameters
 from tests.support.looking import view_of
+
+pytestmark = pytest.mark.slow
 
 
 def peak(call: Callable[[], object]) -> int:
@@ -26,7 +31,6 @@ def peak(call: Callable[[], object]) -> int:
         tracemalloc.stop()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", parameters(("opened", "postgres")))
 def test_no_call_loads_all_groups(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("qstore.explore.rows.databases.PORTION", 50)

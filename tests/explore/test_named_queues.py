@@ -8,6 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+pytest.importorskip("matplotlib", reason="the extra test-all contains it")
+
 from matplotlib.figure import Figure
 from sqlalchemy import MetaData, create_engine, func, select
 from typer.testing import CliRunner
@@ -28,6 +31,9 @@ from qstore.cli import app
 from qstore.discovery.queue_names import stores_in_tables
 from tests.support import postgres
 from tests.support.cli_runner import run
+
+pytestmark = pytest.mark.slow
+
 
 QUEUES = ("mails", "mails_eu", "orders", "refunds")
 
@@ -144,7 +150,6 @@ def test_commands_cover_all_queues(place: str) -> None:
     check_commands(place)
 
 
-@pytest.mark.slow
 def test_commands_cover_all_queues_on_a_server() -> None:
     url = postgres.empty_database().render_as_string(hide_password=False)
     fill(url)

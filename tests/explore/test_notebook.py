@@ -6,9 +6,15 @@ import re
 from pathlib import Path
 from typing import Any
 
-import nbformat
 import pytest
+
+pytest.importorskip("nbclient", reason="the extra test-all contains it")
+
+import nbformat
 from nbclient import NotebookClient
+
+pytestmark = pytest.mark.slow
+
 
 NOTEBOOK = Path(__file__).parents[2] / "examples" / "explore.ipynb"
 

@@ -7,7 +7,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytest.importorskip("IPython", reason="the extra test-all contains it")
+
 from qstore import LocalQueueRepository, checkpoint, open_engine
+
+pytestmark = pytest.mark.slow
+
 
 SQL = """
 import sys

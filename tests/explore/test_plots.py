@@ -7,14 +7,19 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
+pytest.importorskip("matplotlib", reason="the extra test-all contains it")
+
 import matplotlib as mpl
 import matplotlib.pyplot as plt
-import pytest
 from matplotlib.axes import Axes
 from matplotlib.container import BarContainer
 
 from qstore import Event, LocalQueueRepository, QstoreError, TransportRepository, View, open_view
 from qstore.explore.charts.plots import COLOURS
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)

@@ -7,14 +7,20 @@ from copy import deepcopy
 from dataclasses import asdict
 from typing import Any
 
-import polars as pl
 import pytest
+
+pytest.importorskip("polars", reason="the extra test-all contains it")
+
+import polars as pl
 from sqlalchemy import MetaData, text
 from sqlalchemy.orm import sessionmaker
 
 import qstore
 from qstore import steps
 from tests.support.conditions import wait_until
+
+pytestmark = pytest.mark.slow
+
 
 RESULTS = [None, True, 0.1 + 0.2, 2**62, "null", "é'%\"", [1, "a"], {"return": {"a": None}}]
 

@@ -11,12 +11,18 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+pytest.importorskip("polars", reason="the extra test-all contains it")
+
 import pandas as pd
 import polars as pl
-import pytest
 
 from tests.support.backends import ManualClock, parameters
 from tests.support.looking import PLACES, filled, view_of
+
+pytestmark = pytest.mark.slow
+
 
 VIEWS = {"messages": "transport", "groups": "transport", "queue": "localqueue", "keys": "localkv"}
 

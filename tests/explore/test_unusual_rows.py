@@ -7,13 +7,18 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
-import matplotlib.pyplot as plt
 import pytest
+
+pytest.importorskip("matplotlib", reason="the extra test-all contains it")
+
+import matplotlib.pyplot as plt
 
 from qstore import Event, LocalQueueRepository, TransportRepository, doctor, open_view
 from qstore.explore.doctor import Finding
 from tests.support.backends import backend_of, parameters
 from tests.support.looking import view_of
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("kind", parameters(("opened", "host", "postgres")))

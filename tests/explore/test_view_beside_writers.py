@@ -7,14 +7,18 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import pandas as pd
 import pytest
+
+pytest.importorskip("pandas", reason="the extra test-all contains it")
+
+import pandas as pd
 from sqlalchemy import text
 
 from qstore import Event, TransportRepository, checkpoint, log_size, open_engine, open_view
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_the_wal_stays_small_while_a_view_has_partly_read_results(
     tmp_path: Path,
 ) -> None:

@@ -20,6 +20,7 @@ from qstore.explore.rows import message_kinds
 from tests.support import postgres
 from tests.support.cli_runner import run, run_last_line
 from tests.support.findings import by_hand, kinds
+from tests.support.marks import on_postgresql
 
 DAY = 86_400
 
@@ -102,8 +103,8 @@ class Queue:
 CASES = [
     ("localqueue", "file"),
     ("transport", "mounted"),
-    ("localqueue", "postgres"),
-    ("transport", "postgres"),
+    on_postgresql(("localqueue", "postgres")),
+    on_postgresql(("transport", "postgres")),
 ]
 
 
@@ -178,7 +179,7 @@ def test_who_has_a_message_and_what_became_of_it(queue: Queue) -> None:
     assert (explained.state, "it succeeded 5 min" in explained.sentence) == ("absent", True)
 
 
-@pytest.mark.parametrize("where", ["file", "postgres"])
+@pytest.mark.parametrize("where", ["file", on_postgresql("postgres")])
 def test_the_transport_has_no_worker_unless_another_program_claims(where: str, tmp_path: Path) -> None:
     with ExitStack() as closing:
         queue = Queue("transport", where, tmp_path, closing)
@@ -220,7 +221,7 @@ def test_without_an_activity_store_a_mount_gets_one_hint_and_old_messages_are_re
     assert "ready for 2 d 0 h, so no worker runs" in kinds(path)["no worker"]
 
 
-@pytest.mark.parametrize("where", ["file", "postgres"])
+@pytest.mark.parametrize("where", ["file", on_postgresql("postgres")])
 def test_the_command_of_the_hint_adds_the_activity_store(where: str, tmp_path: Path) -> None:
     with ExitStack() as closing:
         place = str(tmp_path)

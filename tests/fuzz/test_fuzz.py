@@ -10,6 +10,8 @@ from tests.fuzz.mutations import mutate
 from tests.fuzz.targets import TARGETS
 from tests.support.histories import chosen, replayable
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("target", TARGETS)
 def test_invalid_input_is_accepted_or_refused_by_name_and_changes_no_file(target: str, tmp_path: Path) -> None:

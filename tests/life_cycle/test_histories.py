@@ -13,6 +13,7 @@ import pytest
 from qstore.tasks.running.waking import Waker
 from tests.life_cycle.database import open_database
 from tests.life_cycle.history import History, Sweep
+from tests.support.marks import POSTGRESQL, on_postgresql
 
 SHORT, LONG = 30, 80
 """The number of operations."""
@@ -46,7 +47,9 @@ def test_workers_on_postgresql_agree_with_the_model(play, kind, seeds):
     play(kind, seeds, SHORT)
 
 
-@pytest.mark.parametrize(("kind", "seeds"), [("sqlite", range(12, 14)), ("async postgresql", range(14, 15))])
+@pytest.mark.parametrize(
+    ("kind", "seeds"), [("sqlite", range(12, 14)), on_postgresql(pytest.param("async postgresql", range(14, 15)))]
+)
 def test_tasks_drain_agrees_with_the_model(play, kind, seeds):
     play(kind, seeds, SHORT, in_test=True)
 
@@ -57,7 +60,7 @@ def test_replaced_and_deleted_calls_agree_with_the_model(play, features):
     play("sqlite", range(first, first + 4), SHORT, features=(*features, "failures", "slow tasks"))
 
 
-@pytest.mark.parametrize("kind", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL])
 def test_schedules_made_at_run_time_agree_with_the_model(play, kind):
     others = "schedule", "queues", "limit", "expires", "steps", "failures", "cancel", "slow tasks", "old worker"
     first = int(FIRST_SEED or 0)
@@ -83,7 +86,7 @@ def test_step_retries_and_undos_agree_with_the_model(play, runner):
 @pytest.mark.slow
 @pytest.mark.timeout(300 + 20 * HISTORIES)
 @pytest.mark.parametrize("runner", ["workers", "tasks.drain"])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["sqlite", "async sqlite", POSTGRESQL, on_postgresql("async postgresql")])
 def test_long_histories_agree_with_the_model(play, kind, runner):
     first = int(FIRST_SEED or 1000 * (1 + KINDS.index(kind)))
     play(kind, range(first, first + HISTORIES), LONG, in_test=runner == "tasks.drain")

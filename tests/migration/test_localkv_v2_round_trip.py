@@ -21,6 +21,7 @@ from qstore.formats import REVISIONS
 from qstore.migrate.runner import script_of
 from tests.support import postgres
 from tests.support.host_revisions import Revisions
+from tests.support.marks import POSTGRESQL, on_postgresql
 from tests.support.processes import Ready, children
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -98,7 +99,7 @@ class Place:
         return V1 if entry.version is None else V2
 
 
-@pytest.fixture(params=["sqlite", "turso", "postgresql", "sqlite revisions", "postgresql revisions"])
+@pytest.fixture(params=["sqlite", "turso", POSTGRESQL, "sqlite revisions", on_postgresql("postgresql revisions")])
 def where(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[str, Path | None]:
     """Return the URL of an empty database, and the directory for the revisions of an application."""
     back_end, _, has_revisions = request.param.partition(" ")

@@ -9,10 +9,11 @@ from sqlalchemy.orm import sessionmaker
 
 from qstore import Tasks, migrate, mount
 from tests.support.host_revisions import Revisions, run_script
+from tests.support.marks import POSTGRESQL
 
 PAGE = Path(__file__).parents[2] / "docs" / "migration-details.md"
 
-only_postgresql = pytest.mark.parametrize("empty_engine", ["postgresql"], indirect=True)
+only_postgresql = pytest.mark.parametrize("empty_engine", [POSTGRESQL], indirect=True)
 
 
 def mounted(**options):

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from qstore import NATIVE, migrate, open_engine
 from tests.migration.key_versions import V1, V2, assert_format, file_of_another_program, run
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_file_goes_to_v2_and_back_while_it_is_open(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from qstore.activity import EndedCall, Presence, Total
 from tests.support import mysql
 from tests.support.situations import disposed
 
-pytestmark = mysql.needs_server
+pytestmark = pytest.mark.mysql
 
 stores = mount(MetaData(), queues=["mails"])
 

@@ -19,7 +19,7 @@ from tests.support.alembic_command import alembic, refusal
 from tests.support.host_project import HostProject
 from tests.support.programs import run
 
-pytestmark = mysql.needs_server
+pytestmark = pytest.mark.mysql
 
 STORES = ("transport", "localkv", "localqueue", "activity")
 

@@ -13,7 +13,7 @@ from qstore import AsyncLocalKvRepository, BackendUnsupported, LocalKvRepository
 from tests.support import mysql
 from tests.support.systems import only_unix
 
-pytestmark = mysql.needs_server
+pytestmark = pytest.mark.mysql
 
 
 @pytest.fixture

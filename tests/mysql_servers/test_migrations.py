@@ -29,7 +29,7 @@ from tests.mysql_servers.schemas import (
 )
 from tests.support import mysql
 
-pytestmark = mysql.needs_server
+pytestmark = pytest.mark.mysql
 
 STORES = ("transport", "localkv", "localqueue", "activity")
 

@@ -2,12 +2,13 @@
 
 from decimal import Decimal
 
+import pytest
 from sqlalchemy import MetaData, NullPool, create_engine, select
 
 import qstore
 from tests.support import mysql
 
-pytestmark = mysql.needs_server
+pytestmark = pytest.mark.mysql
 
 CONVERTED = [
     (-5, ("-5", -5, -5.0, Decimal(-5), None)),

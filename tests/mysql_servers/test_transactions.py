@@ -14,7 +14,7 @@ from tests.mysql_servers import stress
 from tests.support import mysql
 from tests.support.conditions import wait_until
 
-pytestmark = mysql.needs_server
+pytestmark = pytest.mark.mysql
 
 stores = qstore.mount(MetaData())
 EVENT = Event(kind="placed")

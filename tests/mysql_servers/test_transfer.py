@@ -13,7 +13,7 @@ from tests.support import mysql, postgres
 from tests.support.filled_stores import fill, opened, shown
 from tests.support.mysql_views import copied, fill_file
 
-pytestmark = mysql.needs_server
+pytestmark = pytest.mark.mysql
 
 
 @pytest.fixture

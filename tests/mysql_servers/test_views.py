@@ -17,7 +17,7 @@ from qstore.explore.rows.row_types import KINDS
 from tests.support import mysql
 from tests.support.mysql_views import GROUPS, KEYS, copied, fill_file
 
-pytestmark = mysql.needs_server
+pytestmark = pytest.mark.mysql
 
 
 @pytest.fixture(scope="module")

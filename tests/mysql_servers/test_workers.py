@@ -15,7 +15,7 @@ import qstore
 from tests.support import mysql
 from tests.support.situations import disposed
 
-pytestmark = mysql.needs_server
+pytestmark = pytest.mark.mysql
 
 metadata = MetaData()
 tasks = qstore.Tasks(metadata, queues=["plain"], ordered_queues=["ordered"])

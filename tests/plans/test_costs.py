@@ -15,6 +15,9 @@ from tests.plans import costs
 from tests.plans.costs import Cost, Operations
 from tests.plans.fresh_process import in_fresh_process
 
+pytestmark = pytest.mark.slow
+
+
 SLACK = 1.1
 """Allowed increase of calls, because versions of the libraries differ slightly."""
 

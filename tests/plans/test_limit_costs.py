@@ -19,6 +19,10 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 import qstore
 from tests.support.conditions import wait_until
 from tests.support.databases import empty_database
+from tests.support.marks import on_postgresql
+
+pytestmark = pytest.mark.slow
+
 
 CALLS = 100
 
@@ -103,8 +107,8 @@ def statements_of_backlog(engine: Engine, queue: str) -> list[str]:
 @pytest.mark.parametrize(
     ("database", "queue", "most_statements", "most_commits"),
     [
-        ("postgresql", "default", 16, 2.5),
-        ("postgresql", "ordered", 16, 2.5),
+        on_postgresql(pytest.param("postgresql", "default", 16, 2.5)),
+        on_postgresql(pytest.param("postgresql", "ordered", 16, 2.5)),
         ("sqlite", "default", 29, 5.5),
         ("sqlite", "ordered", 33, 5.5),
     ],

@@ -22,6 +22,9 @@ from qstore.transport import sqlite_statements as transport
 from tests.support.backends import MOUNTED
 from tests.support.reference import ReferenceTransport
 
+pytestmark = pytest.mark.slow
+
+
 MESSAGES = 3000
 NOW = 1_700_000_000
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
 from sqlalchemy import event
 
 from qstore import LocalQueueRepository
 from qstore.localqueue import postgresql
 from qstore.localqueue.postgresql_statements import MAX_RELEASED
 from tests.support.backends import MOUNTED
+
+pytestmark = pytest.mark.slow
 
 
 def test_receive_does_not_wait_until_all_due_messages_are_ready(engine, server_clock, monkeypatch):

@@ -21,6 +21,9 @@ from tests.plans.postgres_plans import described, explained, nodes, prepare
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 
+pytestmark = pytest.mark.slow
+
+
 ROWS = 100_000
 BATCH = 1000
 """The maximum number of rows that a node of a plan may read. A claim checks as many expired leases in one batch."""

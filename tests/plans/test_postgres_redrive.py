@@ -11,6 +11,9 @@ from tests.plans.postgres_plans import described, explained, nodes, prepare
 from tests.support import postgres
 from tests.support.backends import MOUNTED
 
+pytestmark = pytest.mark.slow
+
+
 DEAD = 2000
 VALUES = {"transport": "i, 'group ' || i, '1', 0, 1, '', 0", "localqueue": "i, 'text', 'p', 0, 1, '', 0"}
 

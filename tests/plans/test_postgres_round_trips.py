@@ -22,6 +22,9 @@ from tests.support.awaiting import EventLoop
 from tests.support.backends import MOUNTED
 from tests.support.proxy import Proxy, start_proxy
 
+pytestmark = pytest.mark.slow
+
+
 Stores = tuple[Engine, Any, Any, Any]
 """An engine with a transport, a queue and a key-value store."""
 

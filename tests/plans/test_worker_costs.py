@@ -8,6 +8,9 @@ from tests.plans import worker_costs
 from tests.plans.fresh_process import in_fresh_process
 from tests.support import postgres
 
+pytestmark = pytest.mark.slow
+
+
 MOST_CALLS = {"empty task": 133, "task with a row": 344}
 
 SLACK = 1.15

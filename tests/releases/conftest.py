@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.releases.versions import RELEASES, ROOT, lay_out, need_commit, unpack
+from tests.support.marks import exhaustive_except
 
 
-@pytest.fixture(scope="session", params=RELEASES)
+@pytest.fixture(scope="session", params=exhaustive_except(RELEASES[-1:], RELEASES))
 def release(request: pytest.FixtureRequest) -> str:
     """The commit of each release."""
     need_commit(request.param)

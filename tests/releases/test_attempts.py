@@ -17,6 +17,10 @@ from sqlalchemy import Engine
 from tests.releases.attempts.scenarios import SCENARIOS
 from tests.releases.versions import RELEASES, run_with
 from tests.support.databases import empty_database
+from tests.support.marks import POSTGRESQL
+
+pytestmark = pytest.mark.slow
+
 
 Traces = dict[str, list[str]]
 """The lines of each scenario."""
@@ -34,7 +38,7 @@ def differences(before: Traces, now: Traces) -> Iterator[str]:
 
 @pytest.mark.parametrize("set_up", ["hooks", "plain"])
 @pytest.mark.parametrize("mode", ["sync", "async"])
-@pytest.mark.parametrize("dialect", ["sqlite", "postgresql"])
+@pytest.mark.parametrize("dialect", ["sqlite", POSTGRESQL])
 @pytest.mark.parametrize("release", RELEASES[-1:], indirect=True)
 def test_sessions_hooks_context_statements_and_log_are_those_of_the_latest_release(
     release_site: Path, checkout_site: Path, dialect: str, mode: str, set_up: str, tmp_path: Path

@@ -6,6 +6,7 @@ import re
 import shutil
 from pathlib import Path
 
+import pytest
 from sqlalchemy import Engine, MetaData, inspect
 
 from qstore import LocalQueueRepository, TransportRepository, migrate, mount, open_engine
@@ -13,6 +14,8 @@ from tests.releases.versions import RELEASES, run_with
 from tests.support.file_state import table_names
 from tests.support.host_revisions import Revisions
 from tests.support.situations import disposed
+
+pytestmark = pytest.mark.slow
 
 
 def test_an_application_is_upgraded_and_its_release_works_after_the_downgrade(

@@ -11,8 +11,9 @@ import pytest
 
 from qstore import __version__
 from tests.releases.versions import ROOT, unpack
+from tests.support.marks import exhaustive
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def run(*command: str | Path, cwd: Path) -> str:
@@ -37,7 +38,7 @@ def update(clone: Path) -> None:
         (clone / package / "__init__.py").touch()
 
 
-@pytest.mark.parametrize("source", ["wheel", "git URL"])
+@pytest.mark.parametrize("source", ["wheel", exhaustive("git URL")])
 def test_checkout_replaces_an_installed_release_and_the_demo_runs(release: str, source: str, tmp_path: Path) -> None:
     clone, environment = unpack(release, tmp_path / "clone"), tmp_path / "environment"
     venv.create(environment, with_pip=True)

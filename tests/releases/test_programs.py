@@ -14,7 +14,7 @@ import pytest
 from tests.releases.programs.compare import compare
 from tests.releases.versions import run_with
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 CORRECTED = {
     r"02f065f results: qstore doctor data --json: exit code 0": "It was silent about a blocked group",

@@ -16,6 +16,9 @@ from tests.releases.limited_worker import AT_ONCE, LEASE, Base, Effect, export, 
 from tests.releases.versions import RELEASES, ROOT
 from tests.support.conditions import wait_until
 
+pytestmark = pytest.mark.slow
+
+
 Message = tasks.stores.queue("default").Message
 
 

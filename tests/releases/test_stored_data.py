@@ -12,7 +12,7 @@ from tests.releases.stored.ways import FIRST_STORED_BY, WAYS
 from tests.releases.versions import RELEASES, run_with
 from tests.support import postgres
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @pytest.fixture

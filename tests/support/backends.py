@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cached_property, wraps
 from pathlib import Path
@@ -646,17 +646,16 @@ BACKENDS: dict[str, type[Backend]] = {
     "asyncpg session": AsyncpgSessionBackend,
     "opened on a server": OpenedServerBackend,
     "asyncpg opened on a server": AsyncpgOpenedServerBackend,
+    "mysql": MySQLBackend,
+    "mysql opened": OpenedMySQLBackend,
+    "mysql session": MySQLSessionBackend,
+    "aiomysql": AsyncMySQLBackend,
+    "asyncmy mysql session": AsyncMySQLSessionBackend,
 }
-if mysql.GIVEN_URL:
-    BACKENDS |= {
-        "mysql": MySQLBackend,
-        "mysql opened": OpenedMySQLBackend,
-        "mysql session": MySQLSessionBackend,
-        "aiomysql": AsyncMySQLBackend,
-        "asyncmy mysql session": AsyncMySQLSessionBackend,
-    }
-DEFAULT = ("opened", "async", "postgres", "mysql")
-"""The back ends of a plain `pytest`. Tests on other back ends are marked as slow and need `pytest --all`."""
+QUICK = ("opened", "postgres", "mysql")
+"""The back ends of a plain `pytest`."""
+IN_CI = (*QUICK, "async session", "asyncpg session", "mysql session")
+"""The back ends on which CI runs the whole contract. The others have the tests that use `every_backend`."""
 
 CHOSEN = tuple(BACKENDS)
 ON_FILES = tuple(kind for kind in CHOSEN if BACKENDS[kind].one_writer)
@@ -674,12 +673,24 @@ SHARED = tuple(kind for kind in CHOSEN if not BACKENDS[kind].joins)
 """Back ends whose repositories threads can share, because they are bound to an Engine."""
 
 
-def parameters(kinds: Iterable[str]) -> list[Any]:
-    """Return back ends as parameters of a fixture or test.
+def parameters(kinds: Iterable[str], in_ci: Container[str] = CHOSEN) -> list[Any]:
+    """Return back ends as parameters of a fixture or test. Those that are not `in_ci` are exhaustive."""
+    return [pytest.param(kind, marks=list(_marks(kind, in_ci)), id=kind) for kind in kinds]
 
-    Those that a plain `pytest` leaves out are marked as slow.
-    """
-    return [pytest.param(kind, marks=() if kind in DEFAULT else pytest.mark.slow, id=kind) for kind in kinds]
+
+def _marks(kind: str, in_ci: Container[str]) -> Iterator[pytest.MarkDecorator]:
+    if issubclass(BACKENDS[kind], ServerBackend):
+        yield pytest.mark.postgresql
+    if issubclass(BACKENDS[kind], MySQLServerBackend):
+        yield pytest.mark.mysql
+    if kind not in QUICK:
+        yield pytest.mark.slow
+    if kind not in in_ci:
+        yield pytest.mark.exhaustive
+
+
+every_backend = pytest.mark.parametrize("backend", parameters(CHOSEN), indirect=True)
+"""Lets CI run a test with each driver and bind."""
 
 
 @contextmanager

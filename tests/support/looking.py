@@ -11,10 +11,9 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 
 from qstore import Event, View, open_view
-from tests.support import mysql
 from tests.support.backends import BACKENDS, Backend, ManualClock, backend_of
 
-PLACES = ("opened", "host", "session", "postgres", *(["mysql"] if mysql.GIVEN_URL else []))
+PLACES = ("opened", "host", "session", "postgres", "mysql")
 """A data directory, an Engine and a Session of an application, and the URL of a server."""
 
 NOW = ManualClock().now

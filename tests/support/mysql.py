@@ -1,4 +1,4 @@
-"""MySQL and MariaDB for the tests. Without QSTORE_TEST_MYSQL_URL, there is no server, and their cases are left out."""
+"""MySQL and MariaDB for the tests. QSTORE_TEST_MYSQL_URL names the server, and `--db mysql` selects its cases."""
 
 from __future__ import annotations
 
@@ -9,14 +9,12 @@ from contextlib import contextmanager, suppress
 from itertools import count
 
 import pymysql
-import pytest
 from sqlalchemy import URL, NullPool, create_engine, make_url
 
 from qstore import migrate
+from tests.support.servers import require_marker
 
 GIVEN_URL = os.environ.get("QSTORE_TEST_MYSQL_URL")
-
-needs_server = pytest.mark.skipif(not GIVEN_URL, reason="QSTORE_TEST_MYSQL_URL names no server")
 
 _numbers = count(1)
 _there: set[str] = set()
@@ -52,6 +50,7 @@ def rows(url: URL, statement: str, *values: object) -> list[tuple]:
 
 def empty_database() -> URL:
     """Create an empty database. Its collation ignores the case, as that of most applications does."""
+    require_marker("mysql")
     name = f"test_{os.getpid()}_{next(_numbers)}"
     rows(server(), f"CREATE DATABASE {name} COLLATE utf8mb4_general_ci")
     _there.add(name)
@@ -60,6 +59,7 @@ def empty_database() -> URL:
 
 def database(kv_format: str = "localkv.v1") -> URL:
     """Return a database with the three empty stores under `qstore_`. It can be one that another test used before."""
+    require_marker("mysql")
     if _emptied[kv_format]:
         return _emptied[kv_format].pop()
     url = empty_database()

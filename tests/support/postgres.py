@@ -28,6 +28,7 @@ import pytest
 from sqlalchemy import URL, NullPool, create_engine, make_url
 
 from qstore import Naming, migrate
+from tests.support.servers import require_marker
 from tests.support.systems import IS_WINDOWS, NEW_GROUP, lock_on_unix
 
 __all__ = [
@@ -138,6 +139,7 @@ def tablespace(directory: Path) -> Iterator[str]:
 
 def emptied_database(kv_format: str = "localkv.v1") -> URL:
     """Return a database with empty stores and a manual clock. It can be one that another test used before."""
+    require_marker("postgresql")
     if _emptied[kv_format]:
         return _emptied[kv_format].pop()
     url = database()
@@ -245,6 +247,7 @@ def _tables_without_rows() -> tuple[str, ...]:
 
 
 def _created(template: str) -> URL:
+    require_marker("postgresql")
     name = f"test_{os.getpid()}_{next(_numbers)}"
     with connect(server()) as connection:
         copying = " STRATEGY FILE_COPY" if connection.info.server_version >= 15_00_00 else ""  # half the cost

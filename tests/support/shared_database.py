@@ -7,6 +7,7 @@ import psycopg
 from sqlalchemy import URL
 
 from tests.support import postgres
+from tests.support.servers import require_marker
 
 TABLES = "SELECT tablename FROM pg_tables WHERE schemaname = 'public'"
 
@@ -34,6 +35,7 @@ class SharedDatabase:
 
     def clean(self) -> URL:
         """Delete the rows of earlier tests. If one has changed more than these rows, replace the database."""
+        require_marker("postgresql")
         with postgres.connect(self._url) as connection:
             if self._has_first_state(connection):
                 deletions = "".join(f"DELETE FROM {table};" for table in self._empty)

@@ -19,12 +19,11 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 
 from qstore import AsyncWorker, Event, Worker, migrate, mount, open_async_engine, open_engine
 from tests.support import postgres
+from tests.support.marks import on_postgresql
 from tests.support.situations import host_engine, recipe_engine
 
-__all__ = ["DATABASES", "EMPTIED", "STORES", "Effect", "Shop", "also_on_server", "id_of", "join_handlers", "shop_on"]
+__all__ = ["EMPTIED", "STORES", "Effect", "Shop", "also_on_server", "id_of", "join_handlers", "shop_on"]
 
-DATABASES = ("sqlite", "recipe", "open_engine", "postgresql")
-"""SQLite with SQLAlchemy's default engine, with its BEGIN recipe, with `open_engine`, and PostgreSQL."""
 
 EMPTIED = "emptied postgresql"
 """A database that the tests share, and that each finds empty. For tests that change no table or setting."""
@@ -187,7 +186,7 @@ def join_handlers(at_most: float) -> None:
 
 def also_on_server(database: str) -> list[Any]:
     """Return the parameters for a kind of SQLite database, and for a slow case on PostgreSQL."""
-    return [database, pytest.param(EMPTIED, id="postgresql", marks=pytest.mark.slow)]
+    return [database, on_postgresql(pytest.param(EMPTIED, id="postgresql"))]
 
 
 @cache
@@ -249,5 +248,5 @@ def cases_of_file_shop(server: str) -> list[Any]:
     on_server = [(server, "transport", "tasks"), (server, "localqueue", "threads")]
     return [
         *(pytest.param(case, id="-".join(case[1:])) for case in on_file),
-        *(pytest.param(case, id="-".join(["postgresql", *case[1:]]), marks=pytest.mark.slow) for case in on_server),
+        *(on_postgresql(pytest.param(case, id="-".join(["postgresql", *case[1:]]))) for case in on_server),
     ]

@@ -12,6 +12,7 @@ from sqlalchemy import URL, create_engine
 from tests.support import postgres
 from tests.support.application import Application, Own
 from tests.support.backends import ManualClock
+from tests.support.marks import POSTGRESQL, exhaustive, on_postgresql
 from tests.support.shared_database import SharedDatabase
 
 
@@ -51,16 +52,21 @@ def _application(request: pytest.FixtureRequest, kind: str) -> Iterator[Applicat
     engine.dispose()
 
 
-def _applications(default: list[str], slow: list[str], meaning: str) -> Any:
+def _applications(kinds: list[Any], meaning: str) -> Any:
     def each(request: pytest.FixtureRequest) -> Iterator[Application]:
         with _application(request, request.param) as application:
             yield application
 
     each.__doc__ = meaning
-    return pytest.fixture(params=[*default, *(pytest.param(kind, marks=pytest.mark.slow) for kind in slow)])(each)
+    return pytest.fixture(params=kinds)(each)
 
 
-app = _applications(["sqlite"], ["postgresql"], "Both databases, with sync workers.")
-each_database = _applications(["sqlite"], ["postgresql"], "The same as `app`.")
-each_app = _applications(["sqlite"], ["postgresql", "async sqlite", "async postgresql"], "Also with async workers.")
-on_server = _applications(["postgresql"], ["async postgresql"], "For transactions that are open at the same time.")
+app = _applications(["sqlite", POSTGRESQL], "Both databases, with sync workers.")
+each_database = _applications(["sqlite", POSTGRESQL], "The same as `app`.")
+each_app = _applications(
+    ["sqlite", exhaustive(POSTGRESQL), exhaustive("async sqlite"), on_postgresql("async postgresql")],
+    "Also with async workers.",
+)
+on_server = _applications(
+    [POSTGRESQL, on_postgresql("async postgresql")], "For transactions that are open at the same time."
+)

@@ -6,7 +6,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 import qstore
 
 
-def test_a_retried_backfill_changes_and_announces_each_row_once(new_engine):
+def test_a_retried_backfill_changes_and_announces_each_row_once(empty_engine):
     class Base(DeclarativeBase):
         pass
 
@@ -15,8 +15,8 @@ def test_a_retried_backfill_changes_and_announces_each_row_once(new_engine):
         id: Mapped[int] = mapped_column(primary_key=True)
         total: Mapped[int] = mapped_column(default=0)
 
-    tasks, sessions = qstore.Tasks(Base), sessionmaker(new_engine)
-    Base.metadata.create_all(new_engine)
+    tasks, sessions = qstore.Tasks(Base), sessionmaker(empty_engine)
+    Base.metadata.create_all(empty_engine)
     with sessions.begin() as session:
         session.execute(insert(Order), [{"id": id} for id in range(1, 6)])
     broken_chunks, announced = {2}, []
@@ -39,15 +39,15 @@ def test_a_retried_backfill_changes_and_announces_each_row_once(new_engine):
             raise qstore.Reject("a broken chunk")
 
     def totals_after_work():
-        while tasks.find(new_engine, state="queued"):
+        while tasks.find(empty_engine, state="queued"):
             tasks.worker(sessions).drain()
         with sessions() as session:
             return session.scalars(select(Order.total).order_by(Order.id)).all()
 
-    reprice.send(new_engine)
+    reprice.send(empty_engine)
     assert (totals_after_work(), announced) == ([1, 1, 0, 0, 0], [1, 2])
-    [dead] = tasks.find(new_engine, state="dead")
+    [dead] = tasks.find(empty_engine, state="dead")
     assert dead.arguments == {"after": 2}
     broken_chunks.clear()
-    assert tasks.retry(new_engine, dead.ref)
+    assert tasks.retry(empty_engine, dead.ref)
     assert (totals_after_work(), announced) == ([1] * 5, [1, 2, 3, 4, 5])

@@ -18,12 +18,12 @@ from tests.setups.application import done, entered
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize("runner", ["worker", "drain"])
 @pytest.mark.parametrize("kind", ["atomic", "after a commit", "in a savepoint", "not atomic", "step"])
-def test_a_listener_sees_new_objects_and_what_it_adds_and_sends_is_committed(new_engine, kind, runner, is_async):
-    arguments = new_engine, kind, runner, is_async
+def test_a_listener_sees_new_objects_and_what_it_adds_and_sends_is_committed(empty_engine, kind, runner, is_async):
+    arguments = empty_engine, kind, runner, is_async
     asyncio.run(greenlet_spawn(publish_and_index, *arguments)) if is_async else publish_and_index(*arguments)
 
 
-def publish_and_index(new_engine, kind, runner, is_async):
+def publish_and_index(empty_engine, kind, runner, is_async):
     class Base(DeclarativeBase):
         pass
 
@@ -62,18 +62,18 @@ def publish_and_index(new_engine, kind, runner, is_async):
         await (steps.run_async("add", add) if kind == "step" else session.run_sync(publish))
 
     task = tasks.task(atomic=kind not in ("not atomic", "step"), keep_result=60)(publish_async if is_async else publish)
-    Base.metadata.create_all(new_engine)
-    task.send(new_engine)
-    sessions: Any = sessionmaker(new_engine, class_=Indexing)
+    Base.metadata.create_all(empty_engine)
+    task.send(empty_engine)
+    sessions: Any = sessionmaker(empty_engine, class_=Indexing)
     if is_async:
-        driver = "sqlite+aiosqlite" if new_engine.name == "sqlite" else "postgresql+psycopg"
-        engine = create_async_engine(new_engine.url.set(drivername=driver), poolclass=NullPool)
+        driver = "sqlite+aiosqlite" if empty_engine.name == "sqlite" else "postgresql+psycopg"
+        engine = create_async_engine(empty_engine.url.set(drivername=driver), poolclass=NullPool)
         sessions = async_sessionmaker(engine, sync_session_class=Indexing)
     if runner == "worker":
         done(tasks.worker(sessions, handle_signals=False).drain())
     else:
         with entered(sessions.begin()) as session:
             done(tasks.drain(session))
-    with Session(new_engine) as session:
+    with Session(empty_engine) as session:
         assert set(session.scalars(select(Post.title))) == {"news", "index of news"}
     assert announced == ["news"]

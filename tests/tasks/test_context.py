@@ -113,10 +113,10 @@ def test_in_drain_the_commits_of_a_task_that_is_not_atomic_survive_it(each_app: 
     assert app.notes() == []
 
 
-def test_after_an_async_drain_the_test_can_read_its_objects(new_engine: Engine) -> None:
-    tasks = qstore.Tasks(Base, queues=[new_engine.name])  # both cases share the base
+def test_after_an_async_drain_the_test_can_read_its_objects(empty_engine: Engine) -> None:
+    tasks = qstore.Tasks(Base, queues=[empty_engine.name])  # both cases share the base
 
-    @tasks.task(queue=new_engine.name, atomic=False)
+    @tasks.task(queue=empty_engine.name, atomic=False)
     async def charge(session: AsyncSession) -> None:
         async with session.begin():
             (await session.get_one(Order, 1)).paid = True
@@ -124,7 +124,7 @@ def test_after_an_async_drain_the_test_can_read_its_objects(new_engine: Engine) 
         await session.execute(delete(Order).where(Order.id == 2), execution_options={"synchronize_session": False})
 
     async def test() -> None:
-        engine = create_async_engine("sqlite+aiosqlite://" if new_engine.name == "sqlite" else new_engine.url)
+        engine = create_async_engine("sqlite+aiosqlite://" if empty_engine.name == "sqlite" else empty_engine.url)
         try:
             async with AsyncSession(engine) as session:
                 await (await session.connection()).run_sync(Base.metadata.create_all)

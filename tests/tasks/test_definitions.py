@@ -29,8 +29,8 @@ def nothing() -> None:
     pass
 
 
-def test_the_only_queue_is_a_named_one_called_default(new_engine: Engine) -> None:
-    base, engine = new_base(), new_engine
+def test_the_only_queue_is_a_named_one_called_default(empty_engine: Engine) -> None:
+    base, engine = new_base(), empty_engine
     mounted = qstore.mount(base)
     tasks = qstore.Tasks(base)
     base.metadata.create_all(engine)
@@ -40,8 +40,8 @@ def test_the_only_queue_is_a_named_one_called_default(new_engine: Engine) -> Non
     assert len(tasks.stores.localqueue(engine, name="default").receive()) == 1
 
 
-def test_the_first_queue_is_the_default_and_the_prefix_names_its_tables(new_engine: Engine) -> None:
-    base, engine = new_base(), new_engine
+def test_the_first_queue_is_the_default_and_the_prefix_names_its_tables(empty_engine: Engine) -> None:
+    base, engine = new_base(), empty_engine
     tasks = qstore.Tasks(base, queues=["mails", "default"], prefix="shop_")
     base.metadata.create_all(engine)
     assert tasks.task(nothing).send(engine).queue == "mails"

@@ -8,6 +8,7 @@ from sqlalchemy import MetaData, text
 from qstore import Tasks
 from tests.support import postgres
 from tests.support.conditions import wait_until
+from tests.support.marks import POSTGRESQL
 from tests.tasks.running import running
 
 pytestmark = pytest.mark.slow
@@ -69,7 +70,7 @@ def test_a_failing_periodic_function_of_the_application_leaves_the_worker_health
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 @pytest.mark.parametrize("kind", ["in code", "at run time"])
-@pytest.mark.parametrize("empty_engine", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("empty_engine", [POSTGRESQL], indirect=True)
 def test_ticks_and_periodic_functions_go_on_after_the_server_was_read_only(empty_engine, caplog, kind, driver):
     """During a failover, the name of the server can lead to a replica for a while."""
     url = empty_engine.url

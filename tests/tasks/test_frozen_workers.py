@@ -18,11 +18,12 @@ from qstore.tasks.running import waking
 from qstore.tasks.running.admission import Admission
 from tests.support.conditions import wait_until
 from tests.support.databases import empty_database
+from tests.support.marks import POSTGRESQL
 from tests.support.pgbouncer import pgbouncer
 from tests.tasks.defining import sleeper
 from tests.tasks.running import drain_after
 
-no_worker = pytest.mark.parametrize("on_server", ["postgresql"], indirect=True)
+no_worker = pytest.mark.parametrize("on_server", [POSTGRESQL], indirect=True)
 
 SHOW = "SHOW idle_in_transaction_session_timeout"
 

@@ -11,9 +11,10 @@ from qstore.queues.internals import internals
 from qstore.tasks import lock_timeout
 from qstore.tasks.schedules.in_code import Ticker
 from tests.support.application import BOTH_KINDS
+from tests.support.marks import POSTGRESQL
 
 each_kind = pytest.mark.parametrize("queue", BOTH_KINDS)
-no_worker = pytest.mark.parametrize("on_server", ["postgresql"], indirect=True)
+no_worker = pytest.mark.parametrize("on_server", [POSTGRESQL], indirect=True)
 
 
 @pytest.fixture

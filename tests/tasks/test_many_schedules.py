@@ -57,17 +57,17 @@ def work_of_poll(app):
 
 
 @pytest.mark.parametrize("many", [2000, pytest.param(100_000, marks=pytest.mark.slow)])
-def test_an_idle_poll_is_one_statement_that_reads_no_more_beside_many_schedules(new_engine, many):
-    app, later, statements = application(new_engine), at("00:00", "2100-01-01"), []
-    app.metadata.create_all(new_engine)
-    store(app.tasks, new_engine, range(100), later)
+def test_an_idle_poll_is_one_statement_that_reads_no_more_beside_many_schedules(empty_engine, many):
+    app, later, statements = application(empty_engine), at("00:00", "2100-01-01"), []
+    app.metadata.create_all(empty_engine)
+    store(app.tasks, empty_engine, range(100), later)
     beside_few = work_of_poll(app)
-    store(app.tasks, new_engine, range(100, many), later)
+    store(app.tasks, empty_engine, range(100, many), later)
     assert 0 < work_of_poll(app) <= beside_few
-    event.listen(new_engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
-    (waker := new_waker(app))(new_engine)
+    event.listen(empty_engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
+    (waker := new_waker(app))(empty_engine)
     statements.clear()
-    waker(new_engine)
+    waker(empty_engine)
     assert len([each for each in statements if not re.match("BEGIN|COMMIT|PRAGMA", each)]) == 1
 
 
@@ -126,19 +126,19 @@ def work(ready, url):
 
 
 @pytest.mark.slow
-def test_three_workers_send_each_tick_once_despite_a_kill_and_changes(new_engine):
-    app, total, numbers = application(new_engine), 600, count()
-    app.metadata.create_all(new_engine)
-    store(app.tasks, new_engine, range(total), LONG_AGO)
-    (queue := app.tasks.repository(new_engine, "default")).pause()
+def test_three_workers_send_each_tick_once_despite_a_kill_and_changes(empty_engine):
+    app, total, numbers = application(empty_engine), 600, count()
+    app.metadata.create_all(empty_engine)
+    store(app.tasks, empty_engine, range(total), LONG_AGO)
+    (queue := app.tasks.repository(empty_engine, "default")).pause()
 
     def left_after_a_change():
         number = next(numbers) * 7 % total
-        app.record.schedule(new_engine, str(number), every=1e9, arguments={"value": number})
-        with new_engine.connect() as connection:
+        app.record.schedule(empty_engine, str(number), every=1e9, arguments={"value": number})
+        with empty_engine.connect() as connection:
             return connection.scalar(select(func.count()).where(app.tasks.Schedule.last_call.is_(None)))
 
-    with children(*[(work, new_engine.url)] * 3) as workers:
+    with children(*[(work, empty_engine.url)] * 3) as workers:
         for worker in workers:
             worker.wait_until_ready()
             worker.go()
@@ -148,37 +148,37 @@ def test_three_workers_send_each_tick_once_despite_a_kill_and_changes(new_engine
     assert sorted(each.payload["data"]["value"] for each in queue.peek(limit=2 * total)) == list(range(total))
 
 
-def test_schedules_work_in_localkv_v2_and_in_a_schema(new_engine):
-    if schema := "Jobs" if new_engine.name == "postgresql" else None:
-        with new_engine.begin() as connection:
+def test_schedules_work_in_localkv_v2_and_in_a_schema(empty_engine):
+    if schema := "Jobs" if empty_engine.name == "postgresql" else None:
+        with empty_engine.begin() as connection:
             connection.exec_driver_sql(f'CREATE SCHEMA "{schema}"')
-    app = application(new_engine, formats=["localkv.v2"], schema=schema)
-    app.metadata.create_all(new_engine)
-    app.record.schedule(new_engine, "a", every=0.01)
-    wait_until(lambda: (new_waker(app)(new_engine), app.tasks.sent(new_engine))[1])
-    with new_engine.connect() as connection:
+    app = application(empty_engine, formats=["localkv.v2"], schema=schema)
+    app.metadata.create_all(empty_engine)
+    app.record.schedule(empty_engine, "a", every=0.01)
+    wait_until(lambda: (new_waker(app)(empty_engine), app.tasks.sent(empty_engine))[1])
+    with empty_engine.connect() as connection:
         assert connection.scalar(select(app.tasks.Schedule.last_call)) == "default:1"
-    assert app.record.unschedule(new_engine, "a")
+    assert app.record.unschedule(empty_engine, "a")
 
 
-def test_a_schedule_needs_the_tables_that_workers_poll(new_engine):
-    app = application(new_engine)
-    app.metadata.create_all(new_engine)
-    with new_engine.begin() as connection:
+def test_a_schedule_needs_the_tables_that_workers_poll(empty_engine):
+    app = application(empty_engine)
+    app.metadata.create_all(empty_engine)
+    with empty_engine.begin() as connection:
         for table in ("calls", "parked", "starts", "steps", "signals"):
             connection.exec_driver_sql(f"DROP TABLE {app.tasks.stores.naming.name('activity', table)}")
     with pytest.raises(qstore.FormatError, match=r"activity\.v1\.1"):
-        app.record.schedule(new_engine, "a", every=60)
+        app.record.schedule(empty_engine, "a", every=60)
 
 
-def test_a_view_and_the_application_list_the_same_schedules_beside_a_stray_key(new_engine):
-    app = application(new_engine)
-    app.metadata.create_all(new_engine)
+def test_a_view_and_the_application_list_the_same_schedules_beside_a_stray_key(empty_engine):
+    app = application(empty_engine)
+    app.metadata.create_all(empty_engine)
     for name in ("a", "a.b", "a:b"):
-        store(app.tasks, new_engine, range(3), LONG_AGO, name)
-    app.tasks.localkv(new_engine).put("qstore:scheduled:a", b"")
+        store(app.tasks, empty_engine, range(3), LONG_AGO, name)
+    app.tasks.localkv(empty_engine).put("qstore:scheduled:a", b"")
     expected = [(name, key) for name in ("a", "a.b", "a:b") for key in "012"]
-    assert [(it.task, it.key) for it in app.tasks.find_schedules(new_engine)] == expected
-    with qstore.open_view(new_engine) as view:
+    assert [(it.task, it.key) for it in app.tasks.find_schedules(empty_engine)] == expected
+    with qstore.open_view(empty_engine) as view:
         [localkv] = view._choose("localkv", None)
         assert [(it["task"], it["key"]) for it in matching(localkv, None, "", size=2)] == expected

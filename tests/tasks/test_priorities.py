@@ -189,10 +189,12 @@ def test_the_concurrency_of_a_queue_reserves_threads_for_the_others(app: Applica
 
 
 @pytest.mark.parametrize("is_async", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["sync", "async"])
-def test_24_queues_and_8_shared_threads_need_at_most_20_threads(new_engine: Engine, clock: Any, is_async: bool) -> None:
-    names, app = [f"q{number}" for number in range(24)], Application(new_engine, clock, is_async=is_async)
+def test_24_queues_and_8_shared_threads_need_at_most_20_threads(
+    empty_engine: Engine, clock: Any, is_async: bool
+) -> None:
+    names, app = [f"q{number}" for number in range(24)], Application(empty_engine, clock, is_async=is_async)
     app.tasks = qstore.Tasks(metadata := MetaData(), queues=["default", *names[1:20]], ordered_queues=names[20:])
-    metadata.create_all(new_engine)
+    metadata.create_all(empty_engine)
     gate, before = Gate(app), threading.active_count()
     for name in names[16:]:
         gate.send(name)

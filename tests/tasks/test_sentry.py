@@ -7,6 +7,9 @@ import sys
 import threading
 
 import pytest
+
+pytest.importorskip("sentry_sdk", reason="the extra test-all contains it")
+
 import sentry_sdk
 from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
@@ -19,6 +22,9 @@ from tests.support.application import message
 from tests.support.conditions import wait_until
 from tests.support.manual import DOCS, blocks_of
 from tests.support.workflows import pass_sleeps, workflow
+
+pytestmark = pytest.mark.slow
+
 
 CARD, USER, CRUMB = "4111-1111", "an earlier user", "an earlier breadcrumb"
 """Constants, because an event quotes the source code around each frame."""

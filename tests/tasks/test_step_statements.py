@@ -13,10 +13,11 @@ from qstore.calls.steps import Checkpoint, Steps
 from qstore.queues.internals import internals
 from qstore.queues.locks import RowLocked
 from tests.support.application import BOTH_KINDS, message
+from tests.support.marks import POSTGRESQL
 from tests.tasks.defining import note, steps_of
 
 pytestmark = pytest.mark.parametrize("queue", BOTH_KINDS)
-with_psycopg = pytest.mark.parametrize("on_server", ["postgresql"], indirect=True)
+with_psycopg = pytest.mark.parametrize("on_server", [POSTGRESQL], indirect=True)
 
 
 @pytest.fixture

@@ -5,6 +5,9 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
+
+pytest.importorskip("opentelemetry.sdk", reason="the extra test-all contains it")
+
 from opentelemetry import propagate, trace
 from opentelemetry.propagators.composite import CompositePropagator
 from opentelemetry.sdk.trace import TracerProvider
@@ -18,6 +21,8 @@ from qstore.tracing import instrument
 from tests.support.application import BOTH_KINDS, Application, Note
 from tests.support.workflows import pass_sleeps, step_with, workflow
 from tests.tasks.scheduling import send_ticks, set_clock
+
+pytestmark = pytest.mark.slow
 
 
 class Spans:

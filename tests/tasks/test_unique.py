@@ -212,8 +212,8 @@ def test_a_period_goes_on_after_its_task_has_moved_to_another_queue(app: Applica
     assert moved.options(unique="key", unique_for=60).send(app.engine) == qstore.Sent("default", first.id, is_new=False)
 
 
-def test_tasks_of_the_same_name_in_two_registries_do_not_share_keys(new_engine: Engine) -> None:
-    app = Application(new_engine, ManualClock())
+def test_tasks_of_the_same_name_in_two_registries_do_not_share_keys(empty_engine: Engine) -> None:
+    app = Application(empty_engine, ManualClock())
     other = qstore.Tasks(app.base, queues=["mails"], clock=app.tasks.clock)
     app.base.metadata.create_all(app.engine)
     record = app.recorder()

@@ -18,6 +18,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 from qstore import Limit, Tasks, steps
 from qstore.tasks.running import waking
 from tests.support.databases import empty_database
+from tests.support.marks import POSTGRESQL
 from tests.support.processes import Child
 from tests.support.systems import FREEZE, KILL, only_unix
 
@@ -158,7 +159,7 @@ def disturb(engine, chance, early):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("database", ["sqlite", "postgresql"])
+@pytest.mark.parametrize("database", ["sqlite", POSTGRESQL])
 def test_limits_after_and_steps_hold_although_workers_are_killed_frozen_and_stopped(database, seed, tmp_path):
     (early := tmp_path / "early").touch()
     with empty_database(database, tmp_path / "app.sqlite") as engine:

@@ -25,8 +25,14 @@ from qstore import (
 from qstore.transfer import copy
 from tests.support import postgres
 from tests.support.filled_stores import Opened, fill, new_server, opened, rows
+from tests.support.marks import on_postgresql
 
-WAYS = ("directory to server", "server to directory", "directory to directory", "server to server")
+WAYS = (
+    on_postgresql("directory to server"),
+    on_postgresql("server to directory"),
+    "directory to directory",
+    on_postgresql("server to server"),
+)
 
 
 each_way = pytest.mark.parametrize("way", WAYS[:2])

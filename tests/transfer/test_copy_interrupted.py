@@ -15,14 +15,14 @@ from sqlalchemy import Engine, event
 from qstore import Event, InvalidInput, LocalKvRepository, LocalQueueRepository, QstoreError, StoreBusy
 from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import fill, new_server, opened, rows
+from tests.support.marks import on_postgresql
 from tests.support.situations import ROOT
 
 WAYS = (
-    "directory to server",
-    *(
-        pytest.param(way, marks=pytest.mark.slow)
-        for way in ("server to directory", "file to server", "file to directory")
-    ),
+    on_postgresql("directory to server"),
+    on_postgresql("server to directory"),
+    on_postgresql("file to server"),
+    "file to directory",
 )
 each_way = pytest.mark.parametrize("way", WAYS)
 
@@ -116,7 +116,9 @@ def test_call_succeeds_after_a_kill_before_the_first_commit(way: str, moment: st
     assert rows(target) == rows(original)
 
 
-@pytest.mark.parametrize(("way", "number"), [("server to directory", 1), ("file to directory", 2)])
+@pytest.mark.parametrize(
+    ("way", "number"), [on_postgresql(pytest.param("server to directory", 1)), ("file to directory", 2)]
+)
 def test_call_succeeds_after_a_kill_between_the_commits_of_two_files(way: str, number: int, tmp_path: Path) -> None:
     original, source, target = places(way, tmp_path)
     assert killed(source, target, "commit", number)
@@ -146,7 +148,7 @@ def test_rows_that_were_written_after_a_kill_are_not_replaced(tmp_path: Path) ->
             assert rows(target) == before
 
 
-@pytest.mark.parametrize("target", ["directory", "server"])
+@pytest.mark.parametrize("target", ["directory", on_postgresql("server")])
 def test_of_two_copies_at_once_one_succeeds_and_the_other_changes_nothing(target: str, tmp_path: Path) -> None:
     there = new_server() if target == "server" else f"{tmp_path / 'target'}/"
     for name in ("one", "two"):
@@ -172,7 +174,7 @@ def test_of_two_copies_at_once_one_succeeds_and_the_other_changes_nothing(target
     assert rows(there)["localkv", "kv"] == rows(str(tmp_path / winner))["localkv", "kv"]
 
 
-@pytest.mark.parametrize("target", ["directory", "server"])
+@pytest.mark.parametrize("target", ["directory", on_postgresql("server")])
 def test_no_other_process_can_write_to_the_target_during_a_copy(target: str, tmp_path: Path) -> None:
     fill(str(tmp_path / "source"))
     there = new_server() if target == "server" else f"{tmp_path / 'target'}/"

@@ -11,14 +11,15 @@ from qstore import LocalQueueRepository, TransportRepository
 from qstore.transfer import copy, export, import_
 from tests.support.events import claim, event
 from tests.support.filled_stores import new_server
+from tests.support.marks import on_postgresql
 
 
-@pytest.fixture(params=["file", "server"])
+@pytest.fixture(params=["file", on_postgresql("server")])
 def source(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return new_server() if request.param == "server" else str(tmp_path / "source")
 
 
-@pytest.fixture(params=["file", "server"])
+@pytest.fixture(params=["file", on_postgresql("server")])
 def target(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return new_server() if request.param == "server" else str(tmp_path / "target")
 

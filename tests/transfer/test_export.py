@@ -25,6 +25,7 @@ from qstore import InvalidInput, LocalKvRepository, LocalQueueRepository, Transp
 from qstore.cli import app
 from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import fill, new_server, rows, run_on_file
+from tests.support.marks import on_postgresql
 from tests.support.situations import ROOT, mounted_disk
 
 
@@ -292,7 +293,7 @@ def test_of_two_exports_to_one_name_at_once_one_is_refused(data: Path, tmp_path:
     assert {"localkv": len(keys(tmp_path / "file"))} == written
 
 
-@pytest.mark.parametrize("source", ["directory", "server"])
+@pytest.mark.parametrize("source", ["directory", on_postgresql("server")])
 def test_export_is_one_snapshot_while_other_processes_write(source: str, data: Path, tmp_path: Path) -> None:
     there = new_server() if source == "server" else data
     with LocalKvRepository.open(there) as kv:

@@ -16,6 +16,7 @@ from qstore import InvalidInput, LocalKvRepository, Naming, cli, open_view
 from qstore.discovery import open_stores
 from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import new_server, run_on_file
+from tests.support.marks import on_postgresql
 
 V1, V2 = "localkv.v1", "localkv.v2"
 
@@ -49,7 +50,7 @@ def place_of(kind: str, directory: Path) -> str:
     return new_server() if kind == "server" else f"{directory}/{'new/' if kind == 'directory' else 'one.sqlite'}"
 
 
-@pytest.mark.parametrize("kind", ["directory", "file", "application", "server", "turso"])
+@pytest.mark.parametrize("kind", ["directory", "file", "application", on_postgresql("server"), "turso"])
 def test_format_and_versions_survive_an_import_and_a_copy_back(kind: str, tmp_path: Path) -> None:
     source, there = filled(tmp_path / "source", V2), place_of(kind, tmp_path)
     with repository(source) as kv:
@@ -66,7 +67,7 @@ def test_format_and_versions_survive_an_import_and_a_copy_back(kind: str, tmp_pa
         assert kv.put("b", b"new", if_version=entry.version)
 
 
-@pytest.mark.parametrize("kind", ["directory", "server"])
+@pytest.mark.parametrize("kind", ["directory", on_postgresql("server")])
 def test_existing_target_keeps_its_format(kind: str, tmp_path: Path) -> None:
     source, v2, v1 = filled(tmp_path / "source", V1), place_of(kind, tmp_path / "2"), place_of(kind, tmp_path / "1")
     LocalKvRepository.open(v2, format=V2).close()

@@ -13,6 +13,7 @@ from qstore import Event, InvalidInput, LocalKvRepository, LocalQueueRepository,
 from qstore.transfer import export, import_
 from tests.support import postgres
 from tests.support.filled_stores import new_server, opened, rows, run_on_file
+from tests.support.marks import on_postgresql
 from tests.support.situations import mounted_disk
 
 
@@ -32,7 +33,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "file"
 
 
-@pytest.mark.parametrize("target", ["directory", "server"])
+@pytest.mark.parametrize("target", ["directory", on_postgresql("server")])
 def test_import_never_reuses_ids_of_messages_that_were_deleted_before_the_export(
     target: str, file: Path, tmp_path: Path
 ) -> None:
@@ -102,7 +103,7 @@ def test_line_that_is_not_a_row_is_refused_by_its_number(wrong: str, file: Path,
 @pytest.mark.parametrize(
     "value", ['{"base64": "é"}', '{"base64": 1}', "{}", "[1]", str(2**70), "5", "null", '"\\ud800"']
 )
-@pytest.mark.parametrize("target", ["directory", "server"])
+@pytest.mark.parametrize("target", ["directory", on_postgresql("server")])
 def test_value_that_a_column_cannot_hold_is_refused(value: str, target: str, file: Path, tmp_path: Path) -> None:
     there = new_server() if target == "server" else f"{tmp_path / 'target'}/"
     before, after = file.read_text().split('"b"')
@@ -188,7 +189,7 @@ def test_import_is_refused_if_a_message_is_committed_while_it_waits_for_the_tabl
     engine.dispose()
 
 
-@pytest.mark.parametrize("target", ["directory", "server"])
+@pytest.mark.parametrize("target", ["directory", on_postgresql("server")])
 def test_import_never_reuses_ids_if_a_migration_has_rebuilt_the_source(target: str, tmp_path: Path) -> None:
     """Then SQLite may not know the highest id any more."""
     with TransportRepository.open(tmp_path / "data") as transport:

@@ -16,6 +16,7 @@ from qstore.discovery import open_stores
 from qstore.formats import LOCALQUEUE, REVISIONS, Revision
 from qstore.transfer import copy, export, import_
 from tests.support.filled_stores import new_server
+from tests.support.marks import on_postgresql
 from tests.support.next_release import NextRelease
 
 LIMITS = Table(
@@ -30,7 +31,7 @@ LIMITS = Table(
 NOTES = Table("notes", MetaData(), Column("id", Integer, primary_key=True), Column("note", Text))
 
 Places = Callable[[str], str]
-each_database = pytest.mark.parametrize("database", ["directory", "server"])
+each_database = pytest.mark.parametrize("database", ["directory", on_postgresql("server")])
 
 
 @pytest.fixture

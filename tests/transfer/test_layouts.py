@@ -11,6 +11,7 @@ import pytest
 from qstore import Event, InvalidInput
 from qstore.transfer import import_
 from tests.support.filled_stores import new_server, opened, rows
+from tests.support.marks import on_postgresql
 
 FIRST_LAYOUT = r"""
 {"qstore_export": 1, "stores": ["transport", "localkv", "localqueue"]}
@@ -31,7 +32,7 @@ def written(directory: Path, lines: list[str]) -> Path:
     return directory / "file"
 
 
-@pytest.mark.parametrize("target", ["directory", "server"])
+@pytest.mark.parametrize("target", ["directory", on_postgresql("server")])
 def test_first_layout_is_imported_and_its_ids_are_not_reused(target: str, tmp_path: Path) -> None:
     there = new_server() if target == "server" else f"{tmp_path / 'target'}/"
     assert import_(written(tmp_path, FIRST_LAYOUT), there) == {"transport": 2, "localkv": 1, "localqueue": 1}

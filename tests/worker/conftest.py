@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.support import postgres
-from tests.support.shop import DATABASES, EMPTIED, Shop, also_on_server, cases_of_file_shop, shop_on
+from tests.support.marks import POSTGRESQL, exhaustive
+from tests.support.shop import EMPTIED, Shop, also_on_server, cases_of_file_shop, shop_on
 
 
 @pytest.fixture(params=["threads", "tasks"])
@@ -22,9 +23,7 @@ def store(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-@pytest.fixture(
-    params=[pytest.param(it, marks=[pytest.mark.slow] * (it in ("recipe", "open_engine"))) for it in DATABASES]
-)
+@pytest.fixture(params=["sqlite", exhaustive("recipe"), exhaustive("open_engine"), POSTGRESQL])
 def shop(request: pytest.FixtureRequest, tmp_path: Path, store: str, awaited: bool) -> Iterator[Shop]:
     """An application on each kind of database, with each queue and kind of worker."""
     with shop_on(request.param, tmp_path, store, awaited=awaited) as shop:
@@ -75,7 +74,7 @@ def server_shop(tmp_path, store, awaited):
         yield shop
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=["sqlite", POSTGRESQL])
 def sync_shop(request, tmp_path):
     with shop_on(request.param, tmp_path, "localqueue") as shop:
         yield shop

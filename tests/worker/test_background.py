@@ -16,13 +16,13 @@ from tests.support.shop import async_engine
 
 
 def test_worker_in_the_background_goes_on_when_its_tables_exist(
-    new_engine: Engine, caplog: pytest.LogCaptureFixture
+    empty_engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A web application can start a moment before its migration has run."""
 
     async def main() -> None:
         handled: asyncio.Queue[str] = asyncio.Queue()
-        engine, metadata = async_engine(new_engine.url, new_engine.name), MetaData()
+        engine, metadata = async_engine(empty_engine.url, empty_engine.name), MetaData()
         queue = mount(metadata, stores="localqueue").localqueue(engine)
         worker = AsyncWorker(queue, lambda message: handled.put(message.payload))
         with pytest.raises(FormatError):

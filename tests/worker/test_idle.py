@@ -16,9 +16,10 @@ from qstore.backends.database.watcher import Watcher
 from tests.support import postgres
 from tests.support.conditions import wait_until
 from tests.support.idle_workers import create_queues, idle_worker, queue_on
+from tests.support.marks import POSTGRESQL
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=["sqlite", POSTGRESQL])
 def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> URL:
     monkeypatch.setattr("qstore.backends.postgresql.listener.Listener.slow_poll", 0.01)
     monkeypatch.setattr("qstore.backends.sqlite.watcher.DataVersionWatcher.slow_poll", 0.01)
@@ -77,7 +78,7 @@ def test_ten_idle_queues_need_one_statement_for_each_look_and_one_for_their_paus
             assert sum("pg_advisory_lock_shared" in statement for _, statement in statements) == 1
 
 
-@pytest.mark.parametrize("url", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)], indirect=True)
+@pytest.mark.parametrize("url", ["sqlite", POSTGRESQL], indirect=True)
 def test_worker_claims_by_itself_while_the_watcher_gets_no_answer(
     url: URL, awaited: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from qstore import Event, StoreBusy
+from tests.support.marks import POSTGRESQL, exhaustive
 from tests.support.shop import Shop, shop_on
 from tests.support.systems import only_unix
 from tests.worker.killed_workers import (
@@ -35,7 +36,7 @@ from tests.worker.killed_workers import (
 pytestmark = [pytest.mark.slow, only_unix("SIGSTOP")]
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=["sqlite", POSTGRESQL])
 def killed_shop(request: pytest.FixtureRequest, tmp_path: Path, awaited: bool) -> Iterator[Shop]:
     with shop_on(request.param, tmp_path, "transport", awaited=awaited) as shop:
         yield shop
@@ -66,8 +67,13 @@ def disturb(shop: Shop, signals: list[signal.Signals], at_most: float = 60) -> N
     check_attempts(shop)
 
 
-def test_each_message_takes_effect_once_although_workers_are_killed(killed_shop: Shop) -> None:
-    disturb(killed_shop, list(SIGNALS))
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("signals", ["each once", exhaustive("200 at random")])
+def test_each_message_takes_effect_once_although_workers_are_killed(killed_shop: Shop, signals: str) -> None:
+    if signals == "each once":
+        disturb(killed_shop, list(SIGNALS))
+    else:
+        disturb(killed_shop, random.choices(SIGNALS, weights=(4, 2, 2, 1), k=200), at_most=600)
 
 
 def test_with_real_commits_no_worker_commits_after_it_has_lost_its_message(killed_shop: Shop) -> None:
@@ -131,8 +137,3 @@ def test_deployments_under_load_lose_no_message(killed_shop: Shop, tmp_path: Pat
         manager.stop()
     check(killed_shop, kinds)
     check_deliveries(log, kinds)
-
-
-@pytest.mark.timeout(1200)
-def test_each_message_takes_effect_once_although_workers_are_killed_200_times(killed_shop: Shop) -> None:
-    disturb(killed_shop, random.choices(SIGNALS, weights=(4, 2, 2, 1), k=200), at_most=600)

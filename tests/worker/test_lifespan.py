@@ -87,8 +87,8 @@ def test_it_cannot_suppress_an_error_of_the_worker(file_shop):
         file_shop.worker(lambda *_: None, lifespan=lambda: suppress(Exception)).drain()
 
 
-def test_combined_workers_enter_each_function_once(tmp_path, new_engine, app):
-    place = tmp_path if new_engine.name == "sqlite" else new_engine.url
+def test_combined_workers_enter_each_function_once(tmp_path, empty_engine, app):
+    place = tmp_path if empty_engine.name == "sqlite" else empty_engine.url
     other = Application()
     with (
         LocalQueueRepository.open(place) as queue,
@@ -101,8 +101,8 @@ def test_combined_workers_enter_each_function_once(tmp_path, new_engine, app):
     assert (app.seen, other.seen) == (["enter", "client", "leave"], ["enter", "leave"])
 
 
-def test_worker_of_tasks_enters_it_once_for_all_queues(new_engine, app, awaited):
-    metadata, engine = MetaData(), new_engine
+def test_worker_of_tasks_enters_it_once_for_all_queues(empty_engine, app, awaited):
+    metadata, engine = MetaData(), empty_engine
     tasks = Tasks(metadata, queues=["mails", "reports"])
     metadata.create_all(engine)
 

@@ -13,6 +13,7 @@ import qstore
 from qstore import Worker
 from qstore.worker.sessions.private_api import check_private_api
 from tests.support.conditions import wait_until
+from tests.support.marks import POSTGRESQL
 from tests.support.shop import STORES, Effect, id_of
 from tests.worker.running import add, drain
 
@@ -63,7 +64,7 @@ def test_a_handler_that_changes_its_role_only_sometimes_takes_effect_once(server
 
 @both_kinds
 @pytest.mark.parametrize("uses_both", [False, True])
-@pytest.mark.parametrize("sync_shop", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("sync_shop", [POSTGRESQL], indirect=True)
 def test_the_engine_for_a_tenants_schema_is_the_same_database(sync_shop, atomic, uses_both):
     execute(sync_shop, "CREATE SCHEMA ada; CREATE TABLE ada.effects (id serial, message int)")
     tenant = sync_shop.engine.execution_options(schema_translate_map={None: "ada"})

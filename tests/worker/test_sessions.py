@@ -15,6 +15,7 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from qstore import AsyncWorker, Worker
+from tests.support.marks import POSTGRESQL
 from tests.support.shop import STORES, Base, Effect, Shop, async_engine, shop_on
 from tests.support.write_lock import is_free
 
@@ -166,7 +167,7 @@ def test_a_rollback_before_the_first_commit_releases_the_write_lock(sqlite_shop:
     assert free == [True, False, False]
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=["sqlite", POSTGRESQL])
 def own_shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
     """An application with one message, for tests that create their worker themselves."""
     with shop_on(request.param, tmp_path, "localqueue") as shop:

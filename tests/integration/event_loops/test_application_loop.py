@@ -11,6 +11,7 @@ from qstore import dashboard, mount
 from qstore.backends.postgresql.notifier import IS_HELD
 from tests.support.dashboard_calls import SAME_ORIGIN, add, call_asgi, contents
 from tests.support.databases import empty_database
+from tests.support.marks import on_postgresql
 
 metadata = MetaData()
 stores = mount(metadata, queues=["mail"])
@@ -52,7 +53,7 @@ class Application:
             return connection.scalar(text(sql))
 
 
-@pytest.fixture(params=["sqlite+aiosqlite", *SERVERS])
+@pytest.fixture(params=["sqlite+aiosqlite", *map(on_postgresql, SERVERS)])
 def application(request, tmp_path):
     with empty_database(request.param.partition("+")[0], tmp_path / "shop.sqlite") as sync:
         metadata.create_all(sync)

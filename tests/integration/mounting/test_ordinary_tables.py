@@ -16,6 +16,7 @@ from qstore import Limit, Reject, Tasks, doctor, migrate, steps
 from qstore.formats import group_schedule, redeliveries
 from tests.support.databases import empty_database
 from tests.support.host_revisions import Revisions
+from tests.support.marks import POSTGRESQL
 
 DAY = 86_400
 QUEUES = ("default", "orders")
@@ -213,7 +214,7 @@ def test_check_and_doctor_ask_for_a_repair_after_a_copy_of_the_rows(shop, empty_
         assert migrate.check(target, naming=shop.naming) == ()
 
 
-@pytest.mark.parametrize("empty_engine", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("empty_engine", [POSTGRESQL], indirect=True)
 @pytest.mark.parametrize(("restart", "next_id"), [(1, 3), (2, 3), (3, 3), (1000, 1000)])
 def test_repair_moves_a_restarted_sequence_only_forward(shop, empty_engine, restart, next_id):
     task = shop.tasks["default"]

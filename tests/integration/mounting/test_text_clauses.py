@@ -10,6 +10,7 @@ from sqlalchemy.orm import Session
 
 from qstore import AsyncLocalKvRepository, Event, mount
 from tests.support.databases import empty_database
+from tests.support.marks import on_postgresql
 
 metadata = MetaData()
 stores = mount(metadata)
@@ -50,7 +51,9 @@ def test_a_listener_gets_each_write_as_a_text_clause(empty_engine, kind):
 
 
 @pytest.mark.parametrize("in_session", [False, True])
-@pytest.mark.parametrize("driver", ["sqlite+aiosqlite", "postgresql+asyncpg", "postgresql+psycopg"])
+@pytest.mark.parametrize(
+    "driver", ["sqlite+aiosqlite", on_postgresql("postgresql+asyncpg"), on_postgresql("postgresql+psycopg")]
+)
 def test_a_listener_gets_each_async_write_as_a_text_clause(tmp_path, driver, in_session):
     async def use(engine):
         writes = record_writes(engine.sync_engine)

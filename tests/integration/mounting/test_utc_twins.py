@@ -9,8 +9,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_col
 import qstore
 from qstore import Event, models
 from qstore.orm.epochs import EpochMilliseconds, EpochSeconds
-from tests.support import mysql
 from tests.support.databases import empty_database
+from tests.support.marks import MYSQL, POSTGRESQL
 
 LATE = datetime(2026, 3, 1, 23, 30, 0, 123000, tzinfo=UTC)
 """In the session's time zone, this is the next day."""
@@ -33,7 +33,7 @@ stores = qstore.mount(Base, queues=["mails"], stores=["transport", "localkv", "l
 Message = stores.QueueMessage
 
 
-@pytest.fixture(params=["sqlite", "postgresql", *(["mysql"] if mysql.GIVEN_URL else [])])
+@pytest.fixture(params=["sqlite", POSTGRESQL, MYSQL])
 def empty_engine(request, tmp_path):
     with empty_database(request.param, tmp_path / "host.sqlite") as engine:
         yield engine
@@ -137,7 +137,7 @@ def test_a_twin_compares_with_the_times_of_the_application_on_either_side(sessio
     assert ids(session, func.now() < Message.visible_at_utc, Message.id == 3) == [3]
 
 
-@pytest.mark.parametrize("empty_engine", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("empty_engine", [POSTGRESQL], indirect=True)
 def test_arithmetic_on_postgresql(session):
     send_at(session, LATE)
     session.execute(insert(Order).values(id=1, placed_at=LATE + MINUTE))

@@ -15,6 +15,7 @@ from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmake
 import qstore
 from qstore import Event, InvalidInput, InvalidType, LocalKvRepository, QstoreError, migrate
 from tests.support import postgres
+from tests.support.marks import POSTGRESQL
 
 
 class Base(DeclarativeBase):
@@ -24,7 +25,7 @@ class Base(DeclarativeBase):
 stores = qstore.mount(Base)
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=["sqlite", POSTGRESQL])
 def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
     url = postgres.database() if request.param == "postgresql" else f"sqlite:///{tmp_path / 'shop.sqlite'}"
     engine = create_engine(url)

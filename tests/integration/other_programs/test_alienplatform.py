@@ -11,6 +11,9 @@ from qstore import FormatError, InvalidInput, LocalKvRepository
 from tests.integration.alien import INCREMENTS, STREAK, Alien, Refused, alien_on, increment
 from tests.support.programs import run
 
+pytestmark = pytest.mark.slow
+
+
 VALUES = {"a:bytes": bytes(range(256)), "a:empty": b"", "a:largest": b"x" * 24_576, "a:" + "Z_-." * 127 + "09": b"long"}
 
 Sides = tuple[LocalKvRepository, Alien]

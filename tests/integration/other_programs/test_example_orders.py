@@ -27,6 +27,9 @@ from qstore.write_session import write_session
 from tests.integration.example_shop import DEADLINE, Shop
 from tests.support.conditions import wait_until
 
+pytestmark = pytest.mark.slow
+
+
 SERVERS = ("shop.api:app", "shop.async_api:app")
 
 
@@ -150,7 +153,6 @@ def _kill_worker(shop: Shop, worker: subprocess.Popen[bytes], transport: Transpo
         transport.release(seq)
 
 
-@pytest.mark.slow  # starts and kills servers and workers
 @pytest.mark.timeout(400)
 def test_orders_are_charged_exactly_once_although_server_and_worker_are_killed(shop: Shop, engine: Engine) -> None:
     enough, servers = Event(), cycle(SERVERS)
@@ -217,7 +219,6 @@ def test_a_worker_that_has_lost_its_lease_charges_nothing(shop: Shop, engine: En
     assert shop.rows("SELECT order_id FROM charges ORDER BY 1") == shop.rows("SELECT id FROM orders ORDER BY 1")
 
 
-@pytest.mark.slow  # starts a worker
 def test_the_balance_is_the_sum_of_the_charges(shop: Shop, engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO orders VALUES ('a', 'ada', 30), ('b', 'ada', 12)"))
@@ -258,7 +259,6 @@ def _visit(shop: Shop, method: str, path: str) -> tuple[int, str]:
             return response.status, response.getheader("Location") or response.read().decode()
 
 
-@pytest.mark.slow  # starts a server and a worker
 @pytest.mark.parametrize("server", SERVERS)
 def test_an_export_shows_its_progress_and_can_be_cancelled(shop: Shop, engine: Engine, server: str) -> None:
     with engine.begin() as connection:
@@ -283,7 +283,6 @@ def test_an_export_shows_its_progress_and_can_be_cancelled(shop: Shop, engine: E
     assert exported == [{"id": "7", "customer": "ada", "cents": 1, "charged": False}]
 
 
-@pytest.mark.slow  # starts a server and two workers
 def test_an_order_waits_for_its_transfer_although_the_worker_is_killed(shop: Shop) -> None:
     shop.start_server(SERVERS[0])
     worker = shop.start_worker()
@@ -300,7 +299,6 @@ def test_an_order_waits_for_its_transfer_although_the_worker_is_killed(shop: Sho
     assert shop.rows("SELECT order_id, cents FROM charges") == [(order["id"], 4000)]
 
 
-@pytest.mark.slow  # starts a server and a worker
 def test_one_workflow_compensates_and_another_waits_for_its_children(shop: Shop, engine: Engine) -> None:
     shop.start_server(SERVERS[0])
     shop.start_worker()

@@ -10,6 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+pytest.importorskip("harel", reason="the extra test-all contains it")
+
 from harel import DictStore, Event, definition_from_dsl
 from harel.engine.aio.distributed import AsyncDistributedRunner
 from harel.engine.aio_store import AsyncDictStore
@@ -21,6 +24,9 @@ import qstore
 from qstore import AsyncTransportRepository, FormatError, Lease, StaleLease, TransportRepository, migrate
 from qstore.testing import ManualClock
 from tests.support.manual import DOCS, blocks_of
+
+pytestmark = pytest.mark.slow
+
 
 MACHINE = definition_from_dsl(
     "event Pay {}\nmachine order {\ninitial Open\nstate Open {}\nfinal Paid success\nfrom Open to Paid on Pay\n}",

@@ -13,6 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+pytest.importorskip("turso", reason="the extra test-all contains it")
+
 from sqlalchemy import Engine, MetaData, create_engine, event, select, text
 from sqlalchemy.orm import Session
 
@@ -29,6 +32,9 @@ from qstore import (
 )
 from qstore.backends.turso import connection as opened
 from tests.integration import turso_forks
+
+pytestmark = pytest.mark.slow
+
 
 ROOT = Path(__file__).parents[3]
 SCENARIO = """

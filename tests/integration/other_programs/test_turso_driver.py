@@ -11,12 +11,17 @@ from typing import Any
 
 import pytest
 
+pytest.importorskip("turso", reason="the extra test-all contains it")
+
+
 from qstore.backends.database.errors import is_commit_outcome_unknown
 from qstore.backends.sqlite.file_lock import is_open_in_turso
 from qstore.backends.turso.connection import as_sqlite
 from qstore.backends.turso.dbapi import Connection
 from tests.support.processes import children
 from tests.support.turso_workers import hold_open
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -13,6 +13,9 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
+
+pytest.importorskip("turso", reason="the extra test-all contains it")
+
 from alembic.autogenerate import produce_migrations
 from alembic.migration import MigrationContext
 from sqlalchemy import Engine, MetaData, inspect, text
@@ -29,6 +32,8 @@ from qstore import (
 )
 from qstore.transfer import copy
 from tests.support.backends import STORES
+
+pytestmark = pytest.mark.slow
 
 
 def test_text_that_turso_cannot_read_is_reported_by_errors_and_by_doctor(tmp_path: Path) -> None:

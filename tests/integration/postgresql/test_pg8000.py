@@ -7,6 +7,9 @@ from sqlalchemy.orm import Session, sessionmaker
 import qstore
 from tests.support.databases import empty_database
 
+pytestmark = pytest.mark.slow
+
+
 metadata = MetaData()
 tasks = qstore.Tasks(metadata, queues=["plain"], ordered_queues=["ordered"])
 

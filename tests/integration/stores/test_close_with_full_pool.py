@@ -9,6 +9,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from qstore import AsyncLocalQueueRepository, mount
 from tests.support.databases import empty_database
+from tests.support.marks import on_postgresql
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
@@ -23,7 +24,7 @@ def test_a_burst_of_sends_finishes_after_close(url, driver):
     asyncio.run(use())
 
 
-@pytest.mark.parametrize("driver", ["sqlite+aiosqlite", "postgresql+asyncpg"])
+@pytest.mark.parametrize("driver", ["sqlite+aiosqlite", on_postgresql("postgresql+asyncpg")])
 def test_the_last_waiting_operation_closes_the_connection(tmp_path, driver):
     stores = mount(metadata := MetaData())
 

@@ -178,11 +178,11 @@ def test_muted_takes_async_sessions(app):
     assert [each.payload["data"]["text"] for each in app.waiting()] == ["a", "b"]
 
 
-def test_without_the_queues_only_a_muted_session_commits(new_engine):
+def test_without_the_queues_only_a_muted_session_commits(empty_engine):
     tasks = qstore.Tasks(new_base())
     tasks.on(Order, created=True)(tasks.task(order))
-    Base.metadata.create_all(new_engine)
-    with Session(new_engine) as session:
+    Base.metadata.create_all(empty_engine)
+    with Session(empty_engine) as session:
         with tasks.muted(session):
             session.add(Order(id=1))
         session.commit()

@@ -1,4 +1,7 @@
 from fastapi.testclient import TestClient
+import pytest
+
+pytestmark = pytest.mark.slow
 
 
 def book(client: TestClient, room: str) -> int:

@@ -5,6 +5,9 @@ from fastapi.testclient import TestClient
 from sqlmodel import Session
 
 from test_bookings import book
+import pytest
+
+pytestmark = pytest.mark.slow
 
 
 def test_worker_confirms_each_booking_once(client: TestClient) -> None:

@@ -1,4 +1,7 @@
 from flask.testing import FlaskClient
+import pytest
+
+pytestmark = pytest.mark.slow
 
 
 def subscribe(client: FlaskClient, email: str = "ada@example.com") -> int:

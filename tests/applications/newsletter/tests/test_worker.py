@@ -6,6 +6,8 @@ from newsletter.worker import create_worker
 
 from test_subscribers import subscribe
 
+pytestmark = pytest.mark.slow
+
 
 def test_new_subscriber_gets_one_welcome_mail(client: FlaskClient, capsys: pytest.CaptureFixture) -> None:
     subscribe(client)

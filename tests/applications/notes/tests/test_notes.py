@@ -1,6 +1,9 @@
 from uuid import uuid4
 
 from fastapi.testclient import TestClient
+import pytest
+
+pytestmark = pytest.mark.slow
 
 
 def write(client: TestClient, author: str, text: str = "Hello, world") -> str:

@@ -5,6 +5,9 @@ from notes.models import Note, tasks
 from notes.worker import worker
 
 from test_notes import write
+import pytest
+
+pytestmark = pytest.mark.slow
 
 
 def test_worker_counts_the_words_of_each_note_once(client: TestClient) -> None:

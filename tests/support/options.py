@@ -1,0 +1,73 @@
+"""The plugin with the options `--db`, `--slow`, `--all`, `--seed` and `--repeat-timing`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Generator
+from typing import Any
+
+import pytest
+
+from tests.support import mysql, seeds, servers
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    add = parser.getgroup("qstore").addoption
+    databases = ("sqlite", "postgresql", "mysql")
+    add("--db", action="append", choices=databases, help="run only the cases on this database; can be repeated")
+    add("--slow", action="store_true", help="also run the slow cases")
+    add("--all", action="store_true", help="also run the slow and the exhaustive cases")
+    add("--seed", type=int, help="add this number to the seeds of the random tests")
+    add("--repeat-timing", action="store_true", help="repeat a failed test with the marker `timing` once")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if "mysql" in _databases(config) and not mysql.GIVEN_URL:
+        raise pytest.UsageError("--db mysql needs a server: set QSTORE_TEST_MYSQL_URL, or use .ci/with_mysql")
+    if config.option.seed is not None:
+        os.environ[seeds.VARIABLE] = str(config.option.seed)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    selected, deselected = [], []
+    for item in items:
+        if _is_selected(item):
+            selected.append(item)
+        else:
+            deselected.append(item)
+        if config.option.repeat_timing and item.get_closest_marker("timing"):
+            item.add_marker(pytest.mark.flaky(reruns=1))
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, Any]:
+    with servers.only(_markers(item)):
+        return (yield)
+
+
+def _databases(config: pytest.Config) -> list[str]:
+    return config.option.db or ["sqlite", "postgresql"]
+
+
+def _markers(item: pytest.Item) -> set[str]:
+    return {marker.name for marker in item.iter_markers()}
+
+
+def _database(markers: set[str]) -> str:
+    """A case that uses both servers belongs to MySQL, which not every machine has."""
+    if "mysql" in markers:
+        return "mysql"
+    return "postgresql" if "postgresql" in markers else "sqlite"
+
+
+def _is_selected(item: pytest.Item) -> bool:
+    markers = _markers(item)
+    if _database(markers) not in _databases(item.config):
+        return False
+    if item.config.option.all:
+        return True
+    if "exhaustive" in markers:
+        return False
+    return item.config.option.slow or "slow" not in markers
