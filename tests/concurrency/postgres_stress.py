@@ -30,6 +30,7 @@ from tests.support import postgres
 from tests.support.backends import MOUNTED
 from tests.support.postgres_checks import Note, deadlocks, drained, faults, wrong_states
 from tests.support.processes import Child, Ready, children
+from tests.support.seeds import seed_of
 
 DRIVERS = ("psycopg", "asyncpg")
 LEVELS = ("READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
@@ -106,7 +107,7 @@ def run_stress_test(url: URL, seconds: float, load: Load, *, naive: bool = False
     With a smaller share of publishing operations, groups are emptied more often.
     """
     plan = Plan(sys.maxsize, seconds, load.groups, load.publishing, joining=0.1, joined=1, killed=True, batches=0.3)
-    random, counts = Random(1), Counter[str]()
+    random, counts = Random(seed_of(1)), Counter[str]()
     found = Counter[str]()
     logged, counted = _deadlocks_logged(), deadlocks(url)
     with TemporaryDirectory() as directory, children() as running:

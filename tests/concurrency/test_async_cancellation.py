@@ -25,6 +25,7 @@ from tests.support.cancelling import (
     without_cancelling,
 )
 from tests.support.histories import chosen, replayable
+from tests.support.seeds import seed_of
 
 pytestmark = pytest.mark.slow
 
@@ -107,7 +108,7 @@ async def _step(
 def test_cancelled_calls_do_not_affect_concurrent_calls(kind: str, tmp_path: Path) -> None:
     async def main() -> None:
         async with stores_of(kind, tmp_path) as stores:
-            random = Random(0)
+            random = Random(seed_of(0))
             reported: dict[int, str] = {}
             unknown: set[str] = set()
             for turn in range(10):
@@ -185,7 +186,7 @@ def test_call_cancelled_at_any_statement_is_rolled_back_or_completed(kind: str, 
 async def _each_statement(kind: str, directory: Path) -> None:
     tracing = Tracing()
     async with stores_of(kind, directory, tracing.attach) as stores:
-        model = Model(stores, Random(0))
+        model = Model(stores, Random(seed_of(0)))
         for name in OPERATIONS:
             n = 0
             cancelled_at: list[str] = []

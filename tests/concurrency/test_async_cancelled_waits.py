@@ -27,6 +27,7 @@ from tests.support.cancelling import (
     threads,
     wait_until,
 )
+from tests.support.seeds import seed_of
 
 pytestmark = pytest.mark.slow
 
@@ -130,7 +131,7 @@ def test_cancelled_call_in_a_callers_transaction_is_undone_and_the_transaction_s
 @pytest.mark.parametrize("way", WAYS)
 def test_cancelled_open_leaves_nothing_open_and_a_usable_store(way: Way, tmp_path: Path) -> None:
     async def main() -> None:
-        random = Random(0)
+        random = Random(seed_of(0))
         cancelled = n = 0
         while cancelled < 5:
             n += 1
@@ -169,7 +170,7 @@ def test_cancelled_open_does_not_continue_to_wait_for_the_lock(way: Way, tmp_pat
 @pytest.mark.parametrize("way", WAYS)
 def test_cancelled_close_still_closes_the_store_after_running_calls(way: Way, tmp_path: Path) -> None:
     async def main() -> None:
-        random = Random(0)
+        random = Random(seed_of(0))
         cancelled = 0
         path = tmp_path / "transport.sqlite"
         published = set[str]()

@@ -23,6 +23,7 @@ import pytest
 from qstore import LocalKvRepository
 from qstore.backends.sqlite.group_commit import PendingWrite
 from tests.concurrency.traced_store import Store
+from tests.support.seeds import seed_of
 
 pytestmark = pytest.mark.slow
 
@@ -68,7 +69,7 @@ def test_exceptions_from_signal_handlers_reach_the_main_thread_and_no_write_is_l
 
     threads = [threading.Thread(target=write, args=(number,)) for number in range(1, 5)]
     before = signal.signal(signal.SIGALRM, interrupt)
-    random, interrupted = Random(0), 0
+    random, interrupted = Random(seed_of(0)), 0
     try:
         for thread in threads:
             thread.start()
@@ -127,7 +128,7 @@ def test_exceptions_raised_in_worker_threads_stop_no_other_thread(kv: Store) -> 
     threads = [threading.Thread(target=write, args=(number,)) for number in range(6)]
     for thread in threads:
         thread.start()
-    random = Random(0)
+    random = Random(seed_of(0))
     for _ in range(200):
         # The id of a thread that has ended can now belong to qstore's writer thread.
         victim = random.choice([thread.ident for thread in threads if thread.is_alive()] or [0])

@@ -20,6 +20,7 @@ from tests.concurrency.harness.other_programs import check_after_kill, downgrade
 from tests.concurrency.harness.rounds import Round, run
 from tests.support.marks import on_postgresql
 from tests.support.processes import children
+from tests.support.seeds import seed_of
 from tests.support.situations import new_store
 
 pytestmark = pytest.mark.slow
@@ -51,7 +52,7 @@ def test_stores_lose_and_repeat_nothing_during_random_faults(backend: str, secon
     # A busy machine needs several runs.
     while enough - counted or sum(what.startswith("fault ") for what in counted) < 5:
         counted["runs"] += 1
-        seeded = [*command, "--seed", str(counted["runs"])]
+        seeded = [*command, "--seed", str(seed_of(counted["runs"]))]
         done = subprocess.run(seeded, capture_output=True, text=True, cwd=ROOT, check=False)
         errors = re.sub(NO_EVENT_LOOP, "", done.stderr)
         assert (done.returncode, errors) == (0, ""), done.stdout[-10_000:] + errors

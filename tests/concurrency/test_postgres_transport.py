@@ -25,6 +25,7 @@ from tests.support.backends import MOUNTED
 from tests.support.conditions import wait_until
 from tests.support.postgres_checks import Note, deadlocks, drained, faults, wrong_states
 from tests.support.processes import children
+from tests.support.seeds import seed_of
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +39,7 @@ def text_of(url: URL) -> str:
 
 def run_load(url: URL, plan: Plan, *, processes: int = 2, threads: int = 4) -> tuple[list[Note], list[object]]:
     """Run workers in several processes. Return their records, and the wrong group rows that were found meanwhile."""
-    random = Random(1)
+    random = Random(seed_of(1))
     states: list[object] = []
     notes: list[Note] = []
     calls = [(run_workers, text_of(url), f"process {n}", threads, plan) for n in range(processes)]

@@ -29,6 +29,7 @@ from qstore import (
 )
 from tests.concurrency.harness.shim import preloaded
 from tests.support.processes import children
+from tests.support.seeds import seed_of
 from tests.support.turso_workers import (
     hold_open,
     open_and_publish,
@@ -126,7 +127,7 @@ def test_all_processes_can_open_a_new_store_at_once(tmp_path: Path) -> None:
 @_unless_aborted
 def test_acknowledged_messages_survive_a_kill(tmp_path: Path) -> None:
     """Only one process writes. With several, turso can lose messages that it had acknowledged."""
-    path, ledger, random = tmp_path / "transport.sqlite", tmp_path / "ledger", Random(1)
+    path, ledger, random = tmp_path / "transport.sqlite", tmp_path / "ledger", Random(seed_of(1))
     TransportRepository.open(path, backend="turso").close()
     for _ in range(20):
         _kill_one(path, ledger, random)
@@ -140,7 +141,7 @@ def test_acknowledged_messages_survive_a_kill(tmp_path: Path) -> None:
 @_unless_aborted
 def test_after_a_kill_sqlite_and_turso_can_open_the_file(tmp_path: Path) -> None:
     """turso would refuse the file because of the files that the killed process left beside it."""
-    path, ledger, random = tmp_path / "transport.sqlite", tmp_path / "ledger", Random(2)
+    path, ledger, random = tmp_path / "transport.sqlite", tmp_path / "ledger", Random(seed_of(2))
     TransportRepository.open(path, backend="turso").close()
     for _ in range(6):
         _kill_one(path, ledger, random)

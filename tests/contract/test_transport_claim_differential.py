@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.backends import Backend, ManualClock
 from tests.support.events import event
+from tests.support.seeds import seeds_of
 
 REFERENCE_CLAIM = """
 SELECT m.seq, m.group_id, m.event
@@ -22,7 +23,7 @@ SELECT m.seq, m.group_id, m.event
 """
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds_of(range(3)))
 def test_a_claim_returns_the_same_row_as_the_reference_statement_in_any_state(
     backend: Backend, clock: ManualClock, seed: int
 ) -> None:

@@ -24,6 +24,7 @@ from tests.support.backends import ManualClock, backend_of, parameters
 from tests.support.cli_runner import run
 from tests.support.command import lines, qstore
 from tests.support.looking import NOW, view_of
+from tests.support.seeds import seeds_of
 
 
 @pytest.mark.parametrize(
@@ -217,7 +218,7 @@ def test_text_that_is_not_utf8_is_shown_and_explained(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow  # compares explain with hundreds of claims
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds_of(range(3)))
 def test_a_claim_takes_the_group_that_explain_calls_next(tmp_path: Path, clock: ManualClock, seed: int) -> None:
     import random
 

@@ -1,6 +1,6 @@
 """Random histories of calls agree with the model. A failure shows the seed and the operations of its history.
 
-`QSTORE_TEST_HISTORIES=300` raises the number of long histories in each case, and `QSTORE_TEST_FIRST_SEED` chooses them.
+`QSTORE_TEST_HISTORIES=300` raises the number of long histories in each case, and `--seed` chooses them.
 """
 
 import os
@@ -14,12 +14,12 @@ from qstore.tasks.running.waking import Waker
 from tests.life_cycle.database import open_database
 from tests.life_cycle.history import History, Sweep
 from tests.support.marks import POSTGRESQL, on_postgresql
+from tests.support.seeds import seeds_of
 
 SHORT, LONG = 30, 80
 """The number of operations."""
 
 HISTORIES = int(os.environ.get("QSTORE_TEST_HISTORIES", "2"))
-FIRST_SEED = os.environ.get("QSTORE_TEST_FIRST_SEED")
 
 KINDS = ("sqlite", "async sqlite", "postgresql", "async postgresql")
 
@@ -31,7 +31,7 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]
 
     def play(kind: str, seeds: range, length: int, **options: Any) -> None:
         with open_database(kind, tmp_path) as database:
-            for seed in seeds:
+            for seed in seeds_of(seeds):
                 History(database, sweep, seed, **options).play(length)
 
     return play
@@ -56,15 +56,13 @@ def test_tasks_drain_agrees_with_the_model(play, kind, seeds):
 
 @pytest.mark.parametrize("features", [("unique", "debounce", "queues", "limit"), ("delete", "after", "workflows")])
 def test_replaced_and_deleted_calls_agree_with_the_model(play, features):
-    first = int(FIRST_SEED or 0)
-    play("sqlite", range(first, first + 4), SHORT, features=(*features, "failures", "slow tasks"))
+    play("sqlite", range(4), SHORT, features=(*features, "failures", "slow tasks"))
 
 
 @pytest.mark.parametrize("kind", ["sqlite", POSTGRESQL])
 def test_schedules_made_at_run_time_agree_with_the_model(play, kind):
     others = "schedule", "queues", "limit", "expires", "steps", "failures", "cancel", "slow tasks", "old worker"
-    first = int(FIRST_SEED or 0)
-    play(kind, range(first, first + HISTORIES), LONG, features=("run-time schedules", *others))
+    play(kind, range(HISTORIES), LONG, features=("run-time schedules", *others))
 
 
 def test_errors_in_workflows_agree_with_the_model(play):
@@ -79,8 +77,8 @@ def test_waits_in_workflows_agree_with_the_model(play, runner, seeds):
 
 @pytest.mark.parametrize("runner", ["workers", "tasks.drain"])
 def test_step_retries_and_undos_agree_with_the_model(play, runner):
-    features, first = ("undos", "workflows", "steps", "cancel", "limit", "slow tasks", "expires"), int(FIRST_SEED or 0)
-    play("sqlite", range(first, first + 2 * HISTORIES), SHORT, in_test=runner == "tasks.drain", features=features)
+    features = ("undos", "workflows", "steps", "cancel", "limit", "slow tasks", "expires")
+    play("sqlite", range(2 * HISTORIES), SHORT, in_test=runner == "tasks.drain", features=features)
 
 
 @pytest.mark.slow
@@ -88,5 +86,5 @@ def test_step_retries_and_undos_agree_with_the_model(play, runner):
 @pytest.mark.parametrize("runner", ["workers", "tasks.drain"])
 @pytest.mark.parametrize("kind", ["sqlite", "async sqlite", POSTGRESQL, on_postgresql("async postgresql")])
 def test_long_histories_agree_with_the_model(play, kind, runner):
-    first = int(FIRST_SEED or 1000 * (1 + KINDS.index(kind)))
+    first = 1000 * (1 + KINDS.index(kind))
     play(kind, range(first, first + HISTORIES), LONG, in_test=runner == "tasks.drain")

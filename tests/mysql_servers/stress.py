@@ -25,6 +25,7 @@ from qstore import Event, StaleLease, StaleReceipt, StoreBusy
 from qstore.backends.database.errors import mysql_code
 from tests.support import mysql
 from tests.support.processes import Child, children
+from tests.support.seeds import seed_of
 from tests.support.systems import KILL
 
 LEASE = 2
@@ -101,7 +102,8 @@ def step(engine, operation, commits=1.0):
             time.sleep(0.1)
 
 
-def work(ready, url):
+def work(ready, url, seed):
+    random.seed(seed_of(seed))
     engine = create_engine(url)
     while True:
         operation = random.choices((send, take_from_transport, take_from_localqueue, count_up), (6, 5, 5, 1))[0]
@@ -121,16 +123,16 @@ def run(url, messages, crashes=0):
     for ledger in LEDGERS:
         mysql.rows(url, ledger)
     happened = Counter[str]()
-    with children(*[(work, url)] * 4) as workers:
+    with children(*((work, url, seed) for seed in range(4))) as workers:
         while (sent := count(url, "sent")) < messages:
             time.sleep(0.3)
             for worker in workers:
                 if not worker.process.is_alive():
                     worker.result()  # raises its error
             if sent > (happened["processes killed"] + 1) * max(messages / 40, 400):
-                victim = random.randrange(len(workers))
+                victim = happened["processes killed"] % len(workers)
                 workers[victim].close()
-                workers[victim] = Child(work, url)
+                workers[victim] = Child(work, url, len(workers) + happened["processes killed"])
                 happened["processes killed"] += 1
             if happened["server crashes"] < sent * (crashes + 1) // messages <= crashes:
                 os.kill(int(Path(str(PID_FILE)).read_text()), KILL)

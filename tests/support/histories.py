@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
 
+from tests.support.seeds import seeds_of
+
 HISTORIES = "QSTORE_TEST_HISTORIES"
 HISTORY = "QSTORE_TEST_HISTORY"
 
@@ -15,7 +17,7 @@ def chosen(default: int) -> range:
     """Return the random seeds to run: the one in QSTORE_TEST_HISTORY, or as many as QSTORE_TEST_HISTORIES says."""
     if one := os.environ.get(HISTORY):
         return range(int(one), int(one) + 1)
-    return range(int(os.environ.get(HISTORIES, default)))
+    return seeds_of(range(int(os.environ.get(HISTORIES, default))))
 
 
 @contextmanager

@@ -1,10 +1,9 @@
 """Random workflows with retries, fallbacks and undos have the effects of one run, however a worker is disturbed.
 
-For other seeds, set QSTORE_TEST_SEEDS=2,3,4.
+For other seeds, pass `--seed`.
 """
 
 import asyncio
-import os
 import random
 
 import pytest
@@ -14,11 +13,12 @@ import qstore
 from qstore import steps
 from qstore.worker.outcomes import Interrupted, LeaseLost
 from tests.support.application import Note, message
+from tests.support.seeds import seed_of
 from tests.support.workflows import workflow
 from tests.tasks.defining import locked
 from tests.tasks.generated_workflows import ERRORS, Interpreter, Moment, Undisturbed, random_program
 
-SEEDS = [int(each) for each in os.environ.get("QSTORE_TEST_SEEDS", "1").split(",")]
+SEEDS = [seed_of(1)]
 PROGRAMS = 24
 DELAY = 60
 

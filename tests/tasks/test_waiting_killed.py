@@ -1,9 +1,8 @@
 """Limits, `after=` and steps together, in three worker processes that are killed, frozen and stopped.
 
-The seed decides the calls and the signals to the processes. For other seeds, set QSTORE_TEST_SEEDS=2,3,4.
+The seed decides the calls and the signals to the processes.
 """
 
-import os
 import random
 import signal
 import time
@@ -20,11 +19,12 @@ from qstore.tasks.running import waking
 from tests.support.databases import empty_database
 from tests.support.marks import POSTGRESQL
 from tests.support.processes import Child
+from tests.support.seeds import seed_of
 from tests.support.systems import FREEZE, KILL, only_unix
 
 pytestmark = [pytest.mark.slow, only_unix("SIGSTOP")]
 
-SEEDS = [int(each) for each in os.environ.get("QSTORE_TEST_SEEDS", "1").split(",")]
+SEEDS = [seed_of(1)]
 LEASE = 1.0
 AT_ONCE, RATE, PERIOD = 2, 6, 0.5
 DISTURBANCES = (KILL, FREEZE, signal.SIGTERM) * 2

@@ -15,15 +15,15 @@ from tempfile import TemporaryDirectory
 from typing import Annotated, Any
 from uuid import UUID
 
-from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, SecretStr, create_model
 
 from qstore import Event, InvalidInput, LocalQueueRepository, TransportRepository, transfer
 from tests.support.events import claim
+from tests.support.seeds import seed_of
 
 seeded = settings(  # no shrinking: with stores on disk, it takes minutes
-    derandomize=True,
     database=None,
     deadline=None,
     max_examples=10,
@@ -126,6 +126,7 @@ def _original_and_imported(folder: str) -> tuple[Path, Path]:
 
 
 @seeded
+@seed(seed_of(0))
 @given(st.lists(MODELS, min_size=8, max_size=8))
 def test_a_generated_model_arrives_or_is_refused(cases: list[tuple[Kind, BaseModel]]) -> None:
     events, payloads = [], []
@@ -154,6 +155,7 @@ def test_a_generated_model_arrives_or_is_refused(cases: list[tuple[Kind, BaseMod
 
 
 @settings(seeded, max_examples=5)
+@seed(seed_of(0))
 @given(st.lists(JSON.filter(lambda value: not isinstance(value, str) or "\0" not in value), min_size=25, max_size=25))
 def test_a_generated_json_value_arrives(values: list[Any]) -> None:
     with TemporaryDirectory() as folder:

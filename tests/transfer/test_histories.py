@@ -11,13 +11,14 @@ from contextlib import ExitStack
 from tempfile import TemporaryDirectory
 
 import pytest
-from hypothesis import HealthCheck, Phase, example, given, settings
+from hypothesis import HealthCheck, Phase, example, given, seed, settings
 from hypothesis import strategies as st
 
 from qstore import Event, LocalQueueRepository, TransportRepository, transfer
 from tests.support import postgres
 from tests.support.backends import ManualClock
 from tests.support.filled_stores import shown
+from tests.support.seeds import seed_of
 
 LEASE, DELAY, MESSAGES = 100, 1000, 27
 
@@ -105,13 +106,13 @@ EACH_END = [*ENDS] * 3
 
 @pytest.mark.parametrize(("kind", "to"), [("sqlite", "postgresql"), ("postgresql", "sqlite")])
 @settings(  # no shrinking: with stores on disk, it takes minutes
-    derandomize=True,
     database=None,
     deadline=None,
     max_examples=4,
     phases=[Phase.explicit, Phase.generate],
     suppress_health_check=list(HealthCheck),
 )
+@seed(seed_of(0))
 @given(history=st.lists(rounds, min_size=2, max_size=6))
 @example(history=[(EACH_END, "nothing")])
 @example(history=[(["hold"] * MESSAGES, "leases expire"), (EACH_END, "nothing")])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import random
 import re
 import signal
 import sys
@@ -14,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from random import Random
 from typing import Any
 
 from sqlalchemy import URL, MetaData, create_engine
@@ -22,8 +22,11 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 
 from qstore import AsyncWorker, Tasks, Worker, WorkerEvent
 from tests.support.processes import Child, Ready
+from tests.support.seeds import seed_of
 from tests.support.shop import STORES, Effect, Shop, async_engine, id_of
 from tests.support.systems import FREEZE, KILL
+
+random = Random(seed_of(0))
 
 __all__ = ["KILLERS", "KINDS", "ProcessManager", "check"]
 

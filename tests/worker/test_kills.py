@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import random
 import signal
 import time
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from qstore import Event, StoreBusy
 from tests.support.marks import POSTGRESQL, exhaustive
+from tests.support.seeds import seed_of
 from tests.support.shop import Shop, shop_on
 from tests.support.systems import only_unix
 from tests.worker.killed_workers import (
@@ -32,6 +33,8 @@ from tests.worker.killed_workers import (
     work_with_real_commits,
     work_without_session,
 )
+
+random = Random(seed_of(0))
 
 pytestmark = [pytest.mark.slow, only_unix("SIGSTOP")]
 

@@ -21,6 +21,7 @@ from sqlalchemy.orm import Session
 from qstore import AsyncLocalKvRepository, AsyncTransportRepository, LocalKvRepository, TransportRepository
 from tests.support import postgres
 from tests.support.backends import LOCK_GROUP, MOUNTED
+from tests.support.seeds import seed_of
 from tests.support.systems import only_unix
 
 HELD = 60
@@ -192,7 +193,7 @@ def test_calls_that_are_cancelled_at_any_time_leave_the_pool_unchanged(url: URL,
     async def main() -> tuple[list[str], set[bool], int]:
         engine = create_async_engine(url.set(drivername=f"postgresql+{driver}"), pool_size=2, max_overflow=0)
         messages = AsyncTransportRepository(engine, event_type=str, naming=MOUNTED)
-        random, kept = Random(1), []
+        random, kept = Random(seed_of(1)), []
 
         async def publish(number: int) -> None:
             events = [f"{number}.0", f"{number}.1"]
