@@ -96,8 +96,9 @@ def test_the_server_frees_the_lock_of_a_frozen_worker(app, monkeypatch, route):
     assert app.calls == [True]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("limit", [Limit(at_once=1), Limit(rate=100, period=1)])
-def test_a_locked_limit_holds_back_only_its_own_calls_and_keeps_their_order(app, caplog, limit):
+def test_a_locked_limit_holds_back_only_its_own_calls_and_keeps_their_order(app, caplog, limit, monkeypatch):
     limited, other = (app.recorder(name=name, limit=limit) for name in ("limited", "other"))
     limited.send_many(app.engine, [{"value": value} for value in range(4)])
     other.send(app.engine, "other")
@@ -106,6 +107,7 @@ def test_a_locked_limit_holds_back_only_its_own_calls_and_keeps_their_order(app,
         assert frozen.scalar(text("SHOW lock_timeout")) != "20ms"
         app.drain(concurrency=1)
         assert app.calls == ["other"]
+    monkeypatch.setattr(limit_locks, "WAIT", 60)  # the worker's own threads must not look frozen to each other
     app.drain(concurrency=1)
     assert app.calls == ["other", 0, 1, 2, 3]
     assert caplog.text.count("has locked their limit") == 1
