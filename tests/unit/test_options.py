@@ -1,0 +1,59 @@
+"""The options that select tests, and the check of CI's reports."""
+
+import pytest
+
+from tests.support import ci_reports
+from tests.support.programs import run
+
+pytestmark = pytest.mark.slow
+
+SUITE = """
+from pytest import mark, skip
+from tests.support.servers import require_marker
+attempts = []
+
+def test_quick(): pass
+def test_skipped(): skip()
+def test_unmarked(): require_marker("postgresql")
+@mark.slow
+def test_slow(): pass
+@mark.exhaustive
+def test_exhaustive(): pass
+@mark.postgresql
+def test_server(): require_marker("postgresql")
+@mark.mysql
+def test_mysql(): pass
+@mark.timing
+def test_timing():
+    attempts.append("timing")
+    assert attempts.count("timing") == 2
+def test_flaky():
+    attempts.append("flaky")
+    assert attempts.count("flaky") == 2
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("", "quick server"),
+        ("--db postgresql", "server"),
+        ("--db sqlite --slow", "quick slow"),
+        ("--all", "quick server slow exhaustive"),
+        ("--repeat-timing", "quick server timing"),
+    ],
+)
+def test_the_options_select_by_markers_and_the_report_names_the_rest(tmp_path, capsys, options, expected):
+    suite = tmp_path / "suite"
+    suite.mkdir()
+    (suite / "__init__.py").touch()
+    (suite / "test_all.py").write_text(SUITE)
+    arguments = "-p", "tests.support.options", "--junitxml=report.xml", *options.split()
+    done = run("-m", "pytest", *arguments, cwd=tmp_path, environment={"PYTEST_ADDOPTS": ""}, warnings_as="default")
+
+    passed = {name.removeprefix("suite.test_all::test_") for name in ci_reports.passed(tmp_path)}
+    assert passed == set(expected.split()), done
+    assert ci_reports.check(suite, tmp_path) == 1
+    printed = capsys.readouterr().out
+    assert "No case has passed: suite.test_all::test_skipped" in printed
+    assert f"{len(passed)} of 9 test functions" in printed
