@@ -197,3 +197,15 @@ def test_wrong_seqs_are_refused(checking_backend: Backend, seqs: Any) -> None:
     for method in (transport.redrive, transport.delete_dead_letters):
         with pytest.raises(InvalidInput, match="seq"):
             method(seqs)
+
+
+def test_an_expired_lease_cannot_be_extended_while_a_redriven_message_of_its_group_runs(backend, clock):
+    transport = backend.transport(clock=clock)
+    transport.publish_many([("a", event("first")), ("a", event("second"))])
+    transport.dead_letter(claim(transport), "failed")
+    expired = claim(transport, visibility=5)
+    clock.advance(10)
+    transport.redrive()
+    assert claim(transport, "other").event.kind == "first"
+    with pytest.raises(StaleLease):
+        transport.extend(expired, 30)

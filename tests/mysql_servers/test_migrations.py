@@ -28,6 +28,7 @@ from tests.mysql_servers.schemas import (
     tables_of,
 )
 from tests.support import mysql
+from tests.support.conditions import wait_until
 
 pytestmark = pytest.mark.mysql
 
@@ -259,3 +260,15 @@ def test_repair_restores_objects_and_moves_the_ids(engine: Engine, upgraded: dic
     assert (migrate.check(engine), schema_of(engine.url)) == ((), upgraded)
     assert stores.localqueue(engine).send("next") == 501
     assert transport.claim("w", 30) is not None
+
+
+def test_a_downgrade_waits_for_an_open_sender_and_keeps_its_message(engine: Engine) -> None:
+    migrate.upgrade(engine, stores=["localqueue"])
+    with ThreadPoolExecutor() as pool, Session(engine) as session:
+        stores.localqueue(session).send("text")
+        downgrade = pool.submit(migrate.downgrade, engine)
+        wait_until(lambda: mysql.is_running(engine.url, "DROP.*_messages|_messages.* LOCK IN SHARE MODE"))
+        session.commit()
+    with pytest.raises(InvalidInput, match="drop_data"):
+        downgrade.result()
+    assert len(stores.localqueue(engine).peek()) == 1

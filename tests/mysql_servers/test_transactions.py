@@ -3,7 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from sqlalchemy import MetaData, create_engine, text
+from sqlalchemy import MetaData, NullPool, create_engine, text
 from sqlalchemy.orm import Session
 
 import qstore
@@ -327,3 +327,16 @@ def test_nothing_is_lost_doubled_or_out_of_order_although_processes_are_killed()
         happened, faults = stress.run(url, 3000)
     assert happened["processes killed"]
     assert faults == {}
+
+
+def test_purge_keeps_an_expired_key_that_is_written_again_meanwhile(engine, session):
+    patient = create_engine(engine.url, poolclass=NullPool)
+    stores.localkv(engine).put("key", b"old")
+    mysql.rows(engine.url, "UPDATE qstore_localkv_kv SET expires_at = 1")
+    stores.localkv(session).put("key", b"new")
+    with ThreadPoolExecutor() as pool:
+        purged = pool.submit(stores.localkv(patient).purge_expired)
+        wait_until(lambda: mysql.is_running(engine.url, "DELETE"))
+        session.commit()
+    assert purged.result() == 0
+    assert stores.localkv(engine).get("key") == b"new"

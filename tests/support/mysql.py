@@ -107,3 +107,9 @@ def _end_sessions(url: URL) -> None:
     for (session,) in rows(server(), "SELECT id FROM information_schema.processlist WHERE db = %s", url.database):
         with suppress(pymysql.Error):  # it has ended
             rows(server(), f"KILL {session}")
+
+
+def is_running(url: URL, pattern: str) -> bool:
+    """Whether a session on the database runs a statement that matches a regular expression."""
+    query = "SELECT 1 FROM information_schema.processlist WHERE db = %s AND info REGEXP %s"
+    return bool(rows(server(), query, url.database, pattern))
