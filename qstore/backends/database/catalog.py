@@ -13,8 +13,10 @@ _IS_TABLE = """t.relname = :name AND t.relkind IN ('r', 'p', 'f', 'm', 'v') AND 
     (SELECT nspname FROM pg_catalog.pg_namespace WHERE oid = t.relnamespace) = CAST(:schema AS text),
     pg_catalog.pg_table_is_visible(t.oid))"""
 
+# `pg_get_expr` waits for a migration that has locked the table. So `doctor` reports that the store cannot be opened.
 _COLUMN_NAMES = text(f"""
-    SELECT attname FROM pg_catalog.pg_class AS t JOIN pg_catalog.pg_attribute ON attrelid = t.oid
+    SELECT attname, (SELECT pg_get_expr(adbin, adrelid) FROM pg_catalog.pg_attrdef WHERE adrelid = t.oid LIMIT 1)
+      FROM pg_catalog.pg_class AS t JOIN pg_catalog.pg_attribute ON attrelid = t.oid
      WHERE attnum > 0 AND NOT attisdropped AND {_IS_TABLE}""")  # noqa: S608  a constant
 
 _INDEX_NAMES = text(f"""
