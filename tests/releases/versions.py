@@ -21,6 +21,7 @@ RELEASES = [
     "6306b6ba",  # 0.4.0
     "9a989ddf",  # 0.5.0
     "90a8251e",  # 0.6.0
+    "1878be91",  # 0.7.0
 ]
 """The commit of each release. All tests of this folder run for each of them."""
 
